@@ -1,5 +1,7 @@
-"""Authenticates peers by their signatures, monitoring by its token, and people as users of the
-Django project.
+"""Authentication for the raftnode's HTTP endpoints.
+
+Peers sign their requests, monitoring clients send a bearer token, and operators log in with their
+user account in the Django project.
 """
 
 from __future__ import annotations
@@ -31,12 +33,12 @@ if TYPE_CHECKING:
     from raftdjango.node.replica.node import ReplicaNode
     from raftdjango.node.replica.source import Source
 
-SIGNED = f"{SCHEME} "
+SIGNATURE_PREFIX = f"{SCHEME} "
 
 
 @dataclass(frozen=True, slots=True)
 class PeerUser:
-    """The `request.user` of a request that a peer has signed."""
+    """The `request.user` of a request that was signed by a peer."""
 
     node_id: str
     is_authenticated = True
@@ -48,99 +50,113 @@ class PeerUser:
 
 
 class Monitor:
-    """The `request.user` of a request with the `MONITORING_TOKEN`."""
+    """The `request.user` of a request that was authenticated with the `MONITORING_TOKEN`."""
 
     is_authenticated = True
 
 
 def node_of(request: HttpRequest) -> RaftNode | ReplicaNode:
-    """Return the node that serves a request."""
+    """Return the node that is handling a request."""
     return request.META[REQUEST_KEY].node  # type: ignore[no-any-return]
 
 
 def find_served(request: HttpRequest, name: str) -> Group | Replica:
-    """Return the named group of a member or a replica, or raise a 404 or 503 error."""
+    """Return the named group on a member or a replica.
+
+    Raise `RequestRejected` with status 404 if the group does not exist, or 503 if it is closed.
+    """
     groups = node_of(request).groups
-    if (found := groups.get(name)) is None:
+    life_cycle = groups.get(name)
+    if life_cycle is None:
         raise unknown_group(name, list(groups))
-    if (served := found.served) is None:
-        if isinstance(found.context.snapshot_needed, MustJoin):
-            detail = "It is joining a cluster."
+    served = life_cycle.served
+    if served is None:
+        if isinstance(life_cycle.context.snapshot_needed, MustJoin):
+            detail = "The node is joining a cluster."
             raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "starting", detail)
-        if found.context.process.stop.is_set():
+        if life_cycle.context.process.stop.is_set():
             detail = "The raftnode is stopping."
             raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "stopping", detail)
-        # Only what is wrong: what it waits for would quote this answer of other damaged nodes.
-        detail = with_reason("The database is temporarily closed.", found.closed_reason)
+        # Leave out `wait_reason`. It quotes the error responses of other nodes, so nodes that are
+        # all closed would keep quoting each other's responses.
+        detail = with_reason("The database is temporarily closed.", life_cycle.closed_reason)
         raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
     return served
 
 
 def find_group(request: HttpRequest, name: str) -> Group:
-    """Do what `find_served` does, for a question that only members answer."""
-    served, node = find_served(request, name), node_of(request)
+    """Return the named group like `find_served`, but reject the request on a replica."""
+    served = find_served(request, name)
+    node = node_of(request)
     if node.kind == "replica":
-        detail = f"{node.settings.node_id} is a replica, and only members answer this."
+        detail = f"{node.settings.node_id} is a replica. Only members can handle this request."
         raise RequestRejected(HTTPStatus.CONFLICT, "replica", detail)
     return cast("Group", served)
 
 
 def verify(request: HttpRequest, signing: Transport | Source) -> Envelope:
-    """Check the request's `Authorization: Raft ...` header against its path and body.
+    """Verify the request's `Authorization: Raft ...` header against its path and body.
 
-    Return the header's fields, or raise `InvalidSignature`. Only the event loop may call this.
+    Return the fields of the header, or raise `InvalidSignature`. This function must be called on
+    the event loop.
     """
     header = request.META.get("HTTP_AUTHORIZATION", "")
-    if not header.startswith(SIGNED):
-        raise InvalidSignature("unsigned", "Only peers may ask this, signed as 'Raft 1 ...'.")
+    if not header.startswith(SIGNATURE_PREFIX):
+        raise InvalidSignature(
+            "unsigned",
+            "This endpoint requires a request signed by a peer ('Authorization: Raft 1 ...').",
+        )
     return signing.signer.verify_request(request.method or "", request.path, header, request.body)
 
 
 class StaffAuthentication(BasicAuthentication):
-    """HTTP basic authentication against the project's own users, or the token for monitoring."""
+    """Authenticates a project user with HTTP Basic authentication, or a client with a token."""
 
     www_authenticate_realm = "raftdjango"
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
-        """Return the user. Without credentials that is None, not an anonymous user."""
+        """Return `(user, auth)`. Without credentials, the user is None rather than anonymous."""
         server: HttpServer = request.META[REQUEST_KEY]
-        scheme, _, given = get_authorization_header(request).partition(b" ")
+        scheme, _, credentials = get_authorization_header(request).partition(b" ")
         if scheme.lower() != b"bearer":
             return super().authenticate(request) or (None, None)
         token = server.settings.monitoring_token
-        # The token is too long to guess, so others' wrong logins need not lock monitoring out.
-        if token and compare_digest(given.strip(), token.encode()):
+        # Accept the correct token even if the address is rate limited, so that failed logins by
+        # other clients cannot block monitoring. The token is too long to be guessed.
+        if token and compare_digest(credentials.strip(), token.encode()):
             return Monitor(), None
-        _check_limit(request)
-        server.failed_logins.add(request.META["REMOTE_ADDR"], "a wrong token")
-        raise AuthenticationFailed("This is not the node's RAFTDJANGO['MONITORING_TOKEN'].")
+        _check_rate_limit(request)
+        server.failed_logins.add(request.META["REMOTE_ADDR"], "an incorrect token")
+        raise AuthenticationFailed(
+            "The token does not match the node's RAFTDJANGO['MONITORING_TOKEN']."
+        )
 
     def authenticate_credentials(
         self, userid: str, password: str, request: Request | None = None
     ) -> tuple[Any, None]:
-        """Check a password, unless the client has sent too many wrong ones."""
+        """Check a password, unless the client has made too many failed login attempts."""
         assert request is not None
-        _check_limit(request)
+        _check_rate_limit(request)
         try:
             return super().authenticate_credentials(userid, password, request)
         except AuthenticationFailed:
-            what = f"a wrong password for {userid[:150]!r}"
-            request.META[REQUEST_KEY].failed_logins.add(request.META["REMOTE_ADDR"], what)
+            attempt = f"an incorrect password for {userid[:150]!r}"
+            request.META[REQUEST_KEY].failed_logins.add(request.META["REMOTE_ADDR"], attempt)
             raise
 
 
-def _check_limit(request: Request) -> None:
+def _check_rate_limit(request: Request) -> None:
     if wait_s := request.META[REQUEST_KEY].failed_logins.wait_s(request.META["REMOTE_ADDR"]):
-        raise Throttled(wait_s, "Too many wrong logins have come from this address.")
+        raise Throttled(wait_s, "Too many failed login attempts from this address.")
 
 
 class StaffOrPeerAuthentication(StaffAuthentication):
-    """Authenticates a peer by its signature, or else a user by a password."""
+    """Authenticates signed requests from peers, and falls back to `StaffAuthentication`."""
 
     def authenticate(self, request: Request) -> tuple[Any, Any]:
-        """Return the peer or the user. A bad signature raises `InvalidSignature`."""
+        """Return `(user, auth)`. Raise `InvalidSignature` if a request's signature is invalid."""
         http_request = request._request
-        if not http_request.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNED):
+        if not http_request.META.get("HTTP_AUTHORIZATION", "").startswith(SIGNATURE_PREFIX):
             return super().authenticate(request)
         server: HttpServer = http_request.META[REQUEST_KEY]
         group = find_group(http_request, request.parser_context["kwargs"]["group"])

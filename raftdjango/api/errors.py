@@ -1,6 +1,6 @@
-"""Turns exceptions into error responses, which are always JSON: `{code, detail, leader}`.
+"""Converts exceptions into JSON error responses of the form `{code, detail, leader}`.
 
-The project's `REST_FRAMEWORK` settings do not apply, because nodes must understand each other.
+The project's `REST_FRAMEWORK` settings are ignored, because other nodes rely on this format.
 """
 
 from __future__ import annotations
@@ -20,44 +20,51 @@ logger = logging.getLogger("raftdjango.api")
 
 
 class RequestRejected(exceptions.APIException):
-    """An API error whose HTTP status and code are chosen where it is raised."""
+    """An API error with an arbitrary HTTP status and error code."""
 
     def __init__(self, status_code: int, code: str, detail: str) -> None:
         super().__init__(detail, code)
         self.status_code = status_code
 
 
-def unknown_group(group: str, known: list[str]) -> RequestRejected:
-    """Return the error for a group that this node does not have."""
-    names = ", ".join(sorted(known)) or "none"
+def unknown_group(group: str, available_groups: list[str]) -> RequestRejected:
+    """Return the error to raise for a group that does not exist on this node."""
+    names = ", ".join(sorted(available_groups)) or "none"
     return RequestRejected(
-        status.HTTP_404_NOT_FOUND, "unknown_group", f"No group {group!r} here; groups: {names}."
+        status.HTTP_404_NOT_FOUND,
+        "unknown_group",
+        f"Group {group!r} does not exist on this node. Available groups: {names}.",
     )
 
 
-_CONFLICTS = {"stale_boot", "replayed", "wrong_receiver"}
+_CONFLICT_CODES = {"stale_boot", "replayed", "wrong_receiver"}
+"""The `InvalidSignature` codes that are reported with status 409 instead of 401."""
 
 
 def _describe(error: Exception) -> tuple[int, str, str]:
-    """Return the HTTP status, the code and the message for an error."""
+    """Return the HTTP status, the error code and the message for an exception."""
     match error:
         case InvalidSignature(code=code, detail=detail):
-            conflict = code in _CONFLICTS
-            found = status.HTTP_409_CONFLICT if conflict else status.HTTP_401_UNAUTHORIZED
-            return int(found), code, detail
+            if code in _CONFLICT_CODES:
+                return status.HTTP_409_CONFLICT, code, detail
+            return status.HTTP_401_UNAUTHORIZED, code, detail
         case PeerRejected(code=code, detail=detail):
             return status.HTTP_403_FORBIDDEN, code, detail
         case Declined(code=code):
             return status.HTTP_409_CONFLICT, code, str(error)
         case Malformed():
-            return status.HTTP_400_BAD_REQUEST, "malformed", f"This is no batch: {error}"
+            return (
+                status.HTTP_400_BAD_REQUEST,
+                "malformed",
+                f"The request body is not a valid batch: {error}",
+            )
         case exceptions.APIException():
             return error.status_code, str(error.get_codes()), str(error.detail)
-    logger.error("A request failed.", exc_info=error)
+    logger.error("An unexpected error occurred while handling a request.", exc_info=error)
     return (
         status.HTTP_500_INTERNAL_SERVER_ERROR,
         "error",
-        "The request failed on this node. Its log says why.",
+        "An internal error occurred on the node. See the node's log for details.",
     )
 
 
@@ -67,7 +74,7 @@ def error_body(code: str, detail: str, leader: str | None = None) -> dict[str, A
 
 
 def error_response(error: Exception, *, challenge: str | None = None) -> Response:
-    """Return the response to a request that failed with `error`."""
+    """Return the response for a request that failed with `error`."""
     status_code, code, detail = _describe(error)
     headers = {}
     if challenge and status_code == status.HTTP_401_UNAUTHORIZED:

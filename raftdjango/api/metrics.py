@@ -1,7 +1,7 @@
-"""Renders the status of a node's groups in Prometheus' text format.
+"""Renders the status of a node's groups in the Prometheus text format.
 
-The metrics repeat the status, and what it does not know has no sample. Only the certificate and the
-queues of tasks have sources of their own.
+All metrics are derived from the status, except for the certificate and task queue metrics. If a
+value is missing from the status, its sample is omitted.
 """
 
 from __future__ import annotations
@@ -23,71 +23,77 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Sample = tuple[str, dict[str, str], float | None]
-"""The suffix of the metric's name, the labels, and the value."""
+"""A tuple of the metric name's suffix, the labels and the value."""
 
 
 class Metric(NamedTuple):
-    """One family of samples."""
+    """The definition of a Prometheus metric family."""
 
     name: str
-    """The name without "raftdjango_"."""
+    """The metric's name without the "raftdjango_" prefix."""
     read: Callable[[Status], Iterable[Sample]]
     help: str
     kind: str = "gauge"
 
 
-class _Part(Generic[T]):
-    """Makes the readers of one part of the status. A key that the status lacks has no sample."""
+class _Section(Generic[T]):
+    """Creates the functions that read a metric's samples from one section of the status.
+
+    If the section or a key in it is missing, the sample is omitted.
+    """
 
     def __init__(self, find: Callable[[Status], Iterable[tuple[dict[str, str], T | None]]]) -> None:
         self._find = find
 
     def __call__(self, read: Callable[[T], float | None]) -> Callable[[Status], Iterable[Sample]]:
-        return self.samples(lambda part: [("", {}, read(part))])
+        """Return a reader for a metric that has a single value in this section."""
+        return self.samples(lambda section: [("", {}, read(section))])
 
     def samples(
         self, read: Callable[[T], Iterable[Sample]]
     ) -> Callable[[Status], Iterable[Sample]]:
-        """Return the reader of a metric that has several samples, or labels."""
+        """Return a reader for a metric that has multiple samples or its own labels."""
 
         def samples(status: Status) -> Iterator[Sample]:
-            for outer, part in self._find(status):
-                if part is not None:
+            for section_labels, section in self._find(status):
+                if section is not None:
                     with suppress(KeyError):
-                        for suffix, labels, value in read(part):
-                            yield suffix, outer | labels, value
+                        for suffix, labels, value in read(section):
+                            yield suffix, section_labels | labels, value
 
         return samples
 
 
-def _under(find: Callable[[Status], T | None]) -> _Part[T]:
-    return _Part(lambda status: [({}, find(status))])
+def _section(find: Callable[[Status], T | None]) -> _Section[T]:
+    return _Section(lambda status: [({}, find(status))])
 
 
-_node = _under(lambda status: status)
-# A replica knows only its own health, which the alerts would take for the cluster's.
-_health = _under(lambda status: None if "replica" in status else status.get("health"))
-_last_backup = _under(lambda status: status.get("last_backup"))
-_last_comparison = _under(lambda status: status.get("last_comparison"))
-_archive = _under(lambda status: status.get("archive"))
-_replicas = _under(lambda status: status.get("replicas"))
-_replica = _under(lambda status: status.get("replica"))
-_counts = _under(lambda status: status.get("counts"))
-_turns = _under(lambda status: status.get("turns"))
-_member = _Part(lambda status: [({"member": row["id"]}, row) for row in status.get("members", [])])
+_node = _section(lambda status: status)
+# A replica reports only its own health, which the alert rules would mistake for the cluster's.
+_health = _section(lambda status: None if "replica" in status else status.get("health"))
+_last_backup = _section(lambda status: status.get("last_backup"))
+_last_comparison = _section(lambda status: status.get("last_comparison"))
+_archive = _section(lambda status: status.get("archive"))
+_replicas = _section(lambda status: status.get("replicas"))
+_replica = _section(lambda status: status.get("replica"))
+_counts = _section(lambda status: status.get("counts"))
+_locks = _section(lambda status: status.get("turns"))
+_member = _Section(
+    lambda status: [({"member": row["id"]}, row) for row in status.get("members", [])]
+)
 
 
 def _seconds(milliseconds: float | None) -> float | None:
     return None if milliseconds is None else milliseconds / 1000
 
 
-def _one_of(states: Iterable[str], present: str) -> list[Sample]:
-    """Give each state a sample, so that no series comes or goes when the state changes."""
-    return [("", {"state": state}, state == present) for state in states]
+def _one_of(states: Iterable[str], current: str) -> list[Sample]:
+    """Return a sample for each state, so that the set of series stays the same over time."""
+    return [("", {"state": state}, state == current) for state in states]
 
 
 def _problems(health: HealthStatus) -> Iterator[Sample]:
-    """Count the current problems by code and member. A member may have several of one kind."""
+    """Count the active problems by code and member. A member may report a code more than once."""
     problems = map(Problem.from_health_json, health["problems"])
     counts = Counter((problem.code, problem.severity, problem.machine) for problem in problems)
     for (code, severity, machine), count in counts.items():
@@ -102,12 +108,12 @@ def _by_cause(counts: CountsStatus, prefix: str) -> list[Sample]:
     ]
 
 
-def _histogram(found: Histogram) -> Iterator[Sample]:
-    bounds = [*(str(float(bound)) for bound in found["bounds"]), "+Inf"]
-    for bound, count in zip(bounds, accumulate(found["counts"]), strict=True):
+def _histogram(histogram: Histogram) -> Iterator[Sample]:
+    bounds = [*(str(float(bound)) for bound in histogram["bounds"]), "+Inf"]
+    for bound, count in zip(bounds, accumulate(histogram["counts"]), strict=True):
         yield "_bucket", {"le": bound}, count
-    yield "_sum", {}, found["sum"]
-    yield "_count", {}, sum(found["counts"])
+    yield "_sum", {}, histogram["sum"]
+    yield "_count", {}, sum(histogram["counts"])
 
 
 def _versions(member: MemberStatus) -> Iterator[Sample]:
@@ -116,248 +122,291 @@ def _versions(member: MemberStatus) -> Iterator[Sample]:
         yield "", {name.lower(): versions.get(name, "") for name in names}, 1
 
 
-def _members_replicas(status: Status) -> Iterator[Sample]:
+def _replicas_by_member(status: Status) -> Iterator[Sample]:
     if replicas := status.get("replicas"):
         counts = {row["id"]: row["replicas"] for row in replicas["tree"] if not row["depth"]}
         for member in status["members"]:
             yield "", {"member": member["id"]}, counts.get(member["id"], 0)
 
 
-def _source(status: Status) -> Iterator[Sample]:
-    if (place := status.get("replica")) and place["source"]:
-        yield "", {"node": status["node"], "source": place["source"]}, len(place["path"])
+def _replica_depth(status: Status) -> Iterator[Sample]:
+    replica = status.get("replica")
+    if replica and replica["source"]:
+        yield "", {"node": status["node"], "source": replica["source"]}, len(replica["path"])
 
 
 def _last_contact_ms(member: MemberStatus) -> int | None:
-    # A new leader has had no contact with a dead one, but this node remembers it.
+    # A new leader has never had contact with a failed former leader, so fall back to this node's
+    # own last contact with that member.
     contact_ms = member.get("last_contact_ms")
     return member.get("heard_ms") if contact_ms is None else contact_ms
 
 
+def _no_samples(status: Status) -> Iterable[Sample]:
+    """Return no samples. This is the reader for metrics that are not derived from the status."""
+    return ()
+
+
 METRICS = (
-    # The cluster.
+    # Metrics for the cluster as a whole.
     Metric(
         "health",
-        _health.samples(lambda it: _one_of(Health, it["state"])),
-        "1 for the state that the cluster is in.",
+        _health.samples(lambda health: _one_of(Health, health["state"])),
+        "Health of the cluster: 1 for the current state, 0 for all other states.",
     ),
     Metric(
         "problems",
         _health.samples(_problems),
-        "The number of current problems, by code, severity and member.",
+        "Number of active problems by code, severity and member.",
     ),
     Metric(
         "tolerated_failures",
-        _health(lambda it: it["survives"]),
-        "How many more machines the cluster can lose and still accept writes.",
+        _health(lambda health: health["survives"]),
+        "Number of additional machines that the cluster can lose and still accept writes.",
     ),
     Metric(
         "last_backup_timestamp_seconds",
-        _last_backup(lambda it: it["time"]),
-        "When the last backup was made, on any machine.",
+        _last_backup(lambda backup: backup["time"]),
+        "Unix time of the most recent backup on any machine.",
     ),
     Metric(
         "last_comparison_timestamp_seconds",
-        _last_comparison(lambda it: it["time"]),
-        "When the members last compared their databases.",
+        _last_comparison(lambda comparison: comparison["time"]),
+        "Unix time of the most recent comparison of the members' databases.",
     ),
     Metric(
         "archive_lag_seconds",
-        _archive(lambda it: it["lag_s"]),
-        "How long the oldest entry that is not in the archive has waited.",
+        _archive(lambda archive: archive["lag_s"]),
+        "Age of the oldest log entry that has not been archived yet.",
     ),
     Metric(
         "archive_oldest_timestamp_seconds",
-        _archive(lambda it: it["oldest_time"]),
-        "The earliest moment in the archive.",
+        _archive(lambda archive: archive["oldest_time"]),
+        "Unix time of the earliest restore point in the archive.",
     ),
     Metric(
         "archive_complete_since_timestamp_seconds",
-        _archive(lambda it: it["complete_since"]),
-        "The moment from which the archive has no gap.",
+        _archive(lambda archive: archive["complete_since"]),
+        "Unix time since which the archive has had no gaps.",
     ),
     Metric(
         "elections_total",
-        _counts(lambda it: it["elections"]),
-        "Elections whose winner this node has heard of.",
-        "counter",
+        _counts(lambda counts: counts["elections"]),
+        "Number of completed leader elections observed by this node.",
+        kind="counter",
     ),
-    # Each member.
+    # Metrics for each member.
     Metric(
         "member_state",
-        _member.samples(lambda it: _one_of(MemberState, it["state"])),
-        "1 for the state that a member is in.",
+        _member.samples(lambda member: _one_of(MemberState, member["state"])),
+        "State of the member: 1 for the current state, 0 for all other states.",
     ),
-    Metric("member_voter", _member(lambda it: it["voter"]), "1 if a member has a vote."),
-    Metric("member_info", _member.samples(_versions), "The versions that a member runs."),
-    Metric("member_lag", _member(lambda it: it["lag"]), "Entries that a member has yet to apply."),
+    Metric("member_voter", _member(lambda member: member["voter"]), "1 if the member is a voter."),
+    Metric(
+        "member_info", _member.samples(_versions), "Software versions that the member is running."
+    ),
+    Metric(
+        "member_lag",
+        _member(lambda member: member["lag"]),
+        "Number of log entries that the member has not applied yet.",
+    ),
     Metric(
         "member_match_index",
-        _member(lambda it: it["match_index"]),
-        "Last log index known to be on a member, as its leader knows it.",
+        _member(lambda member: member["match_index"]),
+        "Highest log index known by the leader to be replicated to the member.",
     ),
     Metric(
         "member_silence_seconds",
-        _member(lambda it: _seconds(it["heard_ms"])),
-        "How long ago a member was last heard.",
+        _member(lambda member: _seconds(member["heard_ms"])),
+        "Time since the last contact with the member.",
     ),
     Metric(
         "member_round_trip_seconds",
-        _member(lambda it: _seconds(it["round_trip_ms"])),
-        "The round trip from this node to a member that answers.",
+        _member(lambda member: _seconds(member["round_trip_ms"])),
+        "Round-trip time from this node to the member, if the member is reachable.",
     ),
     Metric(
         "member_uptime_seconds",
-        _member(lambda it: it["uptime_s"]),
-        "For how long the raftnode of a member that answers has run.",
+        _member(lambda member: member["uptime_s"]),
+        "Uptime of the member's raftnode, if the member is reachable.",
     ),
     Metric(
         "member_database_bytes",
-        _member(lambda it: it["database_bytes"]),
-        "The size of a member's database.",
+        _member(lambda member: member["database_bytes"]),
+        "Size of the member's database.",
     ),
-    Metric("member_log_bytes", _member(lambda it: it["log_bytes"]), "The size of a member's log."),
+    Metric(
+        "member_log_bytes",
+        _member(lambda member: member["log_bytes"]),
+        "Size of the member's Raft log.",
+    ),
     Metric(
         "member_free_bytes",
-        _member(lambda it: it["free_bytes"]),
-        "The free space on a member's disk.",
+        _member(lambda member: member["free_bytes"]),
+        "Free space on the member's disk.",
     ),
-    # The replicas, on a member. No series has a replica's name, since there may be thousands.
-    Metric("replicas", _replicas(lambda it: it["count"]), "The replicas that follow the cluster."),
+    # Replica metrics reported by members. They are not labeled by replica, because there may be
+    # thousands of replicas.
+    Metric(
+        "replicas",
+        _replicas(lambda replicas: replicas["count"]),
+        "Number of replicas that follow the cluster.",
+    ),
     Metric(
         "replicas_behind",
-        _replicas(lambda it: it["behind"]),
-        "The replicas that are not up to date.",
+        _replicas(lambda replicas: replicas["behind"]),
+        "Number of replicas that are lagging behind.",
     ),
     Metric(
         "replicas_largest_lag",
-        _replicas(lambda it: it["lag_max"]),
-        "Entries that the slowest replica has yet to apply.",
+        _replicas(lambda replicas: replicas["lag_max"]),
+        "Number of log entries that the slowest replica has not applied yet.",
     ),
-    Metric("member_replicas", _members_replicas, "The replicas in the branch beneath a member."),
-    # This node, if it is a replica.
-    Metric("replica_depth", _source, "The steps from a member down to this replica."),
     Metric(
-        "replica_lag", _replica(lambda it: it["lag"]), "Entries that this replica has yet to apply."
+        "member_replicas",
+        _replicas_by_member,
+        "Number of replicas that follow the member, directly or through other replicas.",
     ),
-    # This node.
+    # Metrics that only replicas report.
+    Metric(
+        "replica_depth", _replica_depth, "Number of replication hops from a member to this replica."
+    ),
+    Metric(
+        "replica_lag",
+        _replica(lambda replica: replica["lag"]),
+        "Number of log entries that this replica has not applied yet.",
+    ),
+    # Metrics for this node.
     Metric(
         "ready",
-        _node(lambda it: bool(it["ready"])),
-        "1 while this node serves the group's database.",
+        _node(lambda status: bool(status["ready"])),
+        "1 if this node is ready to serve the group's database.",
     ),
-    Metric("has_leader", _node(lambda it: bool(it["leader"])), "1 while this node knows a leader."),
+    Metric(
+        "has_leader",
+        _node(lambda status: bool(status["leader"])),
+        "1 if this node currently has a leader.",
+    ),
     Metric(
         "is_leader",
-        _node(lambda it: it.get("leader") == it["node"]),
-        "1 where this node leads the group.",
+        _node(lambda status: status.get("leader") == status["node"]),
+        "1 if this node is the leader of the group.",
     ),
     Metric(
         "disk_low",
-        _node(lambda it: bool(it["disk_low"])),
-        "1 while a disk that this node writes to is nearly full, or full.",
+        _node(lambda status: bool(status["disk_low"])),
+        "1 if a disk that this node writes to is full or nearly full.",
     ),
     Metric(
         "damage",
-        _node(lambda it: bool(it["damage"])),
-        "1 while files of this node are damaged, and the node is out of service.",
+        _node(lambda status: bool(status["damage"])),
+        "1 if this node is out of service because its files are corrupt.",
     ),
     Metric(
         "healed",
-        _node(lambda it: bool(it["healed"])),
-        "1 if this raftnode has healed damaged files since it started.",
+        _node(lambda status: bool(status["healed"])),
+        "1 if this raftnode has automatically repaired corrupt files since it started.",
     ),
     Metric(
         "differs",
-        _node(lambda it: bool(it["differs"])),
-        "1 while this node's database differs from the others', and the node is out of service.",
+        _node(lambda status: bool(status["differs"])),
+        "1 if this node is out of service because its database has diverged from the other nodes.",
     ),
-    Metric("term", _node(lambda it: it["term"]), "Current term."),
+    Metric("term", _node(lambda status: status["term"]), "Current Raft term."),
     Metric(
         "commit_index",
-        _node(lambda it: it["commit_index"]),
-        "Last log index known to be committed.",
+        _node(lambda status: status["commit_index"]),
+        "Highest log index known to be committed.",
     ),
     Metric(
         "applied_index",
-        _node(lambda it: it["applied_index"]),
-        "Last log index that the local database shows.",
+        _node(lambda status: status["applied_index"]),
+        "Highest log index applied to the local database.",
     ),
-    Metric("last_index", _node(lambda it: it["last_index"]), "Last log index on this node."),
+    Metric(
+        "last_index",
+        _node(lambda status: status["last_index"]),
+        "Index of the last entry in this node's log.",
+    ),
     Metric(
         "log_first_index",
-        _node(lambda it: it["log_first_index"]),
-        "First log index that this node still has.",
+        _node(lambda status: status["log_first_index"]),
+        "Index of the oldest entry retained in this node's log.",
     ),
-    Metric("log_bytes", _node(lambda it: it["log_bytes"]), "What has been written to the log."),
+    Metric(
+        "log_bytes",
+        _node(lambda status: status["log_bytes"]),
+        "Size of the data stored in the Raft log.",
+    ),
     Metric(
         "log_disk_bytes",
-        _node(lambda it: it["log_disk_bytes"]),
-        "Size of the log on disk, with the room that is kept free for what will come.",
+        _node(lambda status: status["log_disk_bytes"]),
+        "Size of the Raft log on disk, including preallocated space.",
     ),
-    # The writes of this machine's workers.
+    # Metrics for writes by this machine's application processes.
     Metric(
         "commit_duration_seconds",
-        _counts.samples(lambda it: _histogram(it["commit_s"])),
-        "The time from a worker's proposal of a write until this machine had applied it.",
-        "histogram",
+        _counts.samples(lambda counts: _histogram(counts["commit_s"])),
+        "Time from when an application process proposes a write until this machine applies it.",
+        kind="histogram",
     ),
     Metric(
         "lock_wait_seconds",
-        _counts.samples(lambda it: _histogram(it["lock_wait_s"])),
-        "How long this machine's transactions have waited for the write lock.",
-        "histogram",
+        _counts.samples(lambda counts: _histogram(counts["lock_wait_s"])),
+        "Time that transactions on this machine spent waiting for the write lock.",
+        kind="histogram",
     ),
     Metric(
         "lock_timeouts_total",
-        _counts(lambda it: it["events"]["gave_up"]),
-        "How often this machine's transactions have waited for the write lock in vain.",
-        "counter",
+        _counts(lambda counts: counts["events"]["gave_up"]),
+        "Number of times a transaction on this machine timed out waiting for the write lock.",
+        kind="counter",
     ),
     Metric(
         "locks_lost_total",
-        _counts.samples(lambda it: _by_cause(it, "lost_")),
-        "How often this machine's transactions have yielded or lost the write lock.",
-        "counter",
+        _counts.samples(lambda counts: _by_cause(counts, "lost_")),
+        "Number of times a transaction on this machine yielded or lost the write lock.",
+        kind="counter",
     ),
     Metric(
         "conflicts_total",
-        _counts.samples(lambda it: _by_cause(it, "conflict_")),
-        "This machine's transactions that have ended with a TransactionConflict.",
-        "counter",
+        _counts.samples(lambda counts: _by_cause(counts, "conflict_")),
+        "Number of transactions on this machine that failed with a TransactionConflict.",
+        kind="counter",
     ),
-    # The locks, at the leader.
+    # Lock metrics reported by the leader.
     Metric(
         "turns_waiting",
-        _turns(lambda it: it["waiting"]),
-        "Transactions that have a lock or wait for one, at the leader.",
+        _locks(lambda locks: locks["waiting"]),
+        "Number of transactions that hold or are waiting for a lock, as reported by the leader.",
     ),
     Metric(
         "turns_held",
-        _turns(lambda it: it["held"]),
-        "Writes without a transaction that the leader keeps until a lock is free.",
+        _locks(lambda locks: locks["held"]),
+        "Number of writes outside a transaction that the leader is delaying until a lock is free.",
     ),
     Metric(
         "turns_rows",
-        _turns(lambda it: it["rows"]),
-        "Rows that transactions have locked, at the leader.",
+        _locks(lambda locks: locks["rows"]),
+        "Number of rows locked by transactions, as reported by the leader.",
     ),
     Metric(
         "turns_longest_seconds",
-        _turns(lambda it: it["longest_s"]),
-        "How long the oldest lock has been held, at the leader.",
+        _locks(lambda locks: locks["longest_s"]),
+        "Time for which the oldest lock has been held, as reported by the leader.",
     ),
     Metric(
         "turns_granted_total",
-        _turns(lambda it: it["granted"]),
-        "Locks that this node has granted as leader.",
-        "counter",
+        _locks(lambda locks: locks["granted"]),
+        "Number of locks that this node has granted as the leader.",
+        kind="counter",
     ),
     Metric(
         "turns_timed_out_total",
-        _turns(lambda it: it["timed_out"]),
-        "Locks that it has ended because they took too long or their node fell silent.",
-        "counter",
+        _locks(lambda locks: locks["timed_out"]),
+        "Number of locks that this node revoked because they were held for too long or the "
+        "holder's node stopped responding.",
+        kind="counter",
     ),
 )
 DEPRECATED = (
@@ -368,68 +417,80 @@ DEPRECATED = (
     ),
     Metric(
         "turns_longest_s",
-        _turns(lambda it: it["longest_s"]),
+        _locks(lambda locks: locks["longest_s"]),
         "Deprecated: use raftdjango_turns_longest_seconds.",
     ),
 )
-"""Released names that abbreviate their unit, which Prometheus' conventions forbid."""
+"""Metrics that are kept for backward compatibility. Their names abbreviate the unit, which
+violates the Prometheus naming conventions."""
 CERTIFICATE = Metric(
     "certificate_seconds_left",
-    lambda status: (),  # No group's status has it: see `of_certificate`.
-    "For how long this node's certificate is still valid; 0 if peers would refuse it.",
+    _no_samples,
+    "Remaining validity period of this node's TLS certificate, or 0 if peers would reject it.",
 )
 QUEUES: dict[Metric, Callable[[Queue], float]] = {
-    Metric(f"queue_{name}", lambda status: (), text): read
-    for name, read, text in (
-        ("depth", attrgetter("depth"), "Tasks of a queue that are due and have not begun."),
-        ("age_seconds", attrgetter("age_s"), "For how long the oldest of them has been due."),
-        ("aside", attrgetter("aside"), "Dead-lettered tasks of a queue."),
-    )
+    Metric(
+        "queue_depth", _no_samples, "Number of tasks in the queue that are due but not yet started."
+    ): attrgetter("depth"),
+    Metric(
+        "queue_age_seconds", _no_samples, "Time since the oldest waiting task in the queue was due."
+    ): attrgetter("age_s"),
+    Metric("queue_aside", _no_samples, "Number of dead-lettered tasks from the queue."): attrgetter(
+        "aside"
+    ),
 }
 
 
 def exposition(groups: Mapping[str, Status], *, deprecated: bool = True) -> str:
-    """Return the page of metrics. `groups` maps each group's name to its status."""
-    page = []
-    for metric in METRICS + DEPRECATED if deprecated else METRICS:
+    """Render the metrics of all groups. `groups` maps each group's name to its status."""
+    metrics = METRICS + DEPRECATED if deprecated else METRICS
+    families = []
+    for metric in metrics:
         samples = [
             (suffix, {"group": group} | labels, value)
             for group, status in groups.items()
             for suffix, labels, value in metric.read(status)
         ]
-        page.append(_family(metric, samples))
-    return "".join(page)
+        families.append(_render_family(metric, samples))
+    return "".join(families)
 
 
-def of_certificate(seconds_left: int) -> str:
-    """Return the lines for a node that speaks TLS."""
-    return _family(CERTIFICATE, [("", {}, seconds_left)])
+def render_certificate(seconds_left: int) -> str:
+    """Render the certificate metric of a node that uses TLS."""
+    return _render_family(CERTIFICATE, [("", {}, seconds_left)])
 
 
-def of_queues(groups: Mapping[str, list[Queue]]) -> str:
-    """Return the lines for the queues of Celery's broker. An empty queue has none."""
-    queues = [(group, queue) for group, each in groups.items() for queue in each]
-    return "".join(
-        _family(
-            metric, [("", {"group": group, "queue": it.name}, read(it)) for group, it in queues]
-        )
-        for metric, read in QUEUES.items()
-    )
+def render_queues(groups: Mapping[str, list[Queue]]) -> str:
+    """Render the metrics of the Celery broker's queues. Empty queues have no samples."""
+    families = []
+    for metric, read in QUEUES.items():
+        samples = [
+            ("", {"group": group, "queue": queue.name}, read(queue))
+            for group, queues in groups.items()
+            for queue in queues
+        ]
+        families.append(_render_family(metric, samples))
+    return "".join(families)
 
 
-def _family(metric: Metric, samples: Iterable[Sample]) -> str:
+def _render_family(metric: Metric, samples: Iterable[Sample]) -> str:
     name = f"raftdjango_{metric.name}"
+    # The unary plus converts True and False to 1 and 0.
     lines = "".join(
-        f"{name}{suffix}{_labels(labels)} {+value}\n"  # The sign makes 1 of True.
+        f"{name}{suffix}{_render_labels(labels)} {+value}\n"
         for suffix, labels, value in samples
         if value is not None
     )
-    return lines and f"# HELP {name} {metric.help}\n# TYPE {name} {metric.kind}\n{lines}"
+    if not lines:
+        return ""
+    return f"# HELP {name} {metric.help}\n# TYPE {name} {metric.kind}\n{lines}"
 
 
-def _labels(labels: Mapping[str, str]) -> str:
-    inside = ",".join(f'{label}="{_escape(content)}"' for label, content in labels.items())
-    return inside and f"{{{inside}}}"
+def _render_labels(labels: Mapping[str, str]) -> str:
+    if not labels:
+        return ""
+    pairs = ",".join(f'{label}="{_escape(value)}"' for label, value in labels.items())
+    return f"{{{pairs}}}"
 
 
 def _escape(value: str) -> str:

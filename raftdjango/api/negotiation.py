@@ -1,4 +1,4 @@
-"""Skips content negotiation, which would cost as much as the rest of a view."""
+"""Bypasses content negotiation, which would take as long as the rest of a view."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class SingleFormatNegotiation(BaseContentNegotiation):
-    """Chooses an endpoint's only renderer, whatever the client accepts."""
+    """Selects an endpoint's only renderer, regardless of the `Accept` header."""
 
     def select_renderer(
         self,

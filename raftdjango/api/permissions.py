@@ -1,4 +1,4 @@
-"""Decides who may read a node's status and metrics."""
+"""Access control for a node's status and metrics."""
 
 from __future__ import annotations
 
@@ -15,17 +15,20 @@ if TYPE_CHECKING:
 
 
 class IsStaffOrPeer(BasePermission):
-    """Allows peers, monitoring and staff users, or every client if the node has no secret.
+    """Allows peers, monitoring clients and staff users, or any client if the node has no secret.
 
-    A node without a secret listens on loopback only, and its `messages` endpoint trusts every
-    client there. A password for reading would protect nothing more, and developers would have to
-    create a user before they could look at the status.
+    A node without a secret listens only on the loopback interface, and its `messages` endpoint
+    already trusts every local client. Requiring a password for reads would add no protection, and
+    would force developers to create a user before they could view the status.
     """
 
-    message = "Only staff of this site, a peer, or a client with the MONITORING_TOKEN may ask this."
+    message = (
+        "This endpoint is available only to staff users, peer nodes and clients that provide the "
+        "MONITORING_TOKEN."
+    )
 
     def has_permission(self, request: Request, view: Any) -> bool:
-        """Return whether the request may read the node's status."""
+        """Return whether the client may read the node's status."""
         if not request.META[REQUEST_KEY].settings.secret:
             return True
         user = request.user

@@ -1,4 +1,4 @@
-"""The formats in which the endpoints respond."""
+"""Renderers for the response formats of the endpoints."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rest_framework.renderers import BaseRenderer
 
 
 class PlainJSONRenderer(BaseRenderer):
-    """Renders JSON, and ignores the project's `REST_FRAMEWORK` settings."""
+    """Renders JSON independently of the project's `REST_FRAMEWORK` settings."""
 
     media_type = "application/json"
     format = "json"
@@ -23,7 +23,7 @@ class PlainJSONRenderer(BaseRenderer):
 
 
 class BatchRenderer(BaseRenderer):
-    """Renders protobuf for peers. Errors are rendered as JSON."""
+    """Renders protobuf responses for peers. Errors are rendered as JSON."""
 
     media_type = "application/x-protobuf"
     format = "protobuf"
@@ -32,12 +32,12 @@ class BatchRenderer(BaseRenderer):
     def render(
         self, data: Any, accepted_media_type: str | None = None, renderer_context: Any = None
     ) -> bytes:
-        """Return bytes unchanged, and an error's dictionary as JSON."""
+        """Return `data` unchanged if it is bytes. Otherwise, encode it as a JSON error body."""
         return data if isinstance(data, bytes) else json.dumps(data).encode()
 
 
 class TextRenderer(BatchRenderer):
-    """Renders Prometheus' text format. Errors are rendered as JSON."""
+    """Renders the Prometheus text format. Errors are rendered as JSON."""
 
     media_type = "text/plain; version=0.0.4; charset=utf-8"
     format = "txt"

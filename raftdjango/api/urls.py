@@ -1,4 +1,4 @@
-"""The URLconf of the raftnode's own HTTP server. Projects do not include it in theirs."""
+"""The URLconf of the raftnode's HTTP server. Do not include it in a project's URLconf."""
 
 from __future__ import annotations
 

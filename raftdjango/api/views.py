@@ -1,7 +1,7 @@
-"""The endpoints that a raftnode's own HTTP server serves under `/raft/v1/`.
+"""The endpoints that the raftnode's HTTP server provides under `/raft/v1/`.
 
-Views run in threads, and call `Server.on_loop` for anything that the event loop owns. The project's
-middleware, sessions and `REST_FRAMEWORK` settings do not apply.
+Views run in threads, so they must use `HttpServer.on_loop` to access any state that belongs to the
+event loop. The project's middleware, sessions and `REST_FRAMEWORK` settings do not apply.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
 
 class EndpointView(APIView):
-    """The base of all endpoints. Each has one format, and reports errors as JSON."""
+    """Base class for all endpoints. Each endpoint has one format and reports errors as JSON."""
 
     authentication_classes: Sequence[type[BaseAuthentication]] = ()
     permission_classes: Sequence[type[BasePermission]] = ()
@@ -67,17 +67,17 @@ class EndpointView(APIView):
     metadata_class = None
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """Read locally, so that an operator can log in while the cluster has no majority."""
+        """Use local reads so that an operator can log in even if the cluster has no majority."""
         with local():
             return super().dispatch(request, *args, **kwargs)
 
     def perform_authentication(self, request: Request) -> None:
-        """Authenticate only on protected endpoints, so that DRF creates no anonymous user."""
+        """Authenticate only on protected endpoints, so DRF does not create an anonymous user."""
         if self.authentication_classes:
             super().perform_authentication(request)
 
     def handle_exception(self, exc: Exception) -> Response:
-        """Turn any exception into a JSON error response."""
+        """Convert any exception into a JSON error response."""
         response = error_response(exc, challenge=self.get_authenticate_header(self.request))
         response.exception = True
         if isinstance(exc, MethodNotAllowed):
@@ -86,7 +86,7 @@ class EndpointView(APIView):
 
     @property
     def default_response_headers(self) -> dict[str, str]:
-        """Omit DRF's `Allow` header, so that only authorized clients learn the allowed methods."""
+        """Omit DRF's `Allow` header so that only authorized clients see the allowed methods."""
         return {}
 
     @property
@@ -95,9 +95,9 @@ class EndpointView(APIView):
         return self.request.META[REQUEST_KEY]  # type: ignore[no-any-return]
 
     def status_by_group(self) -> dict[str, Status]:
-        """Return the status of each group of this node."""
+        """Return the status of each group on this node."""
         groups = node_of(self.request._request).groups
-        return self.server.on_loop(lambda: {name: each.status() for name, each in groups.items()})
+        return self.server.on_loop(lambda: {name: group.status() for name, group in groups.items()})
 
 
 def _sign(response: Response, transport: Transport | Source, envelope: Envelope, path: str) -> None:
@@ -115,31 +115,33 @@ def _sign(response: Response, transport: Transport | Source, envelope: Envelope,
 
 def _check_upgrade(request: Request) -> None:
     if request.headers.get("Upgrade") != PROTOCOL:
-        detail = "Something between the nodes has taken the header 'Upgrade' away."
+        detail = "The 'Upgrade' header is missing. A proxy between the nodes may have removed it."
         raise RequestRejected(HTTPStatus.UPGRADE_REQUIRED, NO_STREAM, detail)
 
 
 class SignedView(EndpointView):
-    """The base of the endpoints for peers. Both the request and the response are signed."""
+    """Base class for the endpoints that peers use. Requests and responses are both signed."""
 
     http_method_names = ["post"]
     renderer_classes = (BatchRenderer,)
     group: Group | None = None
     envelope: Envelope | None = None
-    """The fields of the request's signature. They are set once the signature is verified."""
+    """The fields of the request's signature, or None until the signature has been verified."""
 
     def verified_batch(self, request: Request, transport: Transport) -> tuple[Envelope, Batch]:
-        """Verify that a peer has signed the request, and return the signature's fields and the body."""
+        """Verify the request's signature, and return the signature's fields and the body."""
         http_request = request._request
         if request.content_type != CONTENT_TYPE:
             raise UnsupportedMediaType(request.content_type)
-        # From here on a refusal is signed too. A removed member ignores one that is unsigned.
+        # Once `envelope` is set, error responses are signed too. This is necessary because a
+        # removed member ignores an unsigned rejection.
         self.envelope = self.server.on_loop(lambda: verify(http_request, transport))
         try:
             batch = Batch.FromString(http_request.body)
         except DecodeError as error:
             raise Malformed(str(error)) from error
-        # The body may be large, and reference cycles keep the request alive for long.
+        # Release the body now. It may be large, and reference cycles keep the request object
+        # alive until the garbage collector runs.
         http_request._body = b""
         return self.envelope, batch
 
@@ -148,7 +150,7 @@ class SignedView(EndpointView):
         return SCHEME
 
     def handle_exception(self, exc: Exception) -> Response:
-        """Name the leader in the error response, and sign it if the request was signed."""
+        """Return an error response that names the leader. Sign it if the request was signed."""
         response = super().handle_exception(exc)
         if (group := self.group) is not None:
             state = group.state
@@ -163,10 +165,10 @@ class SignedView(EndpointView):
 
 
 class StreamView(SignedView):
-    """`POST <group>/messages/<lane>`: a peer asks to upgrade this connection to a stream."""
+    """`POST <group>/messages/<lane>`: upgrade a peer's connection to a message stream."""
 
     def post(self, request: Request, group: str, lane: str) -> Response:
-        """Respond with status 101, and hand the connection to the transport."""
+        """Respond with status 101 and hand the connection over to the transport."""
         self.group = find_group(request._request, group)
         transport = self.group.state.transport
         envelope, batch = self.verified_batch(request, transport)
@@ -178,40 +180,43 @@ class StreamView(SignedView):
 
 
 class EntriesView(SignedView):
-    """`POST <group>/entries`: a replica asks a member or another replica for a stream."""
+    """`POST <group>/entries`: stream entries from this member or replica to a replica."""
 
     def post(self, request: Request, group: str) -> Response:
-        """Respond with status 101, and hand the connection to the group's `Source`."""
-        source, http_request = find_served(request._request, group).source, request._request
+        """Respond with status 101 and hand the connection over to the group's `Source`."""
+        http_request = request._request
+        source = find_served(http_request, group).source
         envelope = None
         try:
-            envelope = signed = self.server.on_loop(lambda: verify(http_request, source))
+            verified = self.server.on_loop(lambda: verify(http_request, source))
+            envelope = verified
             _check_upgrade(request)
-            response: Response = Switching(PROTOCOL, lambda writer: source.accept(signed, writer))
-        except StaleBoot as stale:
-            envelope, response = stale.envelope, self.handle_exception(stale)
-        except RequestRejected as refusal:
-            response = self.handle_exception(refusal)
+            response: Response = Switching(PROTOCOL, lambda writer: source.accept(verified, writer))
+        except StaleBoot as error:
+            envelope = error.envelope
+            response = self.handle_exception(error)
+        except RequestRejected as error:
+            response = self.handle_exception(error)
         assert envelope is not None
         _sign(response, source, envelope, http_request.path)
         return response
 
 
 class CallView(SignedView):
-    """`POST <group>/<route>`: one of the calls in `node/link/calls.py`.
+    """`POST <group>/<route>`: handle a call defined in `node/link/calls.py`.
 
-    The route `messages` also takes the batches of a peer that has no stream.
+    The `messages` route also accepts batches of messages from a peer that has no stream.
     """
 
     def post(self, request: Request, group: str, route: str) -> Response:
-        """Respond with the answer. Replies to a batch go out in requests of their own."""
+        """Respond with the call's result. Replies to batched messages are sent separately."""
         self.group = find_group(request._request, group)
         state = self.group.state
         envelope, batch = self.verified_batch(request, state.transport)
-        answer = self.server.run_on_loop(
+        result = self.server.run_on_loop(
             state.transport.handle_request(state.handlers, route, envelope.sender, batch)
         )
-        response = Response(answer.SerializeToString())
+        response = Response(result.SerializeToString())
         _sign(response, state.transport, envelope, request._request.path)
         return response
 
@@ -229,7 +234,7 @@ class StatusView(EndpointView):
 
 
 class MetricsView(EndpointView):
-    """`GET metrics`: the status of every group for Prometheus."""
+    """`GET metrics`: the status of every group as Prometheus metrics."""
 
     http_method_names = ["get", "head"]
     authentication_classes = (StaffAuthentication,)
@@ -237,26 +242,26 @@ class MetricsView(EndpointView):
     renderer_classes = (TextRenderer,)
 
     def get(self, request: Request) -> Response:
-        """Respond in Prometheus' text format 0.0.4."""
+        """Respond with the metrics in version 0.0.4 of the Prometheus text format."""
         deprecated = request.query_params.get("deprecated") != "no"
         groups = self.status_by_group()
         text = metrics.exposition(groups, deprecated=deprecated)
-        ready = [group for group, status in groups.items() if status.get("ready")]
-        text += metrics.of_queues(queues_by_group(ready))
+        ready_groups = [group for group, status in groups.items() if status.get("ready")]
+        text += metrics.render_queues(queues_by_group(ready_groups))
         if (certificate := self.server.certificate) is not None:
-            self.server.on_loop(certificate.context)  # This reads a renewed certificate.
-            text += metrics.of_certificate(certificate.validity().seconds_left())
+            self.server.on_loop(certificate.context)  # Reload the certificate if it was renewed.
+            text += metrics.render_certificate(certificate.validity().seconds_left())
         return Response(text.encode())
 
 
 class HealthView(EndpointView):
-    """The base of the health checks. Anyone may ask, because load balancers have no password."""
+    """Base class for health checks, which are public because load balancers do not log in."""
 
     http_method_names = ["get", "head", "options"]
     get: Callable[..., Response]
 
     def options(self, request: HttpRequest, *args: Any, **kwargs: Any) -> Response:
-        """Respond as to GET, because HAProxy checks with OPTIONS by default."""
+        """Handle OPTIONS like GET, because HAProxy uses OPTIONS for health checks by default."""
         return self.get(request)
 
 
@@ -264,7 +269,7 @@ class LiveView(HealthView):
     """`GET health/live`: whether the process is running."""
 
     def get(self, request: Request) -> Response:
-        """Always respond with 200, because any response shows that the process is running."""
+        """Always respond with status 200, since any response proves that the process is alive."""
         return Response({"status": "ok"}, headers={PROCESS_HEADER: node_of(request._request).id})
 
 
@@ -272,25 +277,42 @@ class ReadyView(HealthView):
     """`GET health/ready`: whether this node is in service."""
 
     condition = "ready"
-    """The key of the status that must be true for every group."""
+    """The status key whose value must be true in all groups for the check to pass."""
 
     def get(self, request: Request) -> Response:
-        """Respond with 200 and perhaps a warning, or with 503 and the reason."""
+        """Respond with status 200 and an optional warning, or with status 503 and the reason."""
         groups = self.status_by_group()
-        # A new database waits for the restart of other machines, which may wait for this check.
-        served = {name: status for name, status in groups.items() if not status.get("being_added")}
-        for name, status in (served or groups).items():
+        for name, status in _groups_to_check(groups).items():
             if not status.get(self.condition):
-                detail = f"Group {name!r}: {status.get('not_ready_reason') or 'not ready'}"
-                return Response(error_body("not_ready", detail, status.get("leader")), status=503)
-        keys = "other_cluster", "disk_low"
-        warnings = [
-            reason for key in keys for status in groups.values() if (reason := status.get(key))
-        ]
-        return Response({"status": "ok", **({"warning": warnings[0]} if warnings else {})})
+                reason = status.get("not_ready_reason") or "The group is not ready."
+                body = error_body("not_ready", f"Group {name!r}: {reason}", status.get("leader"))
+                return Response(body, status=503)
+        if warning := _first_warning(groups):
+            return Response({"status": "ok", "warning": warning})
+        return Response({"status": "ok"})
 
 
 class ReadsView(ReadyView):
-    """`GET health/reads`: whether this machine may serve pages that only read."""
+    """`GET health/reads`: whether this machine may serve read-only pages."""
 
     condition = "may_serve_reads"
+
+
+def _groups_to_check(groups: dict[str, Status]) -> dict[str, Status]:
+    """Return the groups that determine the result of a health check.
+
+    A database that is being added is ignored unless there are no other databases. It cannot become
+    ready until other machines have been restarted, and a rolling restart may wait for this check
+    to pass before it restarts them.
+    """
+    established = {name: status for name, status in groups.items() if not status.get("being_added")}
+    return established or groups
+
+
+def _first_warning(groups: dict[str, Status]) -> object | None:
+    """Return the most important warning of any group, or None if there are no warnings."""
+    for key in ("other_cluster", "disk_low"):
+        for status in groups.values():
+            if warning := status.get(key):
+                return warning
+    return None

@@ -1,28 +1,30 @@
-# Prometheus' alerting rules for raftdjango. The manual's page "Monitoring" says what to do about each.
-# A cluster is the targets of one job whose name begins with "raftdjango".
+# Prometheus alerting rules for raftdjango. See "Monitoring" in the manual for how to respond to
+# each alert. The rules expect one scrape job per cluster, whose name starts with "raftdjango".
 groups:
   - name: raftdjango-cluster
     rules:
-      # A node that is cut off says "read-only" while the others go on, so the best report counts.
+      # A partitioned node reports "read-only" even though the other nodes still accept writes, so
+      # this rule uses the best state that any node reports.
       - alert: RaftdjangoNoWrites
         expr: max by (job, group) (raftdjango_health{state=~"healthy|degraded"}) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "Database {{ $labels.group }} accepts no writes."
+          summary: "Database {{ $labels.group }} is not accepting writes."
       - alert: RaftdjangoNoRaftnodeAnswers
         expr: max by (job) (up{job=~"raftdjango.*"}) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "No raftnode of {{ $labels.job }} gives its metrics."
+          summary: "None of the raftnodes in job {{ $labels.job }} can be scraped."
       - alert: RaftdjangoDegraded
         expr: max by (job, group) (raftdjango_health{state="degraded"}) == 1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "Database {{ $labels.group }} is degraded: manage.py raftctl status says why."
-      # A node that is cut off takes all others for down, so only those that know a leader count.
+          summary: "Database {{ $labels.group }} is degraded. Run 'manage.py raftctl status' for details."
+      # A partitioned node reports all other members as down, so this rule considers only nodes
+      # that have a leader.
       - alert: RaftdjangoMemberDown
         expr: >-
           max by (job, group, member) (
@@ -32,24 +34,24 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.member }} is down or out of reach."
+          summary: "{{ $labels.member }} is down or unreachable."
       - alert: RaftdjangoMemberBehind
         expr: max by (job, group, member) (raftdjango_member_state{state="behind"}) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.member }} does not keep up with database {{ $labels.group }}."
+          summary: "{{ $labels.member }} is lagging behind on database {{ $labels.group }}."
       - alert: RaftdjangoReplicasBehind
         expr: max by (job, group) (raftdjango_replicas_behind) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Replicas do not keep up with database {{ $labels.group }}."
+          summary: "Replicas are lagging behind on database {{ $labels.group }}."
       - alert: RaftdjangoFrequentElections
         expr: max by (job, group) (increase(raftdjango_elections_total[15m])) > 5
         labels: { severity: warning }
         annotations:
-          summary: "The leader of database {{ $labels.group }} keeps changing."
+          summary: "The leader of database {{ $labels.group }} is changing frequently."
       - alert: RaftdjangoBackupOld
         expr: time() - max by (job, group) (raftdjango_last_backup_timestamp_seconds) > 2 * 86400
         labels: { severity: warning }
@@ -63,34 +65,34 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} gives no metrics."
+          summary: "Metrics cannot be scraped from {{ $labels.instance }}."
       - alert: RaftdjangoNotReady
         expr: raftdjango_ready == 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not serve database {{ $labels.group }}."
+          summary: "{{ $labels.instance }} is not ready to serve database {{ $labels.group }}."
       - alert: RaftdjangoDatabaseDiffers
         expr: raftdjango_differs == 1
         labels: { severity: critical }
         annotations:
-          summary: "Database {{ $labels.group }} on {{ $labels.instance }} differs from the others."
+          summary: "Database {{ $labels.group }} on {{ $labels.instance }} has diverged from the other nodes."
       - alert: RaftdjangoFilesDamaged
         expr: raftdjango_damage == 1 or (raftdjango_healed == 1 unless raftdjango_healed offset 1h == 1)
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has damaged files, or has just healed some. Check its disk."
+          summary: "{{ $labels.instance }} has corrupt files or has recently repaired corrupt files. Check its disk."
       - alert: RaftdjangoDiskLow
         expr: raftdjango_disk_low == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "A disk of {{ $labels.instance }} is nearly full, or full."
+          summary: "A disk on {{ $labels.instance }} is full or nearly full."
       - alert: RaftdjangoCertificateExpires
         expr: raftdjango_certificate_seconds_left < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within two weeks, or is invalid."
+          summary: "The TLS certificate of {{ $labels.instance }} is invalid or expires within two weeks."
 
   - name: raftdjango-writes
     rules:
@@ -102,7 +104,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "One in ten commits to database {{ $labels.group }} takes more than half a second."
+          summary: "The 90th percentile commit latency of database {{ $labels.group }} exceeds 500 ms."
       - alert: RaftdjangoLongLockWaits
         expr: >-
           histogram_quantile(0.9,
@@ -111,15 +113,15 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "One in ten transactions waits more than a second to write to database {{ $labels.group }}."
+          summary: "The 90th percentile wait for the write lock of database {{ $labels.group }} exceeds 1 second."
       - alert: RaftdjangoLockTimeouts
         expr: sum by (job, group) (increase(raftdjango_lock_timeouts_total[10m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Transactions have waited in vain for the write lock of database {{ $labels.group }}."
+          summary: "Transactions have timed out waiting for the write lock of database {{ $labels.group }}."
       - alert: RaftdjangoManyConflicts
         expr: sum by (job, group) (rate(raftdjango_conflicts_total[5m])) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "More than six transactions a minute conflict in database {{ $labels.group }}."
+          summary: "Database {{ $labels.group }} has more than six transaction conflicts per minute."

@@ -22,7 +22,7 @@ from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.members.bootstrap import Bootstrap
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.members.healing import Healer
-from raftdjango.node.members.info_exchange import Facts
+from raftdjango.node.members.info_exchange import InfoExchange
 from raftdjango.node.members.join_requests import JoinRequests
 from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.raft.replication import Replication
@@ -85,7 +85,7 @@ class Group:
         self.rejection = Rejection(state, raft, database, retained.passed_index)
         self._healer = Healer(state, database, self.rejection)
         self.comparer = MemberComparer(state, database, self._healer, raft.proposals)
-        self._healer.is_shared = self.comparer.is_shared_by_damaged_members
+        self._healer.is_shared = self.comparer.is_corruption_shared
         self._feed: Feed | None = None
         self._archiver: Archiver | None = None
         if retained.is_from_snapshot or not state.settings.archive:
@@ -112,7 +112,7 @@ class Group:
             raft.compaction,
             raft,
             self._bootstrap,
-            Facts(state, raft),
+            InfoExchange(state, raft),
             JoinRequests(state, raft.proposals),
             MembershipChanges(state, raft),
             SplitBrainGuard(state, wants_to_join=retained.wants_to_join),

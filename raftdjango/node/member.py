@@ -162,7 +162,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         reason = join_sentences(self.closed_reason, self._closed.remedy, context.wait_reason)
         # If the disk is full, the log may be lost without a plan having been created yet.
         is_corrupt = isinstance(context.snapshot_needed, LogLost) or bool(
-            self._plan and self._plan.damage
+            self._plan and self._plan.corruption
         )
         return {
             "node": context.machine,
@@ -227,7 +227,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         if isinstance(snapshot_needed, LogLost):
             successor = Successor(context, applied, members)
             self._plan = RejoinPlan(
-                members=members, damage=snapshot_needed.reason, successor=successor
+                members=members, corruption=snapshot_needed.reason, successor=successor
             )
             self._visible_index = 0  # Without a log, the node cannot catch up after a snapshot.
             remedy = _REJOIN_NOTICE
@@ -246,7 +246,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         self, snapshot_needed: SnapshotNeeded, members: Iterable[MemberRow], corruption: str
     ) -> Plan:
         index_min = max(snapshot_needed.index_min, self._retry_index, 1)
-        return ResyncPlan(members=tuple(members), damage=corruption, index_min=index_min)
+        return ResyncPlan(members=tuple(members), corruption=corruption, index_min=index_min)
 
     async def _fetch(self, snapshot_needed: SnapshotNeeded) -> FetchedSnapshot | None:
         if self.group is not None:  # A part of the open group has requested the snapshot.
@@ -256,7 +256,7 @@ class Member(LifeCycle[FetchedSnapshot]):
             )
         plan = self._plan
         assert plan is not None
-        if plan.damage:
+        if plan.corruption:
             await self._healing_history.pause()
         snapshot = await plan.fetch(self.context)
         if snapshot is not None:
@@ -282,14 +282,16 @@ class Member(LifeCycle[FetchedSnapshot]):
     def _install(self, fetched: FetchedSnapshot) -> None:
         # Corruption may have been detected during the download. Read it before installing the
         # snapshot, which resets `context.corruption`.
-        corruption = fetched.plan.damage or self.context.corruption
+        corruption = fetched.plan.corruption or self.context.corruption
         result = install_snapshot(self.context, fetched, self._visible_index)
         if isinstance(result, TooOld):
             self._retry_index = result.index_min
             return
-        if corruption or result.kept_database:
+        if corruption or result.quarantined_database:
             self._retained.healed = self._healing_history.on_healed(
-                corruption or "The database was corrupt.", result.kept_log, result.kept_database
+                corruption or "The database was corrupt.",
+                result.quarantined_log,
+                result.quarantined_database,
             )
         self._retained.is_from_snapshot = not isinstance(fetched.plan, JoinPlan)
         self._join_request = None

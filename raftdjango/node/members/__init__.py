@@ -1,19 +1,19 @@
-"""What a member does besides running Raft: it forms or joins a cluster, and repairs its files.
+"""Cluster membership: forming or joining a cluster, and repairing a member's files.
 
-On the machine that joins or needs a snapshot:
+On a machine that joins the cluster or needs a snapshot:
 
-    bootstrap.py       forms a new cluster, or asks to join without `--join`
-    plans.py           the three ways to get a snapshot (join, rejoin, resync), and its installation
-    fetching.py        the calls to the members
-    successor.py       the new identity of a member that has lost its log
+    bootstrap.py       forms a new cluster, or joins an existing cluster without `--join`
+    plans.py           obtains a snapshot (by joining, rejoining or resyncing) and installs it
+    fetching.py        sends join requests and snapshot requests to the members
+    successor.py       creates a new identity for a member that has lost its log
 
-On the members:
+On the existing members:
 
-    admission.py       the rules for which machines are admitted, and which are turned away
-    join_requests.py   answers a request to join by those rules
-    changes.py         makes Raft's membership follow the table of members
-    facts.py           exchanges progress, addresses and format levels between members
-    versions.py        compares the machines' software versions
-    majority.py        decides from a comparison whether this database has diverged
-    healing.py         requests a snapshot when this database is corrupt
+    admission.py       defines the rules for admitting or rejecting a machine
+    join_requests.py   handles join requests according to those rules
+    changes.py         keeps the Raft membership in sync with the members table
+    info_exchange.py   exchanges replication progress, addresses and format versions
+    versions.py        compares the software versions of the machines
+    majority.py        determines from a comparison whether the local database has diverged
+    healing.py         requests a snapshot when the local database is corrupt
 """

@@ -1,51 +1,55 @@
-"""Decides which machines are admitted to a cluster, and which are turned away.
+"""Decides whether a machine is admitted to a cluster.
 
-Any member may answer a request to join. It calls `decide`, which returns the outcome of the first
-rule in `RULES` that applies. This module does no I/O: `join_requests.py` gathers the facts and
-carries out the decision. A rejected machine keeps asking, so a rule rejects it only while it applies.
+Any member may handle a join request. It calls `decide`, which returns the outcome of the first
+matching rule in `RULES`. This module performs no I/O: `join_requests.py` collects the inputs and
+carries out the decision. A rejected machine keeps retrying, so a rejection lasts only as long as
+its rule matches.
 
-No invitation is needed. A machine that knows the secret and has an unused name is admitted. Taking
-over a member's name is harder, because a silent member may only be restarting. The member must be
-silent, and the machine must also answer at the member's address, name the member's incarnation (the
-random id of its data directory), or have been announced with `raftctl add` or `raftctl replace`.
-The exception is a first member that has never run: any machine with the cluster's `NODES` may take
-its name.
+No invitation is needed. A machine that has the secret and an unused name is admitted. Taking over
+an existing member's name is harder, because an unresponsive member may only be restarting. The
+member must be unresponsive, and the machine must also respond at the member's address, present the
+member's incarnation (the random id of its data directory), or have been announced with
+`raftctl add` or `raftctl replace`. The exception is an initial member that has never run: any
+machine with the cluster's `NODES` setting may take its name.
 
-These checks turn a machine away too, outside of `RULES`. Paths begin in `raftdjango/node/`.
+The following checks outside `RULES` can also reject a machine. Paths are relative to
+`raftdjango/node/`.
 
-Before the request is sent, on the joining machine:
+On the joining machine, before the request is sent:
 
-* Its raftnode does not start if its files belong to another node or cluster, or if it has a database
-  with data but a new `DATA_DIR` (`startup_checks.py`, `../data_dir/identity.py`).
-* Its raftnode does not start if its disk is a clone: the original still runs, or the clone has new
-  addresses for all members while one still answers at its old address. This finding is stored, so
-  it outlasts the original (`guards/cloned_disks.py`).
-* It does not ask a member whose release is too old (`members/fetching.py`).
+* The raftnode refuses to start if its files belong to another node or cluster, or if it has a
+  non-empty database but a new `DATA_DIR` (`startup_checks.py`, `../data_dir/identity.py`).
+* The raftnode refuses to start on a cloned disk. A clone is detected if the original is still
+  running, or if the clone has new addresses for all members while a member still responds at its
+  old address. The result is stored, so it still applies after the original has stopped
+  (`guards/cloned_disks.py`).
+* No request is sent to a member that runs an unsupported release (`members/fetching.py`).
 
-Before `decide` is called, on the member:
+On the member, before `decide` is called:
 
-* A request must be signed with the cluster's `SECRET` or one of its fallbacks (`link/signing.py`).
+* The request must be signed with the cluster's `SECRET` or a fallback secret (`link/signing.py`).
 
 After `decide` has admitted a machine:
 
-* The join fails, and the machine asks again, if the change of members cannot be committed
+* If the membership change cannot be committed, the request fails and the machine retries
   (`members/join_requests.py`).
-* A member that has lost its log does not rejoin a different cluster (`members/fetching.py`).
+* A member that has lost its log cannot rejoin a different cluster (`members/fetching.py`).
 
-Whenever two nodes exchange Raft messages, including nodes that never ask to join, such as the
-machines that form the cluster and members that restart:
+Whenever two nodes exchange Raft messages. This also covers nodes that never send a join request,
+such as the machines that form the cluster and members that restart:
 
 * `Roster.admit` (`link/roster.py`) rejects a peer that belongs to another cluster, is not in the
-  table of members, or has a member's name but another incarnation. Unless both nodes know the
-  cluster's id, it also rejects a peer whose `NODES` differ from those that form the cluster. A
-  rejected machine that has no data then asks to join, and `RULES` decide.
+  members table, or has a member's name but a different incarnation. Unless both nodes have the
+  cluster id, it also rejects a peer whose `NODES` setting differs from the setting that forms the
+  cluster. If the rejected machine has no data, it then sends a join request, and `RULES` apply.
 * A peer whose release is older than `OLDEST_SUPPORTED` is rejected (`link/signing.py`,
   `link/old_peers.py`).
 * A clone is rejected by every node that is connected to the original (`Transport.admit_stream`).
-* Two clusters are never merged. One of them leaves service (`guards/split_brain.py`).
-* Members that have committed different entries ignore each other (`guards/lost_writes.py`).
+* Two clusters are never merged. One of them goes out of service (`guards/split_brain.py`).
+* Members that have committed conflicting entries ignore each other (`guards/lost_writes.py`).
 
-Replicas are not members. They need only the secret and a supported release, and never ask to join.
+Replicas are not members and never send a join request. They need only the secret and a supported
+release.
 """
 
 from __future__ import annotations
@@ -67,24 +71,24 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Applicant:
-    """A machine that asks to join, as its request describes it."""
+    """A machine that is requesting to join, as described by its request."""
 
     name: str
     incarnation: bytes
     url: str
     release: str
-    level: int
-    """The highest format level that the machine supports."""
+    format_version: int
+    """The highest format version that the machine supports."""
     wants_to_observe: bool
-    """Whether the machine asks to be a member without a vote."""
+    """Whether the machine wants to join as an observer, which does not vote."""
     is_self_joining: bool
     """Whether the machine has no data and was started without `--join`."""
     former_incarnation: bytes
-    """The incarnation under which the machine was a member until it lost its log, if any."""
+    """The incarnation that the machine had before it lost its log, or b"" for a new machine."""
 
     @property
     def member_id(self) -> str:
-        """The id under which Raft will know the machine."""
+        """The id that the machine will have in the Raft membership."""
         return member_id(self.name, self.incarnation)
 
     @property
@@ -95,75 +99,76 @@ class Applicant:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterView:
-    """What the answering member knows about its cluster, and about the applicant's place in it."""
+    """The responding member's view of the cluster and of the applicant's membership."""
 
     has_formed: bool
-    level: int
+    format_version: int
     has_leader: bool
     has_caught_up: bool
     """Whether this member has caught up with a leader since it started."""
     split_brain: str
-    """The problem, if this cluster has yielded to another cluster or is still checking for one."""
+    """The problem detail if this cluster has yielded to another cluster or is still checking
+    whether another cluster exists. Otherwise, an empty string."""
     has_outdated_addresses: bool
-    """Whether the table of members still has addresses from before the cluster moved."""
+    """Whether the members table still contains addresses from before the cluster was moved."""
     voter_ids: frozenset[str]
     removed_ids: frozenset[str]
     live_ids: frozenset[str]
-    """The leader, this member, and the members that the leader has heard from recently."""
+    """The ids of the leader, this member, and all members that recently contacted the leader."""
     namesake: MemberRow | None
-    """The member that has the applicant's name, if any."""
+    """The existing member with the same name as the applicant, if any."""
     is_expected: bool
-    """Whether an operator has announced the applicant, or its earlier request was committed."""
+    """Whether an operator announced the applicant or an earlier request already admitted it."""
     is_first_member: bool
-    """Whether the applicant was in `NODES` when the cluster formed, and no other incarnation has
-    been recorded under its name.
+    """Whether the applicant is an initial member: it was listed in `NODES` when the cluster
+    formed, and no other incarnation has been recorded under its name.
     """
     has_same_nodes: bool
-    """Whether the applicant's `NODES` match those of the cluster."""
+    """Whether the applicant's `NODES` setting matches the cluster's setting."""
     snapshot_index: int
-    """The index from which the leader's log can continue a first member's snapshot.
+    """The minimum snapshot index that lets an initial member catch up from the leader's log.
 
-    It is 0 if the leader still has all the entries that the member needs.
+    The value is 0 if the leader still has all the entries that the member needs.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The result of calling the address of the member whose name the applicant claims.
+    """The result of contacting the address of the member whose name the applicant claims.
 
-    An applicant that has lost its log fails the probe if another process answers there as that
-    member, because the applicant is then a clone. Any other applicant passes only if the applicant
-    itself answers at that address.
+    An applicant that has lost its log fails the probe if another process responds there as that
+    member, because the applicant must then be a clone. Any other applicant passes only if the
+    applicant itself responds at that address.
     """
 
     member: MemberRow
     failure: str | None
-    """What was found at the address, or None if the applicant has passed."""
+    """The reason why the probe failed, or None if it succeeded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """All the facts on which a request is decided."""
+    """All the inputs needed to decide on a join request."""
 
     applicant: Applicant
     cluster: ClusterView
     probe: Probe | None = None
-    """None until a decision has asked for the probe."""
+    """The result of the probe, or None if no rule has requested a probe yet."""
 
     @property
     def has_failed_probe(self) -> bool:
-        """Whether the namesake's address was probed, and the applicant did not pass."""
+        """Whether the existing member's address was probed and the probe failed."""
         return self.probe is not None and self.probe.failure is not None
 
     @property
     def is_name_in_use(self) -> bool:
-        """Whether a member that is not being removed has the applicant's name."""
+        """Whether the applicant's name belongs to a member that is not being removed."""
         namesake = self.cluster.namesake
         return namesake is not None and namesake.role is not MemberRole.LEAVING
 
     @property
     def was_name_removed(self) -> bool:
-        """Whether the last member with the applicant's name was removed, or is being removed."""
+        """Whether the last member with the applicant's name has been or is being removed."""
         if self.cluster.namesake is not None:
             return self.cluster.namesake.role is MemberRole.LEAVING
         return self.applicant.name in map(member_name, self.cluster.removed_ids)
@@ -178,7 +183,7 @@ class Case:
 
     @property
     def is_still_a_member(self) -> bool:
-        """Whether the name of a rejoining applicant belongs to its former or its new incarnation."""
+        """Whether a rejoining applicant's name belongs to its former or new incarnation."""
         namesake = self.cluster.namesake
         if namesake is None or namesake.role is MemberRole.LEAVING:
             return False
@@ -193,53 +198,54 @@ class Case:
 
     @property
     def release_error(self) -> str:
-        """The message for an applicant whose release is too old."""
+        """The error message for an applicant that runs an unsupported release."""
         return too_old("The joining machine", self.applicant.release)
 
 
 class Outcome(Enum):
-    """What the member does about a request."""
+    """The action that a member takes in response to a join request."""
 
     REJECT = auto()
     PROBE = auto()
-    """Probe the namesake's address, and then decide again with the result and fresh facts."""
+    """Probe the existing member's address, and then evaluate the rules again with the result."""
     USE_LOG = auto()
-    """The applicant is a member already, and receives the log from the leader."""
+    """The applicant is already a member and will receive the log from the leader."""
     USE_SNAPSHOT = auto()
-    """The applicant is a member already, but must download a snapshot."""
+    """The applicant is already a member but must download a snapshot."""
     ADMIT = auto()
-    """Add the applicant to the table of members, in place of its namesake if it has one."""
+    """Add the applicant to the members table, replacing any member with the same name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One row of `RULES`."""
+    """An admission rule: a condition and the outcome if the condition is met."""
 
     name: str
     applies: Callable[[Case], bool]
     outcome: Outcome
     message: str = ""
-    """A format string for the applicant's log and status. "It" means the answering member."""
+    """A format string for the message that appears in the applicant's log and status."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The outcome of a request, with the name of the rule that decided it."""
+    """The outcome of a join request, with the name of the rule that matched."""
 
     rule: str
     outcome: Outcome
     message: str
 
 
-_LEVEL_TOO_LOW = (
-    "the cluster uses format level {cluster.level}, but this machine's release of raftdjango "
-    "supports only level {applicant.level}: install the one that the members have"
+_UNSUPPORTED_FORMAT_VERSION = (
+    "The cluster uses format version {cluster.format_version}, but this machine's release of "
+    "raftdjango supports only versions up to {applicant.format_version}. Install the same release "
+    "as on the other members."
 )
 _NOT_AT_ADDRESS = (
-    "{name} is a member already, and may be merely restarting. This machine does not answer at "
-    "that member's address, {probe.member.url}: {probe.failure} If this is an additional machine, "
-    "give it its own NODE_ID and address. If {name} is permanently lost, run on a member: "
-    "manage.py raftctl replace {name}"
+    "Node {name} is already a member and may only be restarting. This machine could not be "
+    "contacted at that member's address, {probe.member.url}. {probe.failure} If this is an "
+    "additional machine, give it its own NODE_ID and address. If {name} is permanently lost, run "
+    "this command on a member: manage.py raftctl replace {name}."
 )
 
 RULES = (
@@ -249,8 +255,8 @@ RULES = (
         Outcome.REJECT,
         "{case.release_error}",
     ),
-    # A first member that starts late is a member already, so it needs no log entry, and its vote
-    # counts even before it has the data. One of these five rules always applies to it.
+    # An initial member that starts late is already a member. It needs no membership change, and its
+    # vote counts even before it has the data. One of the next five rules always matches it.
     Rule(
         "first_member_uses_log",
         lambda case: (
@@ -261,13 +267,16 @@ RULES = (
             )
         ),
         Outcome.USE_LOG,
-        "this machine is one of the first members, which get the log from the leader",
+        "This machine is one of the initial members and will receive the log from the leader.",
     ),
     Rule(
-        "first_member_level_too_low",
-        lambda case: case.cluster.is_first_member and case.applicant.level < case.cluster.level,
+        "first_member_format_version_too_low",
+        lambda case: (
+            case.cluster.is_first_member
+            and case.applicant.format_version < case.cluster.format_version
+        ),
         Outcome.REJECT,
-        _LEVEL_TOO_LOW,
+        _UNSUPPORTED_FORMAT_VERSION,
     ),
     Rule(
         "first_member_has_other_nodes",
@@ -287,12 +296,12 @@ RULES = (
         lambda case: case.cluster.is_first_member,
         Outcome.USE_SNAPSHOT,
     ),
-    # The cluster must be able to add members.
+    # The following rules check that the cluster is able to add the machine.
     Rule(
         "no_cluster",
         lambda case: not case.cluster.has_formed,
         Outcome.REJECT,
-        "there is no cluster yet: start its first nodes without --join",
+        "The cluster has not formed yet. Start its initial nodes without --join.",
     ),
     Rule(
         "split_brain",
@@ -301,78 +310,81 @@ RULES = (
         "{cluster.split_brain}",
     ),
     Rule(
-        "cluster_level_too_low",
-        lambda case: case.cluster.level < MEMBERS_FORMAT_VERSION,
+        "cluster_format_version_too_low",
+        lambda case: case.cluster.format_version < MEMBERS_FORMAT_VERSION,
         Outcome.REJECT,
-        "the cluster uses format level {cluster.level}, but joining requires level "
-        f"{MEMBERS_FORMAT_VERSION}. Install the newest release on every member, and let all of them run for "
-        "a few seconds. If a member has lost its DATA_DIR, the level cannot be raised: stop all "
-        "raftnodes, and run on one machine: manage.py raftctl recover",
+        "The cluster uses format version {cluster.format_version}, but joining requires version "
+        f"{MEMBERS_FORMAT_VERSION}. Install the latest release on every member and keep all "
+        "members running for a few seconds. If a member has lost its DATA_DIR, the format version "
+        "cannot be raised. In that case, stop all raftnodes and run this command on one machine: "
+        "manage.py raftctl recover.",
     ),
     Rule(
-        "level_too_low",
-        lambda case: case.applicant.level < case.cluster.level,
+        "format_version_too_low",
+        lambda case: case.applicant.format_version < case.cluster.format_version,
         Outcome.REJECT,
-        _LEVEL_TOO_LOW,
+        _UNSUPPORTED_FORMAT_VERSION,
     ),
-    # A new machine trusts the addresses in the table of members, which may now be another site's.
+    # A new machine trusts the addresses in the members table, but after a move the old addresses
+    # may belong to another site.
     Rule(
         "outdated_addresses",
         lambda case: case.cluster.has_outdated_addresses,
         Outcome.REJECT,
-        "the cluster has moved, and has not recorded its new addresses yet",
+        "The cluster has moved and has not recorded its new addresses yet.",
     ),
-    # An incarnation that was removed, or that has forgotten its votes, must never return.
+    # An incarnation that was removed or has lost the record of its votes must never rejoin.
     Rule(
         "incarnation_removed",
         lambda case: case.applicant.member_id in case.cluster.removed_ids,
         Outcome.REJECT,
-        "this machine was removed from the cluster as {name}. Move its DATA_DIR away, so that it "
-        "can join as a new machine",
+        "This machine ({name}) was removed from the cluster. Move its DATA_DIR elsewhere so that "
+        "it can join as a new machine.",
     ),
     Rule(
         "voter_without_log",
         lambda case: case.applicant.member_id in case.cluster.voter_ids,
         Outcome.REJECT,
-        "{name} is a voting member, but has lost its log and the record of its votes. Move its "
-        "DATA_DIR and database file away, so that it can join as a new machine",
+        "Node {name} is a voting member but has lost its log and the record of its votes. Move its "
+        "DATA_DIR and database file elsewhere so that it can join as a new machine.",
     ),
     # A running member is never replaced, even if an operator has announced a replacement.
     Rule(
         "former_incarnation_live",
         lambda case: case.is_namesake_live and case.applicant.is_rejoining,
         Outcome.REJECT,
-        "the former incarnation of {name} was active a moment ago, and this machine will be "
-        "admitted once that incarnation is silent",
+        "The previous incarnation of {name} was active very recently. This machine will be "
+        "admitted once that incarnation has stopped responding.",
     ),
     Rule(
         "namesake_live",
         lambda case: case.is_namesake_live,
         Outcome.REJECT,
-        "{name} is a member already and answers at {cluster.namesake.url}: give this machine its "
-        "own NODE_ID, or stop that member if this machine is meant to replace it",
+        "Node {name} is already a member and is running at {cluster.namesake.url}. Give this "
+        "machine its own NODE_ID, or stop that member if this machine is meant to replace it.",
     ),
-    # A member that has lost its log may replace only itself. An outdated table cannot show that.
+    # A member that has lost its log may replace only its own former incarnation. Verifying this
+    # requires an up-to-date members table.
     Rule(
         "rejoin_not_caught_up",
         lambda case: case.applicant.is_rejoining and not case.cluster.has_caught_up,
         Outcome.REJECT,
-        "it has not heard from a leader since it started",
+        "The contacted member has not caught up with a leader since it started.",
     ),
     Rule(
         "rejoin_no_longer_member",
         lambda case: case.applicant.is_rejoining and not case.is_still_a_member,
         Outcome.REJECT,
-        "{name} was removed, or another machine has taken its place. " + JOIN_AGAIN,
+        "Node {name} was removed from the cluster or replaced by another machine. " + JOIN_AGAIN,
     ),
-    # An outdated table of members might not have the name, or might have a former address.
+    # An outdated members table could be missing the name or could list an old address for it.
     Rule(
         "unannounced_without_leader",
         lambda case: (
             case.is_unannounced and not (case.cluster.has_caught_up and case.cluster.has_leader)
         ),
         Outcome.REJECT,
-        "it has no leader",
+        "The contacted member has no leader or has not caught up with the leader yet.",
     ),
     Rule(
         "self_join_after_removal",
@@ -380,10 +392,11 @@ RULES = (
             case.is_unannounced and case.applicant.is_self_joining and case.was_name_removed
         ),
         Outcome.REJECT,
-        "{name} was removed from the cluster, so it does not join automatically. Start it with "
-        "--join, or run on a member: manage.py raftctl add {name} {applicant.url}",
+        "Node {name} was removed from the cluster, so it cannot join automatically. Start it with "
+        "--join, or run this command on a member: manage.py raftctl add {name} {applicant.url}",
     ),
-    # The name belongs to a silent member. Unless the applicant is expected, the address decides.
+    # If the name belongs to an unresponsive member and the applicant is not expected, probe the
+    # member's address to find out which machine is running there.
     Rule(
         "name_in_use",
         lambda case: case.is_name_in_use and not case.cluster.is_expected and case.probe is None,
@@ -393,13 +406,14 @@ RULES = (
         "namesake_changed",
         lambda case: case.probe is not None and case.probe.member != case.cluster.namesake,
         Outcome.REJECT,
-        "the member {name} changed while the request was being checked",
+        "The membership of {name} changed while the join request was being checked.",
     ),
     Rule(
         "rejoin_by_clone",
         lambda case: case.has_failed_probe and case.applicant.is_rejoining,
         Outcome.REJECT,
-        "this machine is a copy of {name}, which runs at {probe.member.url}. " + CLONE_ADVICE,
+        "This machine is a clone of {name}, which is running at {probe.member.url}. "
+        + CLONE_ADVICE,
     ),
     Rule(
         "not_at_address",
@@ -412,7 +426,7 @@ RULES = (
 
 
 def decide(case: Case) -> Decision:
-    """Return the decision of the first rule that applies."""
+    """Return the decision of the first matching rule."""
     rule = next(rule for rule in RULES if rule.applies(case))
     message = rule.message.format(
         case=case,
@@ -425,10 +439,10 @@ def decide(case: Case) -> Decision:
 
 
 def role_for(applicant: Applicant, namesake: MemberRow | None) -> MemberRole:
-    """Return the role with which an admitted machine is entered in the table of members.
+    """Return the role to record in the members table for an admitted machine.
 
-    A rejoining machine keeps its role, and the replacement of an observer is an observer.
-    `UNCHANGED` makes a new member a voter, and keeps the role of a machine that asks a second time.
+    A rejoining machine keeps its role, and a machine that replaces an observer becomes an observer.
+    `UNCHANGED` makes a new member a voter, but preserves the role if the request is a retry.
     """
     if namesake is not None and (applicant.is_rejoining or namesake.role is MemberRole.OBSERVER):
         return namesake.role

@@ -1,10 +1,11 @@
-"""Forms a new cluster, or asks to join if a cluster exists already.
+"""Forms a new cluster, or requests to join if a cluster already exists.
 
-The first leader proposes the cluster's id, and then binds each member to its incarnation.
+The first leader proposes the cluster id and then binds each member to its incarnation.
 
-The decisions are made in `link/roster.py`. This module keeps it informed of what log and database
-contain, and proposes the commands that it asks for. No proposal of a worker is accepted until the
-cluster has an id, so until then the log contains only these commands.
+The decisions are made by the roster (`link/roster.py`). This module passes the relevant contents of
+the log and the database to the roster, and proposes the commands that the roster returns. Proposals
+from application processes are not accepted until the cluster has an id, so the log contains no
+other commands before that point.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from raftdjango.entries import (
 from raftdjango.node.context import Component
 from raftdjango.node.errors import StartupError
 from raftdjango.node.members.fetching import Admitted, Fetcher
-from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.problems import Blocks, Kind, join_sentences
 from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import Join
 
@@ -42,69 +43,80 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 UNFORMED_LOG_ENTRIES_MAX = 10_000
-"""The most entries that a start searches for a cluster id that is logged but not yet applied."""
+"""Maximum number of log entries to search at startup for a cluster id that is not applied yet."""
 POLL_S = 0.1
-BEING_ADDED = "the database is new, and waits until most raftnodes have been restarted with it"
 
 
 class Bootstrap(Component):
-    """Makes this node a member of one group, and stops the raftnode if it is removed."""
+    """Makes this node a member of one group, and stops the raftnode if the node is removed."""
 
     def __init__(self, state: GroupState, raft: Replication) -> None:
-        self._state, self._raft, self._roster = state, raft, state.roster
-        self._logged: dict[int, bytes] = {}
-        """The cluster ids in this node's log, by index. It is emptied when one of them is applied.
-        """
-        self._is_new = False
-        """Whether this node has seen that no majority had the database, and was not ready since."""
-        self._logged_refusal = ""
+        self._state = state
+        self._raft = raft
+        self._roster = state.roster
+        self._logged_cluster_ids: dict[int, bytes] = {}
+        """The cluster ids in this node's log, keyed by log index. Cleared once an id is applied."""
+        self._is_being_added = False
+        """Whether the database is being added to an existing site. This is set when fewer than a
+        majority of nodes have the database in their settings, and cleared once it is ready."""
+        self._logged_wait_reason = ""
         self._load()
-        roster, watch = state.roster, state.problems.watch
-        watch(Kind.EVICTED, lambda: roster.eviction_reason)
-        watch(
+        roster = state.roster
+        problems = state.problems
+        problems.watch(Kind.EVICTED, lambda: roster.eviction_reason)
+        problems.watch(
             Kind.LEFT_OUT,
             lambda: roster.outside_cluster_message if roster.is_outside_cluster else "",
         )
-        watch(
-            Kind.BEING_ADDED, lambda: BEING_ADDED if self._is_new and not state.cluster_id else ""
-        )
-        watch(Kind.NOT_FORMED, lambda: "" if state.cluster_id else "the cluster has not formed yet")
+        problems.watch(Kind.BEING_ADDED, self._describe_being_added)
+        problems.watch(Kind.NOT_FORMED, self._describe_not_formed)
 
     async def run(self) -> None:
         await asyncio.gather(
-            self._form(), self._join_if_left_out(), run_periodically(1.0, self._check_place)
+            self._form_cluster(),
+            self._join_existing_cluster(),
+            run_periodically(1.0, self._check_membership),
         )
 
     def status(self) -> Status:
-        """A node that cannot serve a new database lacks no data, unless it has a graver problem."""
-        first = self._is_new and self._state.problems.first(Blocks.READINESS)
-        is_graver = first and first.kind.value < Kind.BEING_ADDED.value
-        return {"being_added": self._is_new and not self._state.is_read_only and not is_graver}
+        """Report whether the database is unavailable only because it is still being added.
+
+        Health checks ignore such a database, so a more severe problem clears the flag.
+        """
+        if not self._is_being_added:
+            return {"being_added": False}
+        problem = self._state.problems.first(Blocks.READINESS)
+        has_severe_problem = problem is not None and problem.kind.value < Kind.BEING_ADDED.value
+        return {"being_added": not self._state.is_read_only and not has_severe_problem}
 
     def lead(self) -> None:
-        """As the leader, propose the cluster's id or the bindings that are still missing."""
-        state, proposals = self._state, self._raft.proposals
+        """If this node is the leader, propose the cluster id or any missing incarnations."""
+        state = self._state
+        proposals = self._raft.proposals
         if state.role is not Role.LEADER or state.stopping:
             return
         if (command := self._roster.form_command()) is not None:
             proposals.submit_internal(command)
-        for node_id, incarnation in self._roster.unbound() if state.cluster_id else ():
-            proposals.submit_internal(BindIncarnation(node_id, incarnation))
+        if state.cluster_id:
+            for node_id, incarnation in self._roster.unbound():
+                proposals.submit_internal(BindIncarnation(node_id, incarnation))
 
     def on_persist(self, entries: Iterable[Entry]) -> None:
         """Look for a cluster id in entries that are about to be written to this node's log."""
         if self._state.cluster_id:
             return
+        cluster_ids = self._logged_cluster_ids
         for entry in entries:
-            for index in [index for index in self._logged if index >= entry.index]:
-                del self._logged[index]
+            overwritten_indexes = [index for index in cluster_ids if index >= entry.index]
+            for index in overwritten_indexes:
+                del cluster_ids[index]
             if entry.kind is EntryKind.COMMAND and (cluster_id := _cluster_id_in(entry.data)):
-                self._logged[entry.index] = cluster_id
-        first = min(self._logged, default=0)
-        self._roster.set_logged_cluster(self._logged.get(first, b""))
+                cluster_ids[entry.index] = cluster_id
+        first_index = min(cluster_ids, default=0)
+        self._roster.set_logged_cluster(cluster_ids.get(first_index, b""))
 
     def on_members(self, cluster_id: bytes, members: Sequence[MemberRow], index: int) -> None:
-        """Take the cluster id and the members that the database has as of entry `index`."""
+        """Record the cluster id and the members that the database contains at log index `index`."""
         state = self._state
         if not cluster_id:
             return
@@ -113,7 +125,7 @@ class Bootstrap(Component):
             self._roster.set_cluster(
                 cluster_id, {member_name(row.node_id): row.url for row in rows}
             )
-            self._logged.clear()
+            self._logged_cluster_ids.clear()
             state.cluster_id = cluster_id
             state.opened.save_cluster_id(cluster_id)
             self._raft.proposals.open()
@@ -121,36 +133,51 @@ class Bootstrap(Component):
         self._roster.set_members(members, index)
         state.transport.on_members()
 
+    def _describe_being_added(self) -> str:
+        if self._is_being_added and not self._state.cluster_id:
+            return (
+                "The database is new and will become available once a majority of the raftnodes "
+                "have been restarted with it in their settings."
+            )
+        return ""
+
+    def _describe_not_formed(self) -> str:
+        return "" if self._state.cluster_id else "The cluster has not formed yet."
+
     def _load(self) -> None:
-        """Take the cluster id and the members from the database, or else the id from the log."""
-        opened, log = self._state.opened, self._state.opened.store
+        """Load the cluster id and the members from the database, or search the log for the id."""
+        opened = self._state.opened
+        log = opened.store
         self.on_members(
             opened.applier.state.cluster_id or b"", opened.members, self._state.applied_index
         )
-        first, last = (
-            log.first_index,
-            min(log.last_index, log.first_index + UNFORMED_LOG_ENTRIES_MAX),
-        )
-        while first <= last and not self._state.cluster_id:
-            self.on_persist(entries := log.entries(first, last, 1 << 20))
-            first = entries[-1].index + 1
+        next_index = log.first_index
+        last_index = min(log.last_index, log.first_index + UNFORMED_LOG_ENTRIES_MAX)
+        while next_index <= last_index and not self._state.cluster_id:
+            entries = log.entries(next_index, last_index, 1 << 20)
+            self.on_persist(entries)
+            next_index = entries[-1].index + 1
 
-    async def _form(self) -> None:
-        state, nodes = self._state, len(self._roster.nodes)
-        while self._is_new or not self._roster.is_bound or self._roster.never_seen:
+    async def _form_cluster(self) -> None:
+        state = self._state
+        roster = self._roster
+        node_count = len(roster.nodes)
+        while self._is_being_added or not roster.is_bound or roster.never_seen:
             self.lead()
-            me = self._roster.identity
-            if me.cluster or me.logged:
-                # The database stays new until it is ready. The rolling restart that adds it may
-                # take down another peer first, and cause an election.
-                self._is_new &= bool(state.problems.blocking(Blocks.READINESS))
-            else:
-                self._is_new |= nodes - state.transport.count_without_group() < majority(nodes)
+            identity = roster.identity
+            if identity.cluster or identity.logged:
+                # Keep the flag until the database is ready, because the rolling restart that adds
+                # the database may take down another peer first and cause an election.
+                if not state.problems.blocking(Blocks.READINESS):
+                    self._is_being_added = False
+            elif node_count - state.transport.count_without_group() < majority(node_count):
+                self._is_being_added = True
             await asyncio.sleep(POLL_S)
 
-    async def _join_if_left_out(self) -> None:
-        """Ask to join while this node has no data and other nodes have formed a cluster."""
-        state, roster = self._state, self._roster
+    async def _join_existing_cluster(self) -> None:
+        """Request to join while this node has no data and other nodes have formed a cluster."""
+        state = self._state
+        roster = self._roster
         fetcher = None
         request = Join(url=state.settings.url, process=state.process.id, is_empty=True)
         while not state.cluster_id:
@@ -158,30 +185,34 @@ class Bootstrap(Component):
             if not roster.is_outside_cluster:
                 continue
             try:
-                fetcher = fetcher or Fetcher(state, roster.members.values())
-                result = await fetcher.ask_to_join(request)
+                if fetcher is None:
+                    fetcher = Fetcher(state, roster.members.values())
+                result = await fetcher.try_join(request)
                 if isinstance(result, Admitted):
-                    state.request_snapshot("it has joined the cluster", result.index)
+                    state.request_snapshot(
+                        "The node has joined the cluster and needs a snapshot.", result.index
+                    )
                     return
             except (OSError, StartupError) as error:
-                logger.warning("Group %s cannot ask to join the cluster: %s", state.name, error)
-                state.reopen()  # The next opening reports what is wrong with the files.
+                logger.warning("Group %s could not send a join request: %s", state.name, error)
+                state.reopen()  # Reopening the group diagnoses any problem with its files.
         state.wait_reason = ""
 
-    def _check_place(self) -> None:
-        state, roster = self._state, self._roster
-        # A machine that waits to replace a removed member gets the messages for that member, so it
-        # must not believe its core that it was removed itself.
+    def _check_membership(self) -> None:
+        """Stop the raftnode if this node was removed, or log why it has not been admitted yet."""
+        state = self._state
+        roster = self._roster
+        # A machine that is waiting to replace a removed member receives the Raft messages that are
+        # addressed to that member. Its Raft core may then wrongly report that it was removed.
         if not roster.is_outside_cluster:
             if state.core.removed:
                 state.process.fail(roster.removed)
-        elif state.wait_reason != self._logged_refusal:
-            self._logged_refusal = state.wait_reason
+        elif state.wait_reason != self._logged_wait_reason:
+            self._logged_wait_reason = state.wait_reason
             logger.warning(
-                "Group %s: %s%s.",
+                "Group %s: %s",
                 state.name,
-                roster.outside_cluster_message.rstrip("."),
-                state.wait_reason,
+                join_sentences(roster.outside_cluster_message, state.wait_reason),
             )
 
 

@@ -1,9 +1,10 @@
-"""Makes Raft's membership follow the replicated table of members.
+"""Keeps the Raft membership in sync with the replicated members table.
 
-Joining machines (`join_requests.py`) and operators change that table with ordinary log entries
-(`ChangeMember`). About once a second, the leader compares the table with Raft's membership and makes
-one change. A new machine receives the log as a learner, and becomes a voter when it has caught up. A
-leaving voter is removed as soon as the other voters form a majority without it.
+Join requests (`join_requests.py`) and operators modify that table through ordinary log entries
+(`ChangeMember`). About once per second, the leader compares the table with the Raft membership and
+makes at most one change. A new machine receives the log as a learner and is promoted to a voter
+once it has caught up. A voter that is leaving is removed as soon as the other voters can form a
+majority without it.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ logger = logging.getLogger("raftdjango.node")
 
 
 def silence_limit_ms(settings: Settings) -> int:
-    """Return for how long a member must be silent before it counts as absent."""
+    """Return the time without contact after which a member is considered absent."""
     return 2 * settings.election_timeout_ms
 
 
@@ -46,14 +47,14 @@ class MembershipChanges(Component):
         self._roster = state.roster
         self._raft = raft
         self._proposals = raft.proposals
-        self._promoted = ""
-        """The member whose promotion this leader has begun, and not yet reported as done."""
+        self._pending_promotion: str | None = None
+        """The id of the member being promoted, until the completed promotion has been logged."""
 
     async def run(self) -> None:
-        await run_periodically(1.0, self._lead)
+        await run_periodically(1.0, self._reconcile)
 
-    def _lead(self) -> None:
-        """As the leader, make the next change that the table of members asks for, if any."""
+    def _reconcile(self) -> None:
+        """If this node is the leader, make the next change that the members table requires."""
         state = self._state
         if (
             state.role is not Role.LEADER
@@ -64,52 +65,71 @@ class MembershipChanges(Component):
         status = self._core.status(monotonic_ms())
         if status.membership_pending or status.transferring or not self._roster.is_bound:
             return
-        promoted, self._promoted = self._promoted, ""
-        if promoted in status.membership.voters:
-            logger.info("The change is done: node %s is a voting member.", member_name(promoted))
+        self._log_completed_promotion(status)
         for change in self._needed_changes(status):
-            try:
-                self._core.change_membership([change], monotonic_ms())
-            except (ChangeRefused, NotLeader) as refusal:
-                # Most often the reason is a learner that has not caught up yet.
-                logger.debug("%s was refused: %s", change, refusal)
-                continue
-            self._raft.loop.touch()
-            logger.info("The members change: %s %s", type(change).__name__, change.id)
-            self._promoted = change.id if isinstance(change, Promote) else ""
-            return
+            if self._try_change(change):
+                return
+
+    def _log_completed_promotion(self, status: Status) -> None:
+        member_id = self._pending_promotion
+        self._pending_promotion = None
+        if member_id is not None and member_id in status.membership.voters:
+            logger.info("Node %s is now a voting member.", member_name(member_id))
+
+    def _try_change(self, change: Change) -> bool:
+        """Start a membership change and return whether the Raft core accepted it."""
+        try:
+            self._core.change_membership([change], monotonic_ms())
+        except (ChangeRefused, NotLeader) as error:
+            # The most common cause is a learner that has not caught up yet.
+            logger.debug("Membership change %s was rejected: %s", change, error)
+            return False
+        self._raft.loop.touch()
+        logger.info("Starting a membership change: %s %s.", type(change).__name__, change.id)
+        self._pending_promotion = change.id if isinstance(change, Promote) else None
+        return True
 
     def _needed_changes(self, status: Status) -> Iterator[Change]:
-        voters, learners = status.membership.voters, status.membership.learners
+        """Yield the changes that would bring the Raft membership in line with the members table.
+
+        As a side effect, propose deleting the row of any member that Raft has already removed.
+        """
+        membership = status.membership
         for row in self._roster.rows.values():
-            name = row.node_id
+            member_id = row.node_id
             if row.role is MemberRole.LEAVING:
-                if name not in status.membership.members:
-                    self._proposals.submit_internal(ChangeMember(name, role=MemberRole.GONE))
-                elif name in learners or self._can_spare(status, name):
-                    yield Remove(name)
-            elif row.role is MemberRole.EXPECTED:
-                continue
-            elif name not in status.membership.members:
-                yield AddLearner(name)
-            elif row.role is MemberRole.OBSERVER and name in voters:
-                if self._can_spare(status, name):
-                    yield Demote(name)
-            elif row.role is MemberRole.VOTER and name in learners:
-                yield Promote(name)
+                if member_id not in membership.members:
+                    self._proposals.submit_internal(ChangeMember(member_id, role=MemberRole.GONE))
+                elif member_id in membership.learners or self._can_spare(status, member_id):
+                    yield Remove(member_id)
+            elif row.role is not MemberRole.EXPECTED:
+                change = self._change_for_role(status, member_id, row.role)
+                if change is not None:
+                    yield change
+
+    def _change_for_role(self, status: Status, member_id: str, role: MemberRole) -> Change | None:
+        """Return the next change toward a member's role, or None if none is needed or possible."""
+        membership = status.membership
+        if member_id not in membership.members:
+            return AddLearner(member_id)
+        if role is MemberRole.OBSERVER and member_id in membership.voters:
+            return Demote(member_id) if self._can_spare(status, member_id) else None
+        if role is MemberRole.VOTER and member_id in membership.learners:
+            return Promote(member_id)
+        return None
 
     def _can_spare(self, status: Status, voter: str) -> bool:
-        """Return whether the other voters that are responding form a majority without `voter`.
+        """Return whether the responsive voters would still form a majority without `voter`.
 
-        A voter counts only if it has stored the entry that requests the change, because it may have
-        crashed just before that entry.
+        A voter counts only if it has stored the entry that requests the change. Recent contact is
+        not enough, because the voter may have crashed just before that entry was sent.
         """
-        others = [member for member in status.members if member.voter and member.id != voter]
-        heard = [
+        other_voters = [member for member in status.members if member.voter and member.id != voter]
+        responsive_voters = [
             member
-            for member in others
+            for member in other_voters
             if member.last_contact_ms is not None
             and member.last_contact_ms < silence_limit_ms(self._state.settings)
             and member.match_index >= self._roster.rows_index
         ]
-        return bool(others) and len(heard) >= majority(len(others))
+        return bool(other_voters) and len(responsive_voters) >= majority(len(other_voters))

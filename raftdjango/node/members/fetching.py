@@ -1,7 +1,7 @@
-"""Calls the members to request admission to the cluster, and to download a snapshot.
+"""Sends join requests to the members of a cluster and downloads snapshots from them.
 
-`plans.py` decides which of the two a machine needs. `admission.py` has the rules by which the members
-answer a request to join.
+`plans.py` determines which of these steps a machine needs. The rules that members apply to a join
+request are in `admission.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from raftdjango.node.link.calls import NEED_NOT_JOIN, GetSnapshot, JoinCluster
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NOT_MEMBER_CODES, removed
-from raftdjango.node.members.versions import differences, versions
+from raftdjango.node.members.versions import version_warnings, versions
+from raftdjango.node.problems import join_sentences, with_reason
 from raftdjango.node.tasks import offload, wait_until
 from raftdjango.wire.peer_pb2 import ClusterInfo, Join
 from raftdjango.wire.releases import too_old
@@ -49,13 +50,14 @@ logger = logging.getLogger("raftdjango.node")
 T = TypeVar("T")
 
 RESPONSE_TIMEOUT_S = 10.0
-ASK_AGAIN_S = 0.5
-"""The pause between two rounds over all members."""
+RETRY_DELAY_S = 0.5
+"""Delay before trying again after a request has failed on every member."""
+_WRONG_CLUSTER = "That node belongs to a different cluster."
 
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """This machine is a member, and needs a snapshot."""
+    """This machine is now a member and needs a snapshot."""
 
     index: int
     """The log index that the snapshot must include."""
@@ -63,23 +65,24 @@ class Admitted:
 
 @dataclass(frozen=True, slots=True)
 class AlreadyMember:
-    """This machine is one of the first members, and receives the log from the leader."""
+    """This machine is one of the initial members and will receive the log from the leader."""
 
 
 @dataclass(frozen=True, slots=True)
 class NotAdmitted:
-    """Every member has rejected the request or is unreachable. `context.wait_reason` has the reasons."""
+    """Every member rejected the request or was unreachable. See `context.wait_reason`."""
 
 
 class Fetcher:
-    """Calls the members in turn, and reports their errors in `context.wait_reason`."""
+    """Sends requests to each member in turn and reports the errors in `context.wait_reason`."""
 
     def __init__(
         self, context: Context, members: Iterable[MemberRow], identity_dir: Path | None = None
     ) -> None:
-        """The nodes in `NODES` are called first, and then `members`, which may have joined later.
+        """Prepare to contact the nodes in `NODES`, followed by any other nodes in `members`.
 
-        `identity_dir` holds the identity under which to call. The default is the group's directory.
+        `identity_dir` contains the identity to use for the requests. It defaults to the group's
+        directory.
         """
         self._context = context
         self._identity_dir = identity_dir or context.directory
@@ -93,83 +96,96 @@ class Fetcher:
         self._urls.pop(context.machine, None)
         self._download = Download(context)
         self._was_admitted_before = False
-        """Whether an earlier run of this raftnode was admitted already."""
+        """Whether this machine was already admitted before the raftnode last restarted."""
         self._errors: dict[str, str] = {}
-        """The last error of each member."""
+        """The most recent error from each member."""
         self._logged_errors: dict[tuple[str, str], str] = {}
-        """The last error that was logged, by member and URL."""
+        """The most recently logged error, keyed by member name and URL."""
 
     async def join(self, request: Join) -> Admitted | AlreadyMember:
-        """Ask to join until a member accepts the request."""
+        """Repeat the join request until a member accepts it."""
         if not request.replaces and not request.is_empty:
             logger.info(
-                "Asking %s to admit this machine to the cluster. If there is no cluster yet, "
-                "start its first nodes without --join.",
+                "Requesting to join the cluster through %s. If the cluster does not exist yet, "
+                "start its initial nodes without --join.",
                 ", ".join(self._urls),
             )
         while True:
-            result = await self.ask_to_join(request)
+            result = await self.try_join(request)
             if not isinstance(result, NotAdmitted):
                 return result
-            await asyncio.sleep(ASK_AGAIN_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
-    async def ask_to_join(self, request: Join) -> Admitted | AlreadyMember | NotAdmitted:
-        """Ask each member once, until one of them accepts the request."""
+    async def try_join(self, request: Join) -> Admitted | AlreadyMember | NotAdmitted:
+        """Send the join request once to each member, stopping at the first that accepts it."""
         complete_request = Join(versions=versions(), format_version=FORMAT_VERSION)
         complete_request.MergeFrom(request)
-        # `Bootstrap` logs the errors of a machine that was started without `--join`.
-        subject = None if request.is_empty else "a place"
-        result = await self._ask_each(partial(self._join_through, complete_request), subject)
+        # If the machine was started without `--join`, `Bootstrap` logs the errors instead.
+        failure_message = None if request.is_empty else "Could not join the cluster through {name}."
+        result = await self._try_members(
+            partial(self._join_through, complete_request), failure_message
+        )
         return NotAdmitted() if result is None else result
 
     async def fetch(self, index_min: int) -> tuple[SnapshotMeta, bytes]:
-        """Download a snapshot as of `index_min` or later. Return its metadata and encoded history."""
+        """Download a snapshot taken at `index_min` or later.
+
+        Return the snapshot's metadata and its encoded history.
+        """
         download = partial(self._download_from, index_min)
-        while (result := await self._ask_each(download, "a copy of the database")) is None:
-            await asyncio.sleep(ASK_AGAIN_S)
+        failure_message = "Could not download a snapshot from {name}."
+        while (result := await self._try_members(download, failure_message)) is None:
+            await asyncio.sleep(RETRY_DELAY_S)
         return result
 
-    async def _ask_each(
-        self, ask: Callable[[str, Remote], Awaitable[T]], subject: str | None
+    async def _try_members(
+        self, send_request: Callable[[str, Remote], Awaitable[T]], failure_message: str | None
     ) -> T | None:
-        """Return the result of the first member for which `ask` succeeds, or None if all fail.
+        """Call `send_request` for each member and return the first result, or None if all fail.
 
-        `subject` names what is requested in the log. Without it, errors are not logged.
+        `failure_message` is logged before each new error, with `{name}` replaced by the member's
+        name. If it is None, errors are not logged.
         """
         for name, urls in list(self._urls.items()):
             try:
                 with self._caller.at(name, urls, RESPONSE_TIMEOUT_S) as member:
-                    result = await ask(name, member)
+                    result = await send_request(name, member)
             except (CallFailed, CorruptedInTransit, SnapshotUnconfirmed, Malformed) as error:
                 reason = str(error)
             except OSError as error:
                 if not is_full(error, self._context.directory):
                     raise
-                reason = "this machine's disk is full"  # The next attempt waits for free space.
+                # The next attempt waits until enough disk space is available.
+                reason = "This machine's disk is full."
             else:
-                # The member that has admitted this machine is the first to apply that entry.
-                self._ask_first(name)
+                # Prefer this member for the download. If it has just admitted this machine, it is
+                # known to have applied the entry that the snapshot must include.
+                self._prefer_member(name)
                 return result
-            if subject and self._logged_errors.get((name, urls[0])) != reason:
+            if failure_message and self._logged_errors.get((name, urls[0])) != reason:
                 self._logged_errors[name, urls[0]] = reason
-                logger.warning("%s does not give this machine %s: %s", name, subject, reason)
-            # Another machine with that name may have answered, so try the next address next time.
+                logger.warning("%s", with_reason(failure_message.format(name=name), reason))
+            # Rotate the addresses, because a different machine with the same name may have
+            # responded at this address.
             urls.append(urls.pop(0))
             self._report_error(name, reason)
         return None
 
-    def _ask_first(self, name: str) -> None:
+    def _prefer_member(self, name: str) -> None:
+        """Move a member to the front of the order in which the members are tried."""
         self._urls = {name: self._urls[name]} | self._urls
 
     def _report_error(self, name: str, reason: str) -> None:
+        """Add a member's error to `wait_reason`, grouping members that have the same error."""
         self._errors[name] = reason
         names_by_error: dict[str, list[str]] = {}
         for member, error in self._errors.items():
             names_by_error.setdefault(error.rstrip("."), []).append(member)
-        summary = "; ".join(
-            f"{', '.join(names)}: {error}" for error, names in names_by_error.items()
-        )
-        self._context.wait_reason = f", and waits ({summary})"
+        failures = [
+            with_reason(f"The last request to {', '.join(names)} failed.", error)
+            for error, names in names_by_error.items()
+        ]
+        self._context.wait_reason = join_sentences(*failures)
         self._context.download_progress = None
 
     def _clear_errors(self) -> None:
@@ -179,44 +195,57 @@ class Fetcher:
     async def _join_through(
         self, request: Join, name: str, member: Remote
     ) -> Admitted | AlreadyMember:
-        """Send the request to one member, and store the cluster's id. Raise `CallFailed` if rejected."""
-        context = self._context
-        # Check the release first, so that an old cluster does not add a member that it cannot use.
+        """Send the join request to one member and store the cluster id if it is accepted.
+
+        Raise `CallFailed` if the request is rejected.
+        """
+        # Check the member's release first. Otherwise, a cluster that runs an unsupported release
+        # would add a member that it cannot communicate with.
         if await member.exchange_cluster_info(ClusterInfo()) is None:
             raise CallFailed("old_release", too_old("That node"))
         try:
-            answer = await member.call(JoinCluster(request))
+            response = await member.call(JoinCluster(request))
         except CallFailed as error:
             if error.code == NEED_NOT_JOIN and error.sender is not None and not request.replaces:
                 self._report_error(name, error.detail)
                 return AlreadyMember()
             raise
+        await self._store_cluster_id(member, is_rejoining=bool(request.replaces))
+        self._clear_errors()
+        logger.info("%s has admitted this machine to the cluster. Downloading a snapshot.", name)
+        for warning in version_warnings(name, response.versions):
+            logger.warning("%s", warning)
+        return Admitted(response.index)
+
+    async def _store_cluster_id(self, member: Remote, *, is_rejoining: bool) -> None:
+        """Save the cluster id of the member that admitted this machine in the local identity.
+
+        Raise `CallFailed` if the member has no cluster id, or if this machine is rejoining and
+        belongs to a different cluster.
+        """
+        context = self._context
         cluster_id = member.identity.cluster if member.identity else b""
         is_other_cluster = self.identity.cluster_id not in {b"", cluster_id}
-        if not cluster_id or (request.replaces and is_other_cluster):
-            raise CallFailed("wrong_cluster", "it belongs to another cluster")
+        if not cluster_id or (is_rejoining and is_other_cluster):
+            raise CallFailed("wrong_cluster", _WRONG_CLUSTER)
 
-        self._was_admitted_before = bool(self.identity.cluster_id) and not request.replaces
+        self._was_admitted_before = bool(self.identity.cluster_id) and not is_rejoining
         if not self._was_admitted_before and partial_snapshots(context):
-            # Those snapshots predate the entry that added this incarnation.
+            # Any partially downloaded snapshot predates the entry that added this incarnation.
             await offload(delete_downloads, context)
         self.identity = with_cluster(self.identity, cluster_id)
         write_identity(self._identity_dir, self.identity)
         self._caller = Caller.of_machine(context.settings, context.name, self.identity)
-        self._clear_errors()
-        logger.info("%s has admitted this machine, which now downloads the database.", name)
-        for difference in differences(name, answer.versions):
-            logger.warning("%s", difference)
-        return Admitted(answer.index)
 
     async def _resumable_index(self, member: Remote) -> int | None:
-        """Return the index of the member's snapshot, if an earlier run began to download it.
+        """Return the log index of the member's snapshot if its download can be resumed, or None.
 
-        That snapshot predates this run's request to join, but already lists this machine as a member.
+        A snapshot that was partially downloaded before a restart predates the current join
+        request. It is still usable because it already lists this machine as a member.
         """
-        if self._was_admitted_before and (unfinished := partial_snapshots(self._context)):
+        if self._was_admitted_before and (partial_digests := partial_snapshots(self._context)):
             head = await member.call(GetSnapshot(0))
-            if head.digest in unfinished:
+            if head.digest in partial_digests:
                 return decode_snapshot_meta(head.meta).index
         return None
 
@@ -229,7 +258,8 @@ class Fetcher:
             resumable_index = await self._resumable_index(member)
             head = await self._download.request_snapshot(member, resumable_index or index_min)
         except CallFailed as error:
-            # A member that is behind may not know yet that this machine has joined.
+            # A lagging member may not have applied the entry that added this machine, so only an
+            # up-to-date member's rejection proves that this machine was removed.
             is_same_cluster = error.sender is not None and error.sender.cluster == cluster_id
             if (
                 error.code in NOT_MEMBER_CODES
@@ -239,21 +269,22 @@ class Fetcher:
                 raise StartupError(removed(context.machine)) from error
             raise
         if member.identity is None or member.identity.cluster != cluster_id:
-            raise CallFailed("wrong_cluster", "it belongs to another cluster")
+            raise CallFailed("wrong_cluster", _WRONG_CLUSTER)
         if shortage := self._download.describe_space_shortage(head):
             context.download_progress = None
             logger.warning("%s", shortage)
             await wait_until(
-                lambda: not self._download.describe_space_shortage(head), pause_s=ASK_AGAIN_S
+                lambda: not self._download.describe_space_shortage(head), pause_s=RETRY_DELAY_S
             )
         self._clear_errors()
 
         meta = decode_snapshot_meta(head.meta)
         started_at = time.monotonic()
-        self._ask_first(name)  # If the transfer is interrupted, only this member can resume it.
+        # An interrupted download can be resumed only from the same member.
+        self._prefer_member(name)
         await self._download.receive_snapshot(member, head)
         logger.info(
-            "Took a copy of the database from %s, as of index %d: %d MiB in %.1f s",
+            "Downloaded a snapshot from %s at log index %d (%d MiB in %.1f s).",
             name,
             meta.index,
             head.size >> 20,

@@ -1,7 +1,9 @@
-"""What a running member does about a database that is damaged or was deleted.
+"""Handles a database that becomes corrupt or is deleted while a member is running.
 
-It leaves service, but goes on voting and storing entries while it fetches a copy. The only member
-of a cluster has nobody to ask: it saves what it still has open, or tells the operator what to do.
+The member goes out of service, but continues to vote and store entries while it downloads a
+snapshot. The only member of a cluster cannot obtain a snapshot. If its database was deleted, it
+recreates the database from the files that it still has open. If its database is corrupt, it reports
+recovery instructions to the operator.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from raftdjango.node.database.integrity_check import CorruptionFound
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import mark_all_stale
 from raftdjango.node.errors import DatabaseCorrupt
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, join_sentences
 from raftdjango.node.tasks import offload
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 
@@ -36,30 +38,31 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-TAKES_A_COPY = "it takes a copy from another member"
-
 
 class Healer(CorruptionMonitor):
-    """Watches the database of a member, and sorts damage out from the applier's other errors."""
+    """Monitors a member's database and distinguishes corruption from other applier errors."""
 
     is_shared: Callable[[CorruptionFound], Awaitable[bool]]
-    """Returns whether a majority has left service with this finding. The group sets it."""
+    """A callback, set by the group, that returns whether a majority of the members is out of
+    service with the same corruption."""
 
     def __init__(self, state: GroupState, database: LocalDatabase, rejection: Rejection) -> None:
         super().__init__(state)
-        self._state, self._database, self._rejection = state, database, rejection
+        self._state = state
+        self._database = database
+        self._rejection = rejection
         self._applier_error: BaseException | None = None
-        self._rescue: asyncio.Task[None] | None = None
+        self._recreate_task: asyncio.Task[None] | None = None
         self._compared_finding = ""
-        """The finding for which this node has proposed a comparison."""
+        """The integrity check finding for which this node has already proposed a comparison."""
 
     async def close(self) -> None:
-        """Wait until a deleted database has been written anew."""
-        if self._rescue is not None:
-            await asyncio.wait([self._rescue])
+        """If a deleted database is being recreated, wait until the new file is complete."""
+        if self._recreate_task is not None:
+            await asyncio.wait([self._recreate_task])
 
     def on_applier_fault(self, error: BaseException) -> None:
-        """Handle the error that has stopped the applier."""
+        """Handle an error that has stopped the applier."""
         if self._state.corruption or self.detect_lost_files():
             return
         if may_be_corruption(error):
@@ -73,14 +76,19 @@ class Healer(CorruptionMonitor):
             self._rejection.on_applier_fault(error)
 
     def detect_lost_files(self) -> bool:
-        if self._rescue is not None or (path := self._lost_file()) is None:
-            return self._rescue is not None
-        reason, state = f"its database file {path} was deleted or emptied", self._state
-        if not state.opened.identity.cluster_id:  # The file had no data yet.
+        if self._recreate_task is not None:
+            return True
+        path = self._find_lost_file()
+        if path is None:
+            return False
+        state = self._state
+        reason = f"The database file {path} was deleted or emptied."
+        if not state.opened.identity.cluster_id:  # The database contained no data yet.
             state.reopen()
         elif state.is_alone and not self._tasks.is_closed:
-            # A stop must not cancel this, since the data exists nowhere else.
-            self._rescue = asyncio.create_task(self._write_anew(reason))
+            # This task is not one of the group's tasks, which are canceled on shutdown. It must
+            # finish because the data exists nowhere else.
+            self._recreate_task = asyncio.create_task(self._recreate_database(reason))
         else:
             self._mark_corrupt(reason)
         return True
@@ -88,44 +96,58 @@ class Healer(CorruptionMonitor):
     def _heal(self, reason: str) -> None:
         state = self._state
         if state.is_alone:
-            # Without the report, a restart brings back what still works.
+            # Remove the corruption report so that a restart can put the intact parts of the
+            # database back into service.
             remove_corruption_report(state.directory)
-            state.problems[Kind.DAMAGED] = f"{reason}. {DatabaseCorrupt.remedy(self._path)}"
+            state.problems[Kind.DAMAGED] = join_sentences(
+                reason, DatabaseCorrupt.remedy(self._path)
+            )
         else:
-            state.problems[Kind.DAMAGED] = f"{reason}; {TAKES_A_COPY}"
+            state.problems[Kind.DAMAGED] = join_sentences(
+                reason, "The node will download a snapshot from another member."
+            )
             state.request_snapshot(reason)
 
     def _tick(self) -> None:
-        if self._state.corruption and not self._state.is_alone:  # It may have had no peer at first.
+        # The node may have been the only member when the corruption was first detected.
+        if self._state.corruption and not self._state.is_alone:
             self._heal(self._state.corruption)
         super()._tick()
 
     def _on_finding(self, finding: str) -> None:
-        """Let a comparison judge a mismatch in an index, which the other members may have too.
+        """Handle corruption that was found by an integrity check.
 
-        The report of damage stays, so the file is checked again. If the comparison has not
-        settled the matter by then, or if the applier has stopped, the node leaves service.
+        The other members may have the same mismatch between an index and its table, so such a
+        finding triggers a comparison first. The corruption report is kept, so the file will be
+        checked again. The node goes out of service if the mismatch still exists at that point, or
+        if the applier has stopped.
         """
-        index = index_named_in(finding)
+        index_name = index_named_in(finding)
         can_compare = self._applier_error is None and finding != self._compared_finding
-        if not index or self._state.is_alone or index in self._database.applier.unbuilt_indexes:
+        if (
+            not index_name
+            or self._state.is_alone
+            or index_name in self._database.applier.unbuilt_indexes
+        ):
             self.on_corruption(finding)
         elif can_compare and self.compare():
             self._compared_finding = finding
         else:
             self._tasks.start(self._rebuild_or_heal(CorruptionFound(finding)))
 
-    async def _rebuild_or_heal(self, damage: CorruptionFound) -> None:
-        """Rebuild the indexes if a majority has the same mismatch, and otherwise take a snapshot.
+    async def _rebuild_or_heal(self, corruption: CorruptionFound) -> None:
+        """Rebuild the indexes if a majority has the same mismatch. Otherwise, request a snapshot.
 
-        Each member publishes its finding before it asks for those of the others, and keeps it
-        while it waits for a snapshot. So if all members have the mismatch, at least the last to
-        find it sees a majority. The earlier ones then get their snapshots from that member.
+        Each member publishes its finding before it queries the other members, and continues to
+        publish the finding while it waits for a snapshot. If all members have the mismatch, the
+        last member to detect it is therefore certain to see a majority. That member rebuilds its
+        indexes and can then provide snapshots to the other members.
         """
         state = self._state
-        state.problems[Kind.DAMAGED] = str(damage)
-        if not await self.is_shared(damage):
-            self.on_corruption(damage.finding)
+        # Other members search for this exact text (see `MemberComparer._is_shared`).
+        state.problems[Kind.DAMAGED] = str(corruption)
+        if not await self.is_shared(corruption):
+            self.on_corruption(corruption.finding)
             return
         if state.corruption or state.must_reopen.is_set():
             return
@@ -133,12 +155,13 @@ class Healer(CorruptionMonitor):
             mark_all_stale(state.directory)
         except OSError as error:
             logger.warning("Group %s cannot rebuild its indexes: %s", state.name, error)
-            self.on_corruption(damage.finding)
+            self.on_corruption(corruption.finding)
             return
         logger.warning(
-            "Group %s: most members have the same mismatch (%s), so all indexes are rebuilt.",
+            "Group %s: Most members have the same index mismatch (%s), so all indexes will be "
+            "rebuilt.",
             state.name,
-            damage.finding,
+            corruption.finding,
         )
         remove_corruption_report(state.directory)
         state.reopen()
@@ -146,35 +169,45 @@ class Healer(CorruptionMonitor):
     def _on_no_corruption(self) -> None:
         super()._on_no_corruption()
         self._compared_finding = ""
-        error, self._applier_error = self._applier_error, None
+        error = self._applier_error
+        self._applier_error = None
         if error is not None:
             self._state.problems[Kind.DAMAGED] = ""
             self._rejection.on_applier_fault(error)
 
-    def _lost_file(self) -> Path | None:
-        path = self._path
-        if is_lost(path) or inode(path) != self._files[path]:
-            # If a person has put another database there, that person decides: see `file_check.py`.
-            return path if is_nearly_empty(path) else None
-        return next((each for each, was in self._files.items() if inode(each) != was), None)
+    def _find_lost_file(self) -> Path | None:
+        """Return the path of a database file that was deleted or emptied, or None."""
+        database = self._path
+        if is_lost(database) or inode(database) != self._files[database]:
+            # If an operator has replaced the file with another database, do not overwrite it
+            # automatically (see `file_check.py`).
+            return database if is_nearly_empty(database) else None
+        for path, original_inode in self._files.items():
+            if inode(path) != original_inode:
+                return path
+        return None
 
-    async def _write_anew(self, reason: str) -> None:
-        """Save the only node's database from the deleted files, which the applier has open."""
+    async def _recreate_database(self, reason: str) -> None:
+        """Recreate the only node's database from the deleted files that the applier has open."""
         state = self._state
-        remedy = "it writes the file anew from the one that it still has open"
-        state.problems[Kind.DAMAGED] = f"{reason}; {remedy}"
+        state.problems[Kind.DAMAGED] = join_sentences(
+            reason, "The node is recreating the database from the files that it still has open."
+        )
         self._database.runner.stop()
         try:
             await offload(self._copy_open_database)
         except (sqlite3.Error, OSError) as error:
-            self._mark_corrupt(f"{reason}, and could not be written anew ({error})")
+            self._mark_corrupt(
+                join_sentences(reason, f"The database could not be recreated: {error}")
+            )
         else:
-            report_corruption(state.directory)  # An emptied file reads as zeros.
+            # Request an integrity check, because the pages of a truncated file are read as zeros.
+            report_corruption(state.directory)
             state.reopen()
 
     def _copy_open_database(self) -> None:
         self._database.runner.join(None)
         self._database.applier.finish_checkpoint()
         quarantine_database(self._path)
-        with closing(open_database(self._path)) as new:
-            copy_into(new, self._database.connection, math.inf)
+        with closing(open_database(self._path)) as destination:
+            copy_into(destination, self._database.connection, math.inf)

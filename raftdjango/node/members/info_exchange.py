@@ -1,9 +1,12 @@
-"""The `MemberInfo` that members exchange about once a second, and what they do about them.
+"""Sends and handles the `MemberInfo` messages that members exchange about once per second.
 
-The leader tells the others how far each member is, which entries no member needs any more, and
-which members need a copy. Every member tells its address, if that has changed, and the highest
-level that it supports. The level says what entries may mean while members run mixed releases. The
-leader raises it once all have lately reported a higher one, and it never falls.
+The leader reports each member's replication progress, which entries are no longer needed by any
+member, and which members need a snapshot. Each member reports its address if it has changed, and
+the highest format version that it supports.
+
+The cluster's format version determines which entries are allowed while members run different
+releases. The leader raises it once all members have recently reported a higher version. It never
+decreases.
 """
 
 from __future__ import annotations
@@ -33,102 +36,130 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-NOWHERE = "http://unknown.invalid"
-"""The address of a member that has yet to tell its new one. RFC 6761 reserves the name."""
-FACTS_S = 1.0
-LEVEL_VALID_S = 3.0
-"""How long a member's level counts. It expires because the member may be downgraded."""
+UNKNOWN_URL = "http://unknown.invalid"
+"""A placeholder for a member that has not reported its new address yet. RFC 6761 guarantees that
+the host name does not resolve."""
+INFO_INTERVAL_S = 1.0
+FORMAT_VERSION_TTL_S = 3.0
+"""How long a member's reported format version remains valid. It must expire because the member may
+be downgraded."""
 
 
-class Facts(Component):
-    """Sends and receives the facts of one group."""
+class InfoExchange(Component):
+    """Sends and receives the `MemberInfo` messages of one group."""
 
     def __init__(self, state: GroupState, raft: Replication) -> None:
-        self._state, self._raft = state, raft
+        self._state = state
+        self._raft = raft
 
     def handlers(self) -> Handlers:
         return {MemberInfo: self._receive}
 
     async def run(self) -> None:
-        await run_periodically(FACTS_S, self._send)
+        await run_periodically(INFO_INTERVAL_S, self._send)
 
     def _send(self) -> None:
-        state, status = self._state, self._state.core.status(monotonic_ms())
-        facts = MemberInfo(term=state.term)
-        if is_leader := state.role is Role.LEADER:
-            facts = build_member_info(status)
-            facts.held = self._raft.compaction.update_unneeded_index(status, state.role_age_ms)
-            self._raft.loop.resume_after_snapshots()  # Those members may have a copy by now.
-            self._raise_level(status)
-            self._forget_left_addresses()
-        me, url = state.roster.rows.get(state.node_id), state.settings.url.rstrip("/")
-        if me is not None and me.url != url and state.format_version >= MEMBERS_FORMAT_VERSION:
-            facts.url = url
-        # All members get this, since one that has moved may not know the leader. And a member that
-        # cannot call this node says so in its response.
-        if is_leader or facts.url or state.leader is None or state.format_version < FORMAT_VERSION:
-            facts.format_version = FORMAT_VERSION
-            state.send_to_all(facts)
-        self._check_leader(status)
-
-    def _receive(self, sender: str, facts: MemberInfo) -> None:
         state = self._state
-        self._raft.compaction.record_unneeded_index(facts.held)
-        for member in facts.members:
-            # The leader may not know yet that this node has installed a copy.
-            is_behind = (
-                member.id == state.node_id and member.snapshot_index_min > state.applied_index
-            )
-            is_told = facts.term == state.term and not state.roster.is_outside_cluster
-            if is_behind and is_told and self._has_compared(sender):
-                state.request_snapshot(
-                    "it lacks entries that the leader has no more", member.snapshot_index_min
-                )
-        if facts.url and (known := state.roster.rows.get(sender)) and known.url != facts.url:
-            self._raft.proposals.submit_internal(ChangeMember(sender, facts.url))
+        status = state.core.status(monotonic_ms())
+        is_leader = state.role is Role.LEADER
+        if is_leader:
+            info = build_member_info(status)
+            info.held = self._raft.compaction.update_unneeded_index(status, state.role_age_ms)
+            # Members that needed a snapshot may have installed it by now.
+            self._raft.loop.resume_after_snapshots()
+            self._raise_format_version(status)
+            self._replace_abandoned_addresses()
+        else:
+            info = MemberInfo(term=state.term)
+        own_row = state.roster.rows.get(state.node_id)
+        url = state.settings.url.rstrip("/")
+        has_moved = own_row is not None and own_row.url != url
+        if has_moved and state.format_version >= MEMBERS_FORMAT_VERSION:
+            info.url = url
+        # Send the message to all members, because a node that has moved may not know which member
+        # is the leader. The responses also reveal any members that cannot connect to this node.
+        if is_leader or info.url or state.leader is None or state.format_version < FORMAT_VERSION:
+            info.format_version = FORMAT_VERSION
+            state.send_to_all(info)
+        self._check_leader_contact(status)
 
-    def _forget_left_addresses(self) -> None:
-        """Take addresses that may be another site's out of the table, which new machines trust."""
+    def _receive(self, sender: str, info: MemberInfo) -> None:
         state = self._state
-        for row in (
-            state.members_at_abandoned_addresses()
-            if state.format_version >= MEMBERS_FORMAT_VERSION
-            else ()
+        self._raft.compaction.record_unneeded_index(info.held)
+        for member in info.members:
+            # Check the applied index as well, because the leader may not be aware that this node
+            # has already installed a snapshot.
+            if member.id == state.node_id and member.snapshot_index_min > state.applied_index:
+                self._request_snapshot_if_safe(sender, info.term, member.snapshot_index_min)
+        if info.url:
+            row = state.roster.rows.get(sender)
+            if row is not None and row.url != info.url:
+                self._raft.proposals.submit_internal(ChangeMember(sender, info.url))
+
+    def _request_snapshot_if_safe(self, leader: str, term: int, index_min: int) -> None:
+        """Request a snapshot as instructed by the leader, unless it could discard local writes."""
+        state = self._state
+        if (
+            term == state.term
+            and not state.roster.is_outside_cluster
+            and self._has_compared(leader)
         ):
-            url = dict(state.roster.nodes).get(member_name(row.node_id), NOWHERE)
+            state.request_snapshot(
+                "The node is missing entries that are no longer in the leader's log.", index_min
+            )
+
+    def _replace_abandoned_addresses(self) -> None:
+        """Replace addresses in the members table that the cluster no longer uses.
+
+        These addresses may now belong to another site, and new machines would trust them.
+        """
+        state = self._state
+        if state.format_version < MEMBERS_FORMAT_VERSION:
+            return
+        for row in state.members_at_abandoned_addresses():
+            url = dict(state.roster.nodes).get(member_name(row.node_id), UNKNOWN_URL)
             self._raft.proposals.submit_internal(ChangeMember(row.node_id, url))
 
     def _has_compared(self, leader: str) -> bool:
-        """Return whether the leader has found that a copy would take no writes from this node."""
-        if (report := self._state.peers[leader].last(MemberReport)) is None:
+        """Return whether the leader has checked this node's entire history for lost writes."""
+        report = self._state.peers[leader].last(MemberReport)
+        if report is None:
             return False
         return report.compared_index >= self._state.history.last_index
 
-    def _raise_level(self, status: Status) -> None:
+    def _raise_format_version(self, status: Status) -> None:
+        """Propose raising the format version to the highest version that all members support."""
         state = self._state
         if state.format_version >= FORMAT_VERSION or state.stopping or not state.roster.is_bound:
             return
-        told = state.peers.recent(MemberInfo, LEVEL_VALID_S)
-        # A first member that has never run must have the level when it comes, as a new one must.
-        others = (
-            {member.id for member in status.members} - {state.node_id} - state.roster.never_seen
-        )
-        common = min(
-            [FORMAT_VERSION, *(told[each].format_version if each in told else 0 for each in others)]
-        )
-        if common > state.format_version:
-            logger.info("All members know level %d: the cluster is raised to it", common)
-            self._raft.proposals.submit_internal(RaiseFormatVersion(common))
+        recent_info = state.peers.recent(MemberInfo, FORMAT_VERSION_TTL_S)
+        # Do not wait for initial members that have never run. Like any new member, they must
+        # support the cluster's format version when they start.
+        peers = {member.id for member in status.members} - {state.node_id} - state.roster.never_seen
+        common_version = FORMAT_VERSION
+        for peer in peers:
+            peer_version = recent_info[peer].format_version if peer in recent_info else 0
+            common_version = min(common_version, peer_version)
+        if common_version > state.format_version:
+            logger.info(
+                "All members support format version %d. Upgrading the cluster to that version.",
+                common_version,
+            )
+            self._raft.proposals.submit_internal(RaiseFormatVersion(common_version))
 
-    def _check_leader(self, status: Status) -> None:
-        """On a member without a vote, note since when the leader has been silent.
+    def _check_leader_contact(self, status: Status) -> None:
+        """On a non-voting member, record the time at which contact with the leader was lost.
 
-        Such a member has no election timer, so its core never forgets a leader.
+        A non-voting member has no election timer, so its Raft core never detects a lost leader.
         """
         state = self._state
         if state.leader is None:
             return
-        _, age_ms = current_leader_info(state.peers, status) or (None, state.role_age_ms)
-        is_silent = age_ms > 1000 * FACTS_S + 2 * state.settings.election_timeout_ms
+        leader_info = current_leader_info(state.peers, status)
+        age_ms = state.role_age_ms if leader_info is None else leader_info[1]
+        is_silent = age_ms > 1000 * INFO_INTERVAL_S + 2 * state.settings.election_timeout_ms
         is_voter = state.node_id in status.membership.voters
-        state.leaderless_since = state.now() - age_ms / 1000 if is_silent and not is_voter else None
+        if is_silent and not is_voter:
+            state.leaderless_since = state.now() - age_ms / 1000
+        else:
+            state.leaderless_since = None

@@ -1,4 +1,4 @@
-"""Answers requests to join: gathers the facts for `admission.decide` and carries out its decision."""
+"""Handles join requests: collects the inputs for `admission.decide` and acts on its result."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftdjango.node.members.admission import (
     role_for,
 )
 from raftdjango.node.members.changes import silence_limit_ms
-from raftdjango.node.members.versions import PACKAGE, differences, versions
+from raftdjango.node.members.versions import PACKAGE, version_warnings, versions
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.leader_info import current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
@@ -31,6 +31,7 @@ from raftdjango.node.tasks import offload
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
+    from raftcore import Status
     from raftdjango.applier import Applied
     from raftdjango.node.context import Handlers
     from raftdjango.node.link.signing import PeerIdentity
@@ -41,23 +42,23 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 COMMIT_TIMEOUT_S = 8.0
-"""How long a request waits for its log entry to be applied. After that, the machine asks again."""
+"""Timeout for applying the log entry that adds a machine. The machine retries after a timeout."""
 REJECTED = "not_let_in"
-"""The error code of a rejected request."""
+"""The error code of a rejected join request."""
 
 
 class JoinRequests(Component):
-    """Answers the machines that ask to join one group."""
+    """Handles the join requests for one group."""
 
     def __init__(self, state: GroupState, proposals: Proposals) -> None:
         self._state = state
         self._proposals = proposals
 
     def handlers(self) -> Handlers:
-        return {JoinCluster: self._answer}
+        return {JoinCluster: self._handle_request}
 
-    async def _answer(self, call: JoinCluster, machine: PeerIdentity) -> Join:
-        """Return the index that the machine's snapshot must include, or raise `Declined`."""
+    async def _handle_request(self, call: JoinCluster, machine: PeerIdentity) -> Join:
+        """Respond with the index that the machine's snapshot must include, or raise `Declined`."""
         request = call.join
         applicant = _applicant(machine, request)
         cluster = self._view_for(machine)
@@ -70,8 +71,8 @@ class JoinRequests(Component):
 
         match decision.outcome:
             case Outcome.ADMIT:
-                for difference in differences(applicant.name, request.versions):
-                    logger.warning("%s", difference)
+                for warning in version_warnings(applicant.name, request.versions):
+                    logger.warning("%s", warning)
                 index = await self._add_member(applicant, cluster.namesake)
             case Outcome.USE_SNAPSHOT:
                 index = max(self._state.applied_index, cluster.snapshot_index)
@@ -86,25 +87,13 @@ class JoinRequests(Component):
         roster = state.roster
         name = machine.node_id
         status = state.core.status(monotonic_ms())
-
-        live_ids = {status.node_id}
-        if status.leader is not None:
-            live_ids.add(status.leader)
-        snapshot_index = 0
-        facts, age_ms = current_leader_info(state.peers, status) or (None, 0)
-        for member in facts.members if facts is not None else ():
-            silent_ms = member.last_contact_ms + age_ms
-            if member.HasField("last_contact_ms") and silent_ms < silence_limit_ms(state.settings):
-                live_ids.add(member.id)
-            if member.id == name:
-                snapshot_index = member.snapshot_index_min
-
+        live_ids, snapshot_index = self._read_leader_info(status, name)
         has_formed = bool(state.cluster_id)
         was_announced = member_id(name, b"") in roster.rows
         was_admitted = member_id(name, machine.incarnation) in roster.rows
         return ClusterView(
             has_formed=has_formed,
-            level=state.format_version,
+            format_version=state.format_version,
             has_leader=state.leader is not None,
             has_caught_up=state.has_caught_up,
             split_brain=state.problems[Kind.YIELDS] or state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS],
@@ -119,36 +108,55 @@ class JoinRequests(Component):
             snapshot_index=snapshot_index,
         )
 
+    def _read_leader_info(self, status: Status, name: str) -> tuple[set[str], int]:
+        """Return the ids of the live members and the minimum snapshot index for member `name`."""
+        state = self._state
+        live_ids = {status.node_id}
+        if status.leader is not None:
+            live_ids.add(status.leader)
+        snapshot_index = 0
+        leader_info = current_leader_info(state.peers, status)
+        if leader_info is None:
+            return live_ids, snapshot_index
+        info, age_ms = leader_info
+        for member in info.members:
+            silent_ms = member.last_contact_ms + age_ms
+            if member.HasField("last_contact_ms") and silent_ms < silence_limit_ms(state.settings):
+                live_ids.add(member.id)
+            if member.id == name:
+                snapshot_index = member.snapshot_index_min
+        return live_ids, snapshot_index
+
     async def _probe(self, member: MemberRow, request: Join) -> Probe:
-        """Find out who answers at the address of the member whose name the request claims."""
+        """Check which process responds at the address of the member that has the requested name."""
         state = self._state
         if not request.replaces:
-            found = await offload(
+            failure = await offload(
                 probe_address, member.url, request.process, state.settings.ca_file
             )
-            return Probe(member, failure=found or None)
-        # The call fails if the rejoining machine itself is at that address, which is fine.
+            return Probe(member, failure=failure or None)
+        # The call is expected to fail if the rejoining machine itself is at that address.
         with suppress(CallFailed):
             if await probe_member(
                 state.transport.caller(), member_name(member.node_id), member.url
             ):
-                return Probe(member, failure="The member is still running there.")
+                return Probe(member, failure="The member is still running at that address.")
         return Probe(member, failure=None)
 
     async def _add_member(self, applicant: Applicant, namesake: MemberRow | None) -> int:
-        """Add the applicant to the table of members, and return the index of that log entry."""
+        """Add the applicant to the members table and return the log index of the change."""
         change = ChangeMember(
             applicant.member_id,
             applicant.url.rstrip("/"),
             applicant.incarnation,
             role_for(applicant, namesake),
         )
-        settled: asyncio.Future[Applied | RequestFailure] = asyncio.Future()
-        self._proposals.submit_internal(change, settled.set_result)
-        await asyncio.wait([settled], timeout=COMMIT_TIMEOUT_S)
-        if not settled.done():
-            raise Declined("it timed out waiting for the cluster to add this machine", REJECTED)
-        result = settled.result()
+        outcome: asyncio.Future[Applied | RequestFailure] = asyncio.Future()
+        self._proposals.submit_internal(change, outcome.set_result)
+        await asyncio.wait([outcome], timeout=COMMIT_TIMEOUT_S)
+        if not outcome.done():
+            raise Declined("Timed out waiting for the cluster to add this machine.", REJECTED)
+        result = outcome.result()
         if isinstance(result, RequestFailure):
             raise Declined(result.message, REJECTED)
         return result.index
@@ -160,7 +168,7 @@ def _applicant(machine: PeerIdentity, request: Join) -> Applicant:
         incarnation=machine.incarnation,
         url=request.url,
         release=request.versions.get(PACKAGE, ""),
-        level=request.format_version,
+        format_version=request.format_version,
         wants_to_observe=request.observer,
         is_self_joining=request.is_empty,
         former_incarnation=request.replaces,

@@ -1,7 +1,8 @@
-"""How a member judges a comparison: the majority of the members is right.
+"""Evaluates a comparison on a member, on the assumption that the majority of members is correct.
 
-A member that differs leaves service: it accepts no writes and gives no copies until it has installed
-another member's. With `AUTO_RESYNC` it fetches that copy by itself.
+A member that has diverged goes out of service. It neither accepts writes nor sends snapshots until
+it has installed a snapshot from another member. If `AUTO_RESYNC` is enabled, it downloads that
+snapshot automatically.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.node.database.comparing import Comparer, diverging_tables, fetch_digests
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import Kind, join_sentences
 from raftdjango.node.tasks import run_periodically
 from raftdjango.sql.integrity import index_named_in
 
@@ -37,21 +38,23 @@ logger = logging.getLogger("raftdjango.node")
 
 HOUR_MS = 3_600_000
 NO_COMPARISON = 1
-"""The first entry is never a comparison. If asked for it, a damaged member gives its finding."""
+"""A log index that never holds a `Compare` entry. A member with a corrupt database responds to a
+request for the digests at this index with a description of the corruption."""
 
 
 class MemberComparer(Comparer):
-    """Compares a member's database with those of all other members."""
+    """Compares a member's database with the databases of all other members."""
 
     def __init__(
         self,
         state: GroupState,
         database: LocalDatabase,
-        watch: CorruptionMonitor,
+        corruption_monitor: CorruptionMonitor,
         proposals: Proposals,
     ) -> None:
-        super().__init__(state, database, watch)
-        self._state, self._proposals = state, proposals
+        super().__init__(state, database, corruption_monitor)
+        self._state = state
+        self._proposals = proposals
         self._period = self._period_at(database.applier.state.time_ms)
         if self._marker.differs:
             self._leave_service()
@@ -60,111 +63,140 @@ class MemberComparer(Comparer):
         await asyncio.gather(super().run(), run_periodically(1.0, self._propose_if_due))
 
     def propose(self) -> bool:
-        if is_possible := self._state.format_version >= RESTORE_FORMAT_VERSION:
-            self._proposals.submit_internal(Compare())
-        return is_possible
+        if self._state.format_version < RESTORE_FORMAT_VERSION:
+            return False
+        self._proposals.submit_internal(Compare())
+        return True
 
     async def serve_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
         if self._state.roster.is_outside_cluster:
-            raise Declined("it waits to be let into the cluster")
+            raise Declined("The node is waiting to be admitted to the cluster.")
         return await super().serve_digests(call, caller)
 
-    async def is_shared_by_damaged_members(self, damage: CorruptionFound) -> bool:
-        """Return whether a majority, including this node, has left service with this finding."""
-        return await self._is_shared(NO_COMPARISON, damage)
+    async def is_corruption_shared(self, corruption: CorruptionFound) -> bool:
+        """Return whether a majority, including this node, is out of service for this corruption."""
+        return await self._is_shared(NO_COMPARISON, corruption)
 
-    def resync(self, reason: str = "it takes a copy of another node's database") -> None:
-        """Take another member's copy. The group is not ready until that is installed."""
+    def resync(self, reason: str = "The node is downloading a snapshot from another node.") -> None:
+        """Request a snapshot from another member. The group is not ready until it is installed."""
         self._state.problems[Kind.RESYNCING] = reason
         self._state.request_snapshot(reason)
 
-    async def _find_diverged_tables(self, index: int, mine: Digests) -> list[str] | None:
+    async def _find_diverged_tables(self, index: int, own_digests: Digests) -> list[str] | None:
         state = self._state
         if state.is_alone:
-            return []  # The only node of a cluster is right by definition.
-        theirs, _ = await self._ask_others(index)
-        odd = diverging_tables(mine, theirs, suspect=self._marker.is_suspect)
-        if not odd and (unsure := diverging_tables(mine, theirs, suspect=True)):
+            return []  # The only node in a cluster is correct by definition.
+        peer_digests, _ = await self._fetch_peer_digests(index)
+        diverged_tables = diverging_tables(
+            own_digests, peer_digests, suspect=self._marker.is_suspect
+        )
+        if diverged_tables:
+            return diverged_tables
+        if disputed_tables := diverging_tables(own_digests, peer_digests, suspect=True):
             logger.critical(
-                "Group %s: at entry %d the nodes' databases differ in %s, and no majority tells "
-                "which is right. On a machine whose database is wrong: %s.",
+                "Group %s: At entry %d, the databases of the nodes differ in %s, and there is no "
+                "majority to determine which version is correct. Run this command on each machine "
+                "whose database is incorrect: %s.",
                 state.name,
                 index,
-                ", ".join(unsure),
+                ", ".join(disputed_tables),
                 raftctl("resync", state.name),
             )
             return None
-        return odd if theirs else None
+        return [] if peer_digests else None
 
-    async def _is_shared(self, index: int, damage: CorruptionFound) -> bool:
+    async def _is_shared(self, index: int, corruption: CorruptionFound) -> bool:
         if self._state.is_alone:
             return False
-        sound, errors = await self._ask_others(index)
-        # Members of all supported releases quote `CorruptionFound` when they decline to give digests.
-        sharing = 1 + sum(str(damage) in error for error in errors)
-        if sharing < majority(1 + len(sound) + len(errors)):
+        intact_digests, errors = await self._fetch_peer_digests(index)
+        # In all supported releases, a member that cannot provide digests because of corruption
+        # includes the text of `CorruptionFound` in its error response.
+        affected_count = 1 + sum(str(corruption) in error for error in errors)
+        if affected_count < majority(1 + len(intact_digests) + len(errors)):
             return False
-        # An index can be rebuilt in place. For other damage, a sound member's snapshot is the cure.
-        return bool(index_named_in(damage.finding)) or not sound
+        # An index can be rebuilt in place. Any other corruption is repaired with a snapshot, as
+        # long as at least one member has an intact database.
+        return bool(index_named_in(corruption.finding)) or not intact_digests
 
-    async def _ask_others(self, index: int) -> tuple[list[Digests], list[str]]:
-        """Return the digests of the other members, and the errors of those that give none."""
+    async def _fetch_peer_digests(self, index: int) -> tuple[list[Digests], list[str]]:
+        """Request digests from all other members. Return the digests and the error messages."""
         state = self._state
-        digests, errors = [], []
-        others = sorted(state.roster.members.keys() - {state.machine})
-        for name, urls in [(name, state.roster.addresses(name)) for name in others]:
+        digests = []
+        errors = []
+        peers = sorted(state.roster.members.keys() - {state.machine})
+        urls_by_peer = {name: state.roster.addresses(name) for name in peers}
+        for name, urls in urls_by_peer.items():
             try:
                 with state.transport.caller().at(name, urls, TIMEOUT_S) as member:
                     digests.append(await fetch_digests(member, index, self._new_deadline()))
             except OSError as error:
-                logger.info("%s does not take part in a comparison: %s", name, error)
+                logger.info("%s is excluded from the comparison: %s", name, error)
                 errors.append(str(error))
         return digests, errors
 
     def _on_diverged(self, tables: str) -> None:
-        marker, copied_at = self._marker, self._marker.copied_at
+        marker = self._marker
         if marker.has_lost_commits:
-            self._corruption_monitor.on_corruption(f"it has lost commits, and differs in {tables}")
+            # `on_corruption` puts this finding in parentheses, so it is not a complete sentence.
+            self._corruption_monitor.on_corruption(
+                f"it has lost commits and has diverged in {tables}"
+            )
             return
+        resync_times = marker.copied_at
         if self._state.settings.auto_resync and not marker.differs:
-            # Count one copy, however often this node restarts before it is installed.
-            copied_at = (*marker.recent_resyncs(now_ms := self._state.cluster_time_ms()), now_ms)
-        # The database is now known to differ, so it is no longer merely suspect.
-        differs = f"its database differs from the other nodes' in {tables}"
-        self._save_marker(DivergenceMarker(differs=differs, copied_at=copied_at))
+            # Count the resync only once, even if the node restarts before it has finished.
+            now_ms = self._state.cluster_time_ms()
+            resync_times = (*marker.recent_resyncs(now_ms), now_ms)
+        # The new marker omits `is_suspect`, because the divergence is now confirmed.
+        divergence = f"The database has diverged from the other nodes in {tables}."
+        self._save_marker(DivergenceMarker(differs=divergence, copied_at=resync_times))
         self._leave_service()
 
     def _on_equal(self, index: int) -> None:
-        if self._marker.differs:  # A restore has made the databases equal again.
+        if self._marker.differs:  # A restore has made the databases identical again.
             self._state.reopen()
         super()._on_equal(index)
 
     def _leave_service(self) -> None:
-        state, marker = self._state, self._marker
-        by_hand = f"have it take another's copy: {raftctl('resync', state.name)} {state.machine}"
+        state = self._state
+        marker = self._marker
+        resync_command = f"{raftctl('resync', state.name)} {state.machine}"
         if not state.settings.auto_resync:
-            reason = f"{marker.differs}; {by_hand}"
+            reason = join_sentences(
+                marker.differs,
+                f"To replace it with a snapshot from another node, run: {resync_command}.",
+            )
         elif len(marker.recent_resyncs(state.cluster_time_ms())) > RESYNCS_MAX:
-            reason = (
-                f"{marker.differs}, again after {RESYNCS_MAX} copies of another's within a day: "
-                f"find the program that writes to it, or replace the disk; then {by_hand}"
+            reason = join_sentences(
+                marker.differs,
+                f"It has already been resynced {RESYNCS_MAX} times in the last 24 hours. Find the "
+                "program that is writing to the database, or replace the disk. Then run: "
+                f"{resync_command}.",
             )
         else:
-            self.resync(reason := f"{marker.differs}; it takes another's copy")
+            reason = join_sentences(
+                marker.differs, "The node is downloading a snapshot from another node."
+            )
+            self.resync(reason)
         state.problems[Kind.DIFFERS] = reason
 
     def _propose_if_due(self) -> None:
-        """Followers track the schedule too, so that a new leader does not repeat a comparison."""
+        """If this node is the leader, propose a comparison at the start of each period.
+
+        Followers also track the current period, so that a new leader does not repeat a comparison.
+        """
         state = self._state
-        before, self._period = self._period, self._period_at(state.cluster_time_ms())
-        if self._period > before and state.role is Role.LEADER and not state.is_alone:
+        previous_period = self._period
+        self._period = self._period_at(state.cluster_time_ms())
+        if self._period > previous_period and state.role is Role.LEADER and not state.is_alone:
             self.propose()
 
     def _period_at(self, cluster_time_ms: int) -> int:
-        """Return the number of the scheduled interval that contains this time.
+        """Return the number of the comparison period that contains the given cluster time.
 
-        Each group's intervals have their own offset, so that groups do not all compare at once.
+        Each group's periods have a different offset, so that the groups are not all compared at
+        the same time. Return 0 if scheduled comparisons are disabled.
         """
-        every_ms = int(self._context.settings.verify_hours * HOUR_MS)
-        shift_ms = zlib.crc32(self._context.name.encode()) % max(every_ms, 1)
-        return (cluster_time_ms + shift_ms) // every_ms if every_ms else 0
+        period_ms = int(self._context.settings.verify_hours * HOUR_MS)
+        offset_ms = zlib.crc32(self._context.name.encode()) % max(period_ms, 1)
+        return (cluster_time_ms + offset_ms) // period_ms if period_ms else 0

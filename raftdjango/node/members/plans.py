@@ -1,20 +1,20 @@
-"""The three ways in which a member gets its database from the other members.
+"""The three ways in which a machine obtains its database from the other members.
 
-    plan         situation                                 asks to join       log
+    plan         situation                                 join request       log
     JoinPlan     `raftnode --join` without any data        yes                is empty
     RejoinPlan   the log or identity is lost or corrupt    as a `Successor`   is moved aside
     ResyncPlan   the database is lost, corrupt,            no                 is kept
                  diverged, or too far behind
 
 An empty machine that was started without `--join` opens its database first, because it may have to
-form the cluster. If a cluster exists already, `Bootstrap` asks to join it. From then on the machine
-is a member that is too far behind, and follows a `ResyncPlan`.
+form the cluster. If a cluster already exists, `Bootstrap` sends the join request. Once admitted,
+the machine is treated like any member that is too far behind, and uses a `ResyncPlan`.
 
-`Plan.fetch` downloads a snapshot, and changes neither the log nor the database. `install_snapshot`
-takes its result and replaces the database. The process may crash at any point, since the next opening
-finds what is wrong with the files and makes a new plan. In particular, the log is aligned with the
-snapshot before the database is replaced. After a crash between those two steps, the database ends
-before the log begins, which leads to a `ResyncPlan`.
+`Plan.fetch` downloads a snapshot without changing the log or the database. `install_snapshot` then
+replaces the database with that snapshot. A crash at any point is safe, because the node checks its
+files when it next opens the group and chooses a new plan. In particular, the log is aligned with
+the snapshot before the database is replaced. A crash between those two steps leaves a gap between
+the database and the log, which results in a `ResyncPlan`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ logger = logging.getLogger("raftdjango.node")
 
 @dataclass(frozen=True, slots=True)
 class FetchedSnapshot:
-    """A snapshot that has been downloaded to `received_snapshot_path()`, and is ready to be installed."""
+    """A snapshot that was downloaded to `received_snapshot_path()` and is ready to be installed."""
 
     plan: Plan
     meta: SnapshotMeta
@@ -61,22 +61,23 @@ class FetchedSnapshot:
 
 @dataclass(frozen=True, kw_only=True)
 class Plan(ABC):
-    """How one snapshot is obtained."""
+    """A strategy for obtaining a snapshot."""
 
     members: tuple[MemberRow, ...]
-    """The members to ask, in addition to those in `NODES`."""
-    damage: str = ""
-    """The corruption or loss that the snapshot repairs, if any."""
+    """The members to contact in addition to the nodes in `NODES`."""
+    corruption: str = ""
+    """A description of the corruption or data loss that the snapshot repairs, if any."""
 
     async def fetch(self, context: Context) -> FetchedSnapshot | None:
-        """Download a snapshot, however long that takes.
+        """Download a snapshot, retrying indefinitely.
 
         Return None if the database should be reopened without a snapshot.
         """
         try:
             fetcher = Fetcher(context, self.members, self._identity_directory(context))
         except LogLost:
-            return None  # The identity is corrupt. The next opening leads to a `RejoinPlan`.
+            # The identity file is corrupt. Reopening the group will result in a `RejoinPlan`.
+            return None
         context.cluster_id = context.cluster_id or fetcher.identity.cluster_id
         index_min = await self._prepare(context, fetcher)
         if index_min is None:
@@ -85,17 +86,17 @@ class Plan(ABC):
         return FetchedSnapshot(self, meta, history)
 
     def _identity_directory(self, context: Context) -> Path:
-        """Return the directory of the identity under which this machine calls the members."""
+        """Return the directory that contains the identity to use for requests to the members."""
         return context.directory
 
     @abstractmethod
     async def _prepare(self, context: Context, fetcher: Fetcher) -> int | None:
-        """Return the log index that the snapshot must include, or None if no snapshot is needed."""
+        """Return the log index that the snapshot must include, or None to skip the download."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JoinPlan(Plan):
-    """A machine without data asks to become a member."""
+    """The plan for a machine without data, which must first become a member."""
 
     request: Join
 
@@ -106,7 +107,7 @@ class JoinPlan(Plan):
 
 @dataclass(frozen=True, kw_only=True)
 class RejoinPlan(Plan):
-    """A member that may have forgotten its votes asks to be replaced by a new incarnation."""
+    """The plan for a member that may have lost its votes and must rejoin as a new incarnation."""
 
     successor: Successor
 
@@ -120,16 +121,16 @@ class RejoinPlan(Plan):
 
 @dataclass(frozen=True, kw_only=True)
 class ResyncPlan(Plan):
-    """A member keeps its identity and its log, and replaces only its database."""
+    """The plan for a member that keeps its identity and log and replaces only its database."""
 
     index_min: int
     """The log index that the snapshot must include."""
 
     async def _prepare(self, context: Context, fetcher: Fetcher) -> int:
-        is_first_snapshot = not context.applied_index and not self.damage
+        is_first_snapshot = not context.applied_index and not self.corruption
         logger.log(
             logging.INFO if is_first_snapshot else logging.WARNING,
-            "%s needs a copy of another node's database. Requesting one as of index %d or later.",
+            "Requesting a snapshot from another node to replace %s (log index %d or later).",
             context.database,
             self.index_min,
         )
@@ -140,15 +141,15 @@ class ResyncPlan(Plan):
 class Installed:
     """The snapshot has replaced the database."""
 
-    kept_log: Path | None
-    """Where a corrupt log was moved."""
-    kept_database: Path | None
-    """Where a corrupt database was moved."""
+    quarantined_log: Path | None
+    """The path to which a corrupt log was moved, if any."""
+    quarantined_database: Path | None
+    """The path to which a corrupt database was moved, if any."""
 
 
 @dataclass(frozen=True, slots=True)
 class TooOld:
-    """The snapshot was not installed, because it is missing writes that this machine has shown."""
+    """The snapshot was not installed because it is missing writes that were visible locally."""
 
     index_min: int
     """The log index that the next snapshot must include."""
@@ -157,44 +158,51 @@ class TooOld:
 def install_snapshot(
     context: Context, snapshot: FetchedSnapshot, visible_index: int
 ) -> Installed | TooOld:
-    """Replace the closed database with a snapshot. This blocks, and may be repeated after `Locked`.
+    """Replace the closed database with a snapshot.
 
-    `visible_index` is the last entry that application processes may have read on this machine. The
-    database must not go back to an earlier entry.
+    `visible_index` is the last entry that application processes on this machine may have read. The
+    database must not revert to an earlier entry.
+
+    This function blocks. It can safely be retried if it raises `Locked`.
     """
     plan = snapshot.plan
-    # A corrupt file is kept in any case, and may be impossible to copy.
+    # A corrupt database is not saved here, because it will be quarantined anyway and may be
+    # impossible to copy.
     if not context.corruption:
         save_if_writes_lost(
             context.database, snapshot.history, has_joined=isinstance(plan, RejoinPlan)
         )
     save_history(context.directory, snapshot.history)
-    kept_log = plan.successor.take_over() if isinstance(plan, RejoinPlan) else None
+    quarantined_log = plan.successor.take_over() if isinstance(plan, RejoinPlan) else None
     if not continue_log(context, snapshot.meta, visible_index):
         return TooOld(visible_index)
     forget_stop_index(context.directory)
-    kept_database = install(context)
+    quarantined_database = install(context)
     mark_replaced(context.directory)
-    return Installed(kept_log, kept_database)
+    return Installed(quarantined_log, quarantined_database)
 
 
 def continue_log(context: Context, meta: SnapshotMeta, visible_index: int) -> bool:
-    """Align the closed log with the snapshot, and apply it to the snapshot up to `visible_index`.
+    """Align the closed log with the snapshot, and roll the snapshot forward to `visible_index`.
 
-    Return False if the snapshot cannot get that far, for example because one of those entries
-    restores a backup. This blocks, and may be repeated after any error.
+    Return False if the snapshot cannot reach that index, for example because an entry in between
+    restores a backup. This function blocks. It can safely be retried after any error.
     """
     with closing(open_log(context.directory)) as log:
         align(log, meta)
-        # Entries after `visible_index` may never be committed.
-        last = min(visible_index, log.last_index)
-        if last <= meta.index:
+        # Stop at `visible_index`, because later entries are not known to be committed.
+        last_index = min(visible_index, log.last_index)
+        if last_index <= meta.index:
             return True
         if log.first_index > meta.index + 1:
             return False
         try:
-            catch_up(received_snapshot_path(context), log, last)
+            catch_up(received_snapshot_path(context), log, last_index)
         except EnvironmentFault as fault:
-            logger.warning("The copy cannot catch up with %s: %s", context.database, fault)
+            logger.warning(
+                "Could not apply the log to the downloaded snapshot of %s: %s",
+                context.database,
+                fault,
+            )
             return False
     return True

@@ -1,16 +1,18 @@
-"""Gives a new incarnation to a machine whose log or identity is corrupt.
+"""Creates a new incarnation for a machine whose log or identity file is corrupt.
 
-Such a node may have forgotten votes and acknowledgements, so it must never again act as the member
-that it was. The machine replaces that member by joining under a new incarnation, which a majority of
-the other voters has to commit. The leader makes it a voter once it has caught up.
+Such a node may have lost the record of its votes and acknowledgments, so it must never act under
+its former identity again. Instead, the machine replaces its former member by joining under a new
+incarnation, which a majority of the other voters must commit. The leader promotes the new member to
+a voter once it has caught up.
 
-No file is moved until the snapshot has been downloaded. The process may crash between any two of the
-following steps, since the old incarnation never gets a usable log again, and the new incarnation has
-never voted:
+No files are moved until the snapshot has been downloaded. After that, the following steps run:
 
-1. The log is moved aside. An identity without a log counts as corrupt.
-2. The new identity, which was kept in the directory `successor`, replaces the old identity.
+1. The log is quarantined. From then on, the old identity has no log and is treated as corrupt.
+2. The new identity, which is kept in the `successor` directory, replaces the old identity.
 3. The snapshot is installed.
+
+A crash between any two steps is safe, because the old incarnation never has a usable log again and
+the new incarnation has never voted.
 """
 
 from __future__ import annotations
@@ -40,84 +42,114 @@ if TYPE_CHECKING:
 
 
 class Successor:
-    """The new identity under which this machine replaces the member that it was."""
+    """The new identity under which this machine rejoins the cluster."""
 
     def __init__(
         self, context: Context, applied: AppliedState, members: Sequence[MemberRow]
     ) -> None:
-        """Create the new incarnation, or reuse the one from an earlier attempt.
+        """Create the new incarnation, or reuse the incarnation from an earlier attempt.
 
-        `applied` and `members` are what `survey` has read from the database.
+        `applied` and `members` are the values that `read_stored_state` read from the database.
         """
         self._context = context
         self.directory = context.directory / layout.SUCCESSOR_DIR
         self._has_taken_over = False
-        self._kept_log: Path | None = None
-        rows = [row for row in members if member_name(row.node_id) == context.machine]
-        row = next((row for row in rows if row.role is not MemberRole.LEAVING), None)
-        try:
-            former = self._identity_in(context.directory)
-        except LogLost as lost:
-            if row is None or not row.incarnation or applied.group_name != context.name:
-                raise StartupError(
-                    f"{with_reason('This node cannot start.', lost.reason)} "
-                    f"{context.database} does not say "
-                    f"which member it was. Move that file and {context.directory} away, and let this "
-                    "machine join anew: manage.py raftnode --join."
-                ) from lost
-            incarnation, self.cluster_id = row.incarnation, applied.cluster_id or b""
-        else:
-            check_owner(context.database, applied, former, context.directory)
-            incarnation, self.cluster_id = former.incarnation, former.cluster_id
-        new = None
-        with suppress(LogLost):
-            new = self._identity_in(self.directory)
-        if new is None or new.incarnation == incarnation:
-            # The file is damaged, or a crash has left it behind after it was used.
-            shutil.rmtree(self.directory)
-            new = self._identity_in(self.directory)
-        write_identity(self.directory, with_cluster(new, self.cluster_id))
+        self._quarantined_log: Path | None = None
+        row = _find_member(members, context.machine)
+        former_incarnation, self.cluster_id = self._find_former_identity(applied, row)
+        self._prepare_new_identity(former_incarnation)
         is_observer = row is not None and row.role is MemberRole.OBSERVER
-        self.join = Join(url=context.settings.url, observer=is_observer, replaces=incarnation)
+        self.join = Join(
+            url=context.settings.url, observer=is_observer, replaces=former_incarnation
+        )
 
     def take_over(self) -> Path | None:
-        """Perform steps 1 and 2, and return where the old log is kept. This blocks.
+        """Quarantine the log and switch to the new identity. Return the log's new path, if any.
 
-        A second call changes nothing, so step 3 can be retried while the database is locked.
+        This method blocks. It is idempotent, so the installation of the snapshot can be retried
+        if the database is locked.
         """
         if self._has_taken_over:
-            return self._kept_log
+            return self._quarantined_log
         group_dir = self._context.directory
-        # The log's files are moved one by one. After a crash, the rest must not look like a log.
+        # The log files are moved one at a time. Mark the log as lost first, so that the files that
+        # remain after a crash are not mistaken for a complete log.
         mark_entries_lost(group_dir)
-        self._kept_log = set_log_aside(group_dir)
-        write_identity(group_dir, self._identity_in(self.directory))
+        self._quarantined_log = quarantine_log(group_dir)
+        write_identity(group_dir, self._open_identity(self.directory))
         shutil.rmtree(self.directory)
         remove_watermarks(group_dir)
         self._has_taken_over = True
-        return self._kept_log
+        return self._quarantined_log
 
-    def _identity_in(self, directory: Path) -> Identity:
+    def _find_former_identity(
+        self, applied: AppliedState, row: MemberRow | None
+    ) -> tuple[bytes, bytes]:
+        """Return this machine's former incarnation and its cluster id.
+
+        If the identity file is corrupt, fall back to the values in the database.
+        """
+        context = self._context
+        try:
+            identity = self._open_identity(context.directory)
+        except LogLost as error:
+            if row is None or not row.incarnation or applied.group_name != context.name:
+                raise StartupError(
+                    f"{with_reason('This node cannot start.', error.reason)} "
+                    f"Its former identity cannot be determined from {context.database}. Move "
+                    f"that file and {context.directory} elsewhere, and then join the cluster "
+                    "again by running: manage.py raftnode --join."
+                ) from error
+            return row.incarnation, applied.cluster_id or b""
+        check_owner(context.database, applied, identity, context.directory)
+        return identity.incarnation, identity.cluster_id
+
+    def _prepare_new_identity(self, former_incarnation: bytes) -> None:
+        """Ensure that the successor directory contains an unused identity for this cluster."""
+        identity = None
+        with suppress(LogLost):
+            identity = self._open_identity(self.directory)
+        if identity is None or identity.incarnation == former_incarnation:
+            # The identity file is corrupt, or it was already used and left behind by a crash.
+            shutil.rmtree(self.directory)
+            identity = self._open_identity(self.directory)
+        write_identity(self.directory, with_cluster(identity, self.cluster_id))
+
+    def _open_identity(self, directory: Path) -> Identity:
         return open_identity(directory, group=self._context.name, node_id=self._context.machine)
 
 
-def set_log_aside(group_dir: Path) -> Path | None:
-    """Move the log and what belongs to it away. Return where, if there was a log."""
-    log, kept = group_dir / layout.LOG_DIR, None
-    if files := sorted(path for path in log.glob("*") if path.name != layout.LOG_LOCK):
-        kept = group_dir / layout.FIRST_CORRUPT_LOG_DIR
-        if kept.exists():
-            kept = group_dir / layout.LATEST_CORRUPT_LOG_DIR
-            shutil.rmtree(kept, ignore_errors=True)
-        # If `log` is a link to another disk, the next log has to be on that disk, too.
-        kept.mkdir()
-        for path in files:
-            shutil.move(path, kept)
+def _find_member(members: Sequence[MemberRow], name: str) -> MemberRow | None:
+    """Return the member with the given name, ignoring members that are being removed."""
+    for row in members:
+        if member_name(row.node_id) == name and row.role is not MemberRole.LEAVING:
+            return row
+    return None
+
+
+def quarantine_log(group_dir: Path) -> Path | None:
+    """Move the log to a quarantine directory and delete the state files that depend on it.
+
+    Return the quarantine directory, or None if there was no log.
+    """
+    log_dir = group_dir / layout.LOG_DIR
+    log_files = sorted(path for path in log_dir.glob("*") if path.name != layout.LOG_LOCK)
+    quarantine_dir = None
+    if log_files:
+        quarantine_dir = group_dir / layout.FIRST_CORRUPT_LOG_DIR
+        if quarantine_dir.exists():
+            quarantine_dir = group_dir / layout.LATEST_CORRUPT_LOG_DIR
+            shutil.rmtree(quarantine_dir, ignore_errors=True)
+        # Move the files rather than the directory. The log directory may be a symbolic link to
+        # another disk, and the new log must be created on that disk too.
+        quarantine_dir.mkdir()
+        for path in log_files:
+            shutil.move(path, quarantine_dir)
         with suppress(OSError):
-            shutil.copy(group_dir / layout.IDENTITY, kept)
-        sync_directory(kept)
-        sync_directory(log)
+            shutil.copy(group_dir / layout.IDENTITY, quarantine_dir)
+        sync_directory(quarantine_dir)
+        sync_directory(log_dir)
     for name in (layout.PEERS, layout.REJECTIONS):
         (group_dir / name).unlink(missing_ok=True)
     sync_directory(group_dir)
-    return kept
+    return quarantine_dir

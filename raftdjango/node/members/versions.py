@@ -1,8 +1,9 @@
-"""Compares the software versions of machines, which they tell each other when they join and report.
+"""Compares the software versions that machines send in join requests and status reports.
 
-Each node executes the statements of migrations itself, with SQLite and with Django's SQL functions,
-which are written in Python. Different versions of these can therefore produce different tables.
-Two successive releases of raftdjango are safe, because they agree on a level.
+Each node executes the SQL of a migration itself, using SQLite and the SQL functions that Django
+implements in Python. Different versions of SQLite, Django or Python can therefore produce different
+tables. Consecutive releases of raftdjango can safely run together because they negotiate a common
+format version.
 """
 
 from __future__ import annotations
@@ -19,39 +20,48 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
 PACKAGE = "raftdjango"
-UPGRADE_ADVICE = "They work together; upgrade the older ones, one machine at a time."
+UPGRADE_ADVICE = (
+    "These releases are compatible. Upgrade the machines that run the older release, one at a time."
+)
 MIGRATION_ADVICE = (
-    "Rows are not affected. Have the same on all machines before the next migration: each runs "
-    "its statements itself."
+    "Ordinary writes are not affected. Install the same version on all machines before the next "
+    "migration, because each machine executes the migration's SQL itself."
 )
 
 
 def versions() -> dict[str, str]:
-    """Return this machine's versions by the name of the software."""
+    """Return this machine's software versions, keyed by software name."""
     return {
         "SQLite": sqlite3.sqlite_version,
         "Django": django.get_version(),
-        # Patch releases of Python do not matter.
+        # Python's patch version is omitted because it does not affect replication.
         "Python": ".".join(platform.python_version_tuple()[:2]),
         PACKAGE: __version__,
     }
 
 
-def differences(other: str, reported: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each version in which machine `other` differs from this one."""
-    for name, mine in versions().items():
-        if (its := reported.get(name)) and its != mine:
+def version_warnings(peer: str, peer_versions: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each software version that differs between `peer` and this machine."""
+    for name, local_version in versions().items():
+        peer_version = peer_versions.get(name)
+        if peer_version and peer_version != local_version:
             advice = UPGRADE_ADVICE if name == PACKAGE else MIGRATION_ADVICE
-            yield f"{other} has {name} {its}, and this machine {mine}. {advice}"
+            yield (
+                f"{peer} runs {name} {peer_version}, but this machine runs {local_version}. "
+                f"{advice}"
+            )
 
 
-def mixed_releases(members: Iterable[Mapping[str, Any]]) -> str:
-    """Return a warning if the members of a status run different releases, or else ""."""
-    names: dict[str, list[str]] = {}
+def mixed_releases_warning(members: Iterable[Mapping[str, Any]]) -> str | None:
+    """Return a warning if the members listed in a status run different releases, or None."""
+    names_by_release: dict[str, list[str]] = {}
     for member in members:
-        if release := (member.get("versions") or {}).get(PACKAGE):
-            names.setdefault(release, []).append(member["id"])
-    if len(names) < 2:
-        return ""
-    listed = "; ".join(f"{release} on {', '.join(ids)}" for release, ids in sorted(names.items()))
-    return f"The members run different releases of {PACKAGE}: {listed}. {UPGRADE_ADVICE}"
+        member_versions = member.get("versions") or {}
+        if release := member_versions.get(PACKAGE):
+            names_by_release.setdefault(release, []).append(member["id"])
+    if len(names_by_release) < 2:
+        return None
+    summary = "; ".join(
+        f"{release} on {', '.join(names)}" for release, names in sorted(names_by_release.items())
+    )
+    return f"The members run different releases of {PACKAGE}: {summary}. {UPGRADE_ADVICE}"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import member_name
 from raftdjango.node.context import Component
-from raftdjango.node.members.versions import differences
+from raftdjango.node.members.versions import version_warnings
 from raftdjango.node.problems import Kind, Problem
 from raftdjango.node.status.audit_trail.files import sanitize_text, wall_time
 from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
@@ -115,7 +115,7 @@ class MemberReports(Component):
         is_new = peer.versions is None or peer.gone_at is not None
         versions = dict(sorted(report.versions.items()))
         if peer.versions != versions:
-            for difference in differences(member_name(sender), versions):
+            for difference in version_warnings(member_name(sender), versions):
                 logger.warning("%s", difference)
         self._lost_writes.on_report(sender, report)
         peer.versions = versions

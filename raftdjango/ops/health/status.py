@@ -14,7 +14,7 @@ from raftdjango.client.starter import starter_for
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
-from raftdjango.node.members.versions import mixed_releases
+from raftdjango.node.members.versions import mixed_releases_warning
 from raftdjango.node.problems import Kind, Problem
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.replicas import replica_problem, with_cluster
@@ -161,7 +161,7 @@ def notes_of(status: Status, alias: str) -> list[Problem]:
     node = status.get("node")
     details = {
         Kind.REPLICA: replica_problem(status),
-        Kind.RELEASES: mixed_releases(status.get("members") or ()),
+        Kind.RELEASES: mixed_releases_warning(status.get("members") or ()),
     }
     if held_up_by := status.get("log_held_up_by"):
         text = gettext("The log is long, since part of it is kept for %(members)s to catch up.")

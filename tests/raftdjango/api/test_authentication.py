@@ -48,7 +48,7 @@ def test_wrong_passwords_are_logged_and_then_no_longer_checked(
         still_serves(n2, n1)
 
     with_node(scenario, monitoring_token=TOKEN)
-    assert caplog.text.count("127.0.0.1 sent a wrong password for 'boss'.") == FAILURES_MAX
+    assert caplog.text.count("127.0.0.1 sent an incorrect password for 'boss'.") == FAILURES_MAX
     assert caplog.text.count("Logins from this address are blocked for 60 s.") == 1
     assert "a guess" not in caplog.text
 
@@ -78,5 +78,5 @@ def test_the_token_reads_metrics_and_status_and_nothing_else(token: str, caplog:
         assert refusal(n1.post(b"", Authorization=f"Bearer {TOKEN}")) == (401, "unsigned")
 
     with_node(scenario, monitoring_token=token)
-    assert "127.0.0.1 sent a wrong token." in caplog.text
+    assert "127.0.0.1 sent an incorrect token." in caplog.text
     assert TOKEN not in caplog.text

@@ -14,7 +14,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from raftdjango.api.metrics import of_queues
+from raftdjango.api.metrics import render_queues
 from raftdjango.celery import admin
 from raftdjango.celery.broker import cancelling
 from raftdjango.celery.models import QueuedTask
@@ -75,7 +75,7 @@ def test_each_queue_has_its_depth_and_its_oldest_task() -> None:
 def test_the_metrics_have_depth_and_age() -> None:
     add(State.READY, 'a "queue"', hours=1)
     add(State.ASIDE, 'a "queue"')
-    found = samples(of_queues(queues_by_group(["default", "other"])))
+    found = samples(render_queues(queues_by_group(["default", "other"])))
     labels = r'{group="other",queue="a \"queue\""}'
     assert 3600 <= found.pop(f"raftdjango_queue_age_seconds{labels}") < 7200
     assert found == {f"raftdjango_queue_depth{labels}": 1, f"raftdjango_queue_aside{labels}": 1}

@@ -45,7 +45,7 @@ tests:
         eval_time: 15m
         exp_alerts:
           - exp_labels: { job: raftdjango, group: g, member: n1, severity: warning }
-            exp_annotations: { summary: n1 is down or out of reach. }
+            exp_annotations: { summary: n1 is down or unreachable. }
 
   - name: the majority is lost, and then the last node
     interval: 1m

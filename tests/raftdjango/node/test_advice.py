@@ -121,7 +121,7 @@ def the_database_is_deleted_while_no_copy_can_come(cluster, patch):
     cluster.network.isolate("n2")
     cluster.lose_database("n2")
     yield "n2", READ_THE_LOG
-    wait_until(lambda: "does not give this machine a copy" in cluster.log_of("n2"), "the cause")
+    wait_until(lambda: "Could not download a snapshot" in cluster.log_of("n2"), "the cause")
     cluster.network.mend()
 
 
@@ -276,7 +276,7 @@ def a_new_machine_is_at_another_address(cluster, patch):
     wipe(cluster, "n2")
     cluster["n2"].move("http://elsewhere")
     cluster.start("n2")
-    yield "n2", "run on a member: manage.py raftctl replace n2"
+    yield "n2", "on a member: manage.py raftctl replace n2"
     expect(cluster, "n2", "http://n2")
 
 
@@ -436,7 +436,7 @@ def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
         with mock.patch.object(SimulatedLink, "on_undelivered", refuse):
             restart_with_it("n1")
             advice = await_problem(Kind.BEING_ADDED, lambda: cluster.status("n1", "new"))
-        assert "until most raftnodes have been restarted with it" in advice
+        assert "a majority of the raftnodes have been restarted" in advice
         restart_with_it("n2")
         cluster.await_ready("n1", "new")
         restart_with_it("n3")

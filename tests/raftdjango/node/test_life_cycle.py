@@ -64,7 +64,10 @@ def crash_at(cluster, name, harm, step):
 
     def is_healed():
         said = cluster.log_of(name).removeprefix(before)
-        return "is ready" in said.partition("Copying" if machine.follows else "Took a copy")[2]
+        return (
+            "is ready"
+            in said.partition("Copying" if machine.follows else "Downloaded a snapshot")[2]
+        )
 
     def count(path):
         if next(steps) == step:

@@ -68,11 +68,13 @@ def copy_while_the_broker_is_down(machines: Machines) -> None:
         lambda: all(machines.await_status(name)["log_first_index"] > 1 for name in machines.names),
         "all nodes to compact their logs",
     )
-    copies = machines.log_of("n3").count("Took a copy")
+    copies = machines.log_of("n3").count("Downloaded a snapshot")
     machines.kill("n3")
     machines.lose_database("n3")
     machines.start("n3")
-    wait_until(lambda: machines.log_of("n3").count("Took a copy") > copies, "n3 to take a copy")
+    wait_until(
+        lambda: machines.log_of("n3").count("Downloaded a snapshot") > copies, "n3 to take a copy"
+    )
     machines.broker.start()
 
 

@@ -215,7 +215,7 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
         lambda: (found := cluster.status(victim)) and not found["ready"] and found,
         "it to leave service",
     )
-    assert "differs from the other nodes' in project_item" in status["not_ready_reason"]
+    assert "diverged from the other nodes in project_item" in status["not_ready_reason"]
     with pytest.raises(WorkerError, match="raftctl resync"):
         worker.call("create_item", "row-c")
     refused = raftctl(cluster, victim, "backup", str(cluster.directory / "wrong"))

@@ -38,7 +38,7 @@ def test_a_second_cluster_yields_and_a_stray_waits(bare_cluster: Cluster, tmp_pa
     cluster.nodes_setting["n3"], cluster.own_settings["n3"] = both, {"NODE_ID": "n2"}
     cluster.listen["n3"] = cluster.urls["n3"].removeprefix("http://")
     cluster.start("n3", options=["--join"])
-    wait_until(lambda: "n2 is a member already" in cluster.log_of("n3"), "a refusal")
+    wait_until(lambda: "n2 is already a member" in cluster.log_of("n3"), "a refusal")
 
     def why_not_ready() -> str:
         response = requests.get(f"{cluster.urls['n3']}/raft/v1/health/ready", timeout=60)

@@ -140,7 +140,8 @@ def test_both_releases_give_and_take_files_of_many_chunks(
     cluster.settle()
     for name, other in (("n1", "n[23]"), ("n2", "n1")):
         cluster.raftctl("n3", "resync", name, "--yes")
-        assert re.search(f"Took a copy of the database from {other}", cluster.log_of(name))
+        downloaded = "(Took a copy of the database|Downloaded a snapshot)"  # Release 0.4, or later.
+        assert re.search(f"{downloaded} from {other}", cluster.log_of(name))
         cluster.settle()
     cluster.assert_equal()
     cluster.assert_quiet_logs()

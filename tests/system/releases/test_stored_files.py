@@ -104,7 +104,7 @@ def test_nodes_start_on_the_files_and_go_on(release, cluster):
     for name in cluster.machines:
         assert cluster.worker(name).call("read_all") == facts["rows"], name
         # A node that took a copy would show the rows without having opened its own files.
-        assert not re.search("Took a copy|Copying", cluster.log_of(name))
+        assert not re.search("Downloaded a snapshot|Copying", cluster.log_of(name))
     wait_until(lambda: cluster.await_status("n3")["health"]["state"] == "healthy", "health")
     assert_takes_writes(cluster, facts["rows"])
     migrated = cluster.manage("n2", "migrate", "--skip-checks")

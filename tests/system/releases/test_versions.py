@@ -10,7 +10,7 @@ import pytest
 from django.core.management import call_command
 
 from raftdjango import __version__
-from raftdjango.node.members.versions import differences, versions
+from raftdjango.node.members.versions import version_warnings, versions
 from tests.support.fake_status import LEADER_STATUS, raftnode_says
 from tests.support.harness import ROOT, Cluster
 from tests.support.waiting import wait_until
@@ -30,12 +30,14 @@ def test_a_node_reports_the_version_of_its_code_and_not_of_stale_metadata():
 
 @pytest.mark.parametrize("release", ["0.4.0", "9.0.0"])
 def test_the_warning_names_the_release(release):
-    (warning,) = differences("n2", versions() | {"raftdjango": release})
-    assert warning.startswith(f"n2 has raftdjango {release}, and this machine {__version__}. ")
+    (warning,) = version_warnings("n2", versions() | {"raftdjango": release})
+    assert warning.startswith(
+        f"n2 runs raftdjango {release}, but this machine runs {__version__}. "
+    )
 
 
 def test_equal_or_unknown_versions_give_no_warning():
-    assert [*differences("n2", versions()), *differences("n2", {})] == []
+    assert [*version_warnings("n2", versions()), *version_warnings("n2", {})] == []
 
 
 def status_with(*reported):
@@ -63,7 +65,7 @@ def test_running_nodes_warn_until_the_last_one_is_upgraded(tmp_path):
             cluster, "django_settings", "tests.system.releases.reporting_as_0_4"
         ):
             cluster.start("n2")
-        logged = f"n2 has raftdjango 0.4.0, and this machine {__version__}."
+        logged = f"n2 runs raftdjango 0.4.0, but this machine runs {__version__}."
         wait_until(lambda: logged in cluster.log_of("n1"), "the warning in the log")
         wait_until(lambda: warns("n1"), "the warning in the status")
 

@@ -286,7 +286,7 @@ def resync(cluster: WorkloadCluster, rng: random.Random) -> str:
     cluster.raftctl(name, "resync", "--yes")
     with closing(sqlite3.connect(f"file:{cluster.database(name)}?mode=ro", uri=True)) as found:
         assert not found.execute("SELECT * FROM auth_group").fetchall()
-    return f"{name} took another's copy, since {why.partition(';')[0]}"
+    return f"{name} took another's copy, since {why.partition('. ')[0]}"
 
 
 def restore(cluster: WorkloadCluster, rng: random.Random) -> str:

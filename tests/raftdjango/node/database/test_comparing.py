@@ -208,7 +208,7 @@ def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
     assert not n.refusal()
     assert not n.left
     n.compare(6, "differ")
-    assert "differs from the other nodes' in shop_item; have it take" in n.refusal()
+    assert "diverged from the other nodes in shop_item. To replace" in n.refusal()
     assert n.left == [n.refusal()]
     assert not n.takes_copy
 
@@ -271,14 +271,14 @@ def test_copies_are_taken_by_itself_until_they_do_not_help(node: Any) -> None:
         n.compare(6, "differ")
         n.compare(7, "differ")  # This one has read the same database, so it does not count.
         assert n.takes_copy
-        assert "takes another's copy" in n.refusal()
+        assert "is downloading a snapshot" in n.refusal()
         n.restart()  # Before the copy was here: it takes one anew, which does not count.
         assert n.takes_copy
         mark_replaced(n.state.directory)
         n.restart()
     n.compare(8, "differ")
     assert not n.takes_copy
-    assert f"again after {RESYNCS_MAX} copies" in n.refusal()
+    assert f"been resynced {RESYNCS_MAX} times" in n.refusal()
     assert "raftctl resync" in n.left[-1]
     n.now_ms += DAY_MS
     n.restart()
@@ -331,6 +331,6 @@ def test_a_node_that_will_not_reach_the_entry_says_so(node: Any, kind: Kind) -> 
         n.told(9)
     with (
         mock.patch.object(Roster, "is_outside_cluster", new=True),
-        pytest.raises(Declined, match="waits to be let in"),
+        pytest.raises(Declined, match="waiting to be admitted"),
     ):
         n.told(9)

@@ -18,7 +18,7 @@ from raftdjango.node.database import healing_history as history
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.quarantine import quarantine_database
 from raftdjango.node.errors import LogLost
-from raftdjango.node.members.successor import set_log_aside
+from raftdjango.node.members.successor import quarantine_log
 from raftdjango.node.raft import watermarks
 from raftdjango.node.raft.opening import open_log
 from tests.support.harness import damage
@@ -125,7 +125,7 @@ def test_the_first_and_the_latest_damaged_files_are_kept(tmp_path: Path) -> None
         for name in ("db", "db-wal", "db-shm", "log/1.wal"):
             (tmp_path / name).write_text(text)
         quarantine_database(tmp_path / "db")
-        set_log_aside(tmp_path)
+        quarantine_log(tmp_path)
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert {str(path.relative_to(tmp_path)): path.read_text() for path in files} == {
         "db": "",

@@ -99,7 +99,7 @@ def test_a_member_goes_on_after_a_power_cut(cluster, notes, offsets, begin):
     cluster[name].lose_power()
     notes.write(3)
     cluster.start(name)
-    await_log(cluster, name, "Took a copy")
+    await_log(cluster, name, "Downloaded a snapshot")
     notes.assert_everywhere()
     assert beginnings(offsets) == 1
     assert not parts(cluster, name)

@@ -99,7 +99,7 @@ def await_all_healthy(cluster):
 
 def assert_none_has_left_service(cluster):
     for name in cluster.running:
-        assert "takes a copy" not in cluster.log_of(name)
+        assert "download a snapshot" not in cluster.log_of(name)
         assert cluster.status(name)["ready"]
 
 
@@ -233,7 +233,7 @@ def test_a_corrupt_row_under_a_computed_index_takes_its_node_out(cluster, softwa
     damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
     report_corruption(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2")
-    assert "place" in await_reason(cluster, "n2", "differs from the other nodes'")
+    assert "in place" in await_reason(cluster, "n2", "diverged from the other nodes")
 
 
 def test_a_corrupt_row_is_not_forgotten_once_its_index_is_rebuilt(cluster, software):
@@ -247,7 +247,7 @@ def test_a_corrupt_row_is_not_forgotten_once_its_index_is_rebuilt(cluster, softw
     cluster.stop("n2")
     # With only two members up, no majority can tell which of them is wrong.
     cluster.start("n1", "n2", wait=False)
-    assert "place" in await_reason(cluster, "n2", "differs from the other nodes'")
+    assert "in place" in await_reason(cluster, "n2", "diverged from the other nodes")
     cluster.await_ready("n1")
 
 

@@ -120,7 +120,7 @@ def test_a_member_asks_the_original_before_it_lets_a_copy_heal(cluster):
     cluster.network.cut_between(name, leader)
     cluster.network.cut_between(copy, leader)
     cluster.start(copy)
-    await_log(cluster, copy, f"{other} does not give this machine a place: this machine is a copy")
+    await_log(cluster, copy, f"join the cluster through {other}. This machine is a clone")
     cluster.pass_time(20)
     assert list(stored_members(cluster)) == list(MEMBERS)
 

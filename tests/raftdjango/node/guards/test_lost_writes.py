@@ -221,7 +221,7 @@ def test_a_crash_before_a_copy_is_installed_that_is_just_as_far(cluster, in_a_ne
     with mock.patch("raftdjango.node.members.plans.install", lambda context: n1.die()):
         ask(cluster, "n1", Resync(), through="n2")
         cluster.await_end("n1")
-    assert f"as of index {index}:" in cluster.log_of("n1")
+    assert f"at log index {index} (" in cluster.log_of("n1")
     cluster.start("n1").await_ready("n1")
     notes.assert_everywhere()
     assert take_kept_rows(cluster) == LOST

@@ -25,14 +25,14 @@ APPLICANT = Applicant(
     incarnation=b"new!",
     url="http://new",
     release=__version__,
-    level=FORMAT_VERSION,
+    format_version=FORMAT_VERSION,
     wants_to_observe=False,
     is_self_joining=False,
     former_incarnation=b"",
 )
 CLUSTER = ClusterView(
     has_formed=True,
-    level=FORMAT_VERSION,
+    format_version=FORMAT_VERSION,
     has_leader=True,
     has_caught_up=True,
     split_brain="",
@@ -58,7 +58,7 @@ FAILED = Probe(MEMBER, failure="not reachable")
 REJOINING = replace(APPLICANT, former_incarnation=b"old!")
 SELF_JOINING = replace(APPLICANT, is_self_joining=True)
 OLD_RELEASE = replace(APPLICANT, release="0.3")
-LOW_LEVEL = replace(APPLICANT, level=FORMAT_VERSION - 1)
+LOW_FORMAT_VERSION = replace(APPLICANT, format_version=FORMAT_VERSION - 1)
 
 
 def case(applicant=APPLICANT, probe=None, **cluster):
@@ -92,24 +92,32 @@ REJECTED = [
     (case(OLD_RELEASE), "release_too_old", "runs raftdjango 0.3"),
     (first_member(OLD_RELEASE), "release_too_old", "runs raftdjango 0.3"),
     (
-        first_member(LOW_LEVEL, snapshot_index=9),
-        "first_member_level_too_low",
-        f"level {FORMAT_VERSION - 1}",
+        first_member(LOW_FORMAT_VERSION, snapshot_index=9),
+        "first_member_format_version_too_low",
+        f"up to {FORMAT_VERSION - 1}",
     ),
     (first_member(probe=FAILED, has_same_nodes=False), "first_member_not_at_address", "replace n3"),
-    (case(has_formed=False, level=1), "no_cluster", "without --join"),
+    (case(has_formed=False, format_version=1), "no_cluster", "without --join"),
     (case(split_brain="there are {two}"), "split_brain", "there are {two}"),
     (
-        case(level=MEMBERS_FORMAT_VERSION - 1),
-        "cluster_level_too_low",
-        f"requires level {MEMBERS_FORMAT_VERSION}",
+        case(format_version=MEMBERS_FORMAT_VERSION - 1),
+        "cluster_format_version_too_low",
+        f"requires version {MEMBERS_FORMAT_VERSION}",
     ),
-    (case(LOW_LEVEL, is_expected=True), "level_too_low", f"level {FORMAT_VERSION - 1}"),
+    (
+        case(LOW_FORMAT_VERSION, is_expected=True),
+        "format_version_too_low",
+        f"up to {FORMAT_VERSION - 1}",
+    ),
     (case(has_outdated_addresses=True), "outdated_addresses", "has moved"),
-    (case(removed_ids={NEW_ID}, is_expected=True), "incarnation_removed", "DATA_DIR away"),
+    (case(removed_ids={NEW_ID}, is_expected=True), "incarnation_removed", "DATA_DIR elsewhere"),
     (case(voter_ids={NEW_ID}, is_expected=True), "voter_without_log", "has lost its log"),
-    (case(REJOINING, namesake=MEMBER, live_ids={"n3"}), "former_incarnation_live", "silent"),
-    (case(namesake=MEMBER, live_ids={"n3"}), "namesake_live", "answers at http://n3"),
+    (
+        case(REJOINING, namesake=MEMBER, live_ids={"n3"}),
+        "former_incarnation_live",
+        "stopped responding",
+    ),
+    (case(namesake=MEMBER, live_ids={"n3"}), "namesake_live", "running at http://n3"),
     (case(namesake=MEMBER, live_ids={"n3"}, is_expected=True), "namesake_live", "NODE_ID"),
     (case(probe=PASSED, namesake=MEMBER, live_ids={"n3"}), "namesake_live", "NODE_ID"),
     (case(REJOINING, namesake=MEMBER, has_caught_up=False), "rejoin_not_caught_up", "a leader"),
@@ -121,7 +129,7 @@ REJECTED = [
     (case(SELF_JOINING, removed_ids={"n3@00"}), "self_join_after_removal", "add n3 http://new"),
     (case(SELF_JOINING, namesake=LEAVING), "self_join_after_removal", "add n3 http://new"),
     (case(probe=PASSED, namesake=STRANGER), "namesake_changed", "n3 changed"),
-    (case(REJOINING, FAILED, namesake=MEMBER), "rejoin_by_clone", "runs at http://n3"),
+    (case(REJOINING, FAILED, namesake=MEMBER), "rejoin_by_clone", "running at http://n3"),
     (case(probe=FAILED, namesake=MEMBER), "not_at_address", "http://n3: not reachable"),
 ]
 

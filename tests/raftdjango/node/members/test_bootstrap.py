@@ -267,7 +267,7 @@ def test_strays_disturb_no_member(cluster):
     cluster.add("copy", node_id="n2", joins=True)
     cluster["copy"].settings = replace(cluster.settings("copy"), nodes=cluster.settings("n2").nodes)
     cluster.start("copy", wait=False)
-    await_log(cluster, "copy", "n2 is a member already and answers at http://n2: give")
+    await_log(cluster, "copy", "n2 is already a member and is running at http://n2. Give")
     cluster.stop("n2")
 
     cluster["n4"].joins = True
@@ -275,7 +275,7 @@ def test_strays_disturb_no_member(cluster):
         run_sql(cluster.start("n4").client("n4"), "DELETE FROM note")
     assert "exists nowhere else" in await_reason(cluster, "n4", "because it has more rows")
 
-    await_log(cluster, "copy", "may be merely restarting")
+    await_log(cluster, "copy", "may only be restarting")
     cluster.start("n2").await_ready("n2")
     write(cluster, cluster.client("n2"), 3)
     assert [row["member"] for row in cluster.status("n1")["members"]] == ["n1", "n2", "n3"]

@@ -84,8 +84,8 @@ def test_a_machine_that_lost_its_disk_comes_back_under_its_name(cluster):
     with closing(sqlite3.connect(cluster.database("n2"), isolation_level=None)) as shell:
         shell.execute("DELETE FROM note")
     write(cluster, cluster.client("n1"), 2)
-    await_reason(cluster, "n2", "its database differs")
-    with pytest.raises(ClusterUnavailable, match="on node n2 its database differs"):
+    await_reason(cluster, "n2", "The database has diverged")
+    with pytest.raises(ClusterUnavailable, match=r"n2.*The database has diverged"):
         write(cluster, cluster.client("n2"), 3)
 
 
@@ -97,7 +97,7 @@ def test_a_lost_machine_is_replaced_at_another_address_while_no_write_fails(clus
     await_reason(cluster.start("other"), "other", "manage.py raftctl replace n2")
 
     expect(cluster, "n2", "http://n2")
-    done = "done: node n2 is a voting"
+    done = "Node n2 is now a voting"
     wait_until(lambda: done in cluster.log_of("n1") + cluster.log_of("n3"), "the leader to say so")
     await_voters(cluster, "n1", "n2", "n3")
     await_writes(*writers)
@@ -126,7 +126,7 @@ def test_a_join_that_was_interrupted_goes_on():
     """The machine was let in, and is started again without the flag."""
 
     def fail(path):
-        if path == cluster.database("n3") and "Took a copy" in cluster.log_of("n3"):
+        if path == cluster.database("n3") and "Downloaded a snapshot" in cluster.log_of("n3"):
             raise sqlite3.OperationalError("database or disk is full")
 
     with formed(2) as cluster:
@@ -142,7 +142,7 @@ def test_a_machine_that_joins_says_so_to_those_who_call_it(cluster):
     cluster.add("n4", joins=True)
     cluster.network.cut |= {("n4", name) for name in cluster.names}
     cluster.start("n4")
-    with pytest.raises(CallFailed, match="It is joining a cluster"):
+    with pytest.raises(CallFailed, match="node is joining a cluster"):
         ask(cluster, "n4", Resync())
 
 
@@ -158,7 +158,7 @@ def test_a_database_file_is_not_joined_over():
 def test_a_name_that_answers_is_not_taken():
     with formed(2) as cluster:
         cluster.add("other", node_id="n2", joins=True).start()
-        await_log(cluster, "other", "n2 is a member already and answers at")
+        await_log(cluster, "other", "n2 is already a member and is running at")
         assert stored_members(cluster).keys() == {"n1", "n2"}
 
 
@@ -253,8 +253,8 @@ def test_other_versions_are_told_to_both_machines_with_what_they_mean(monkeypatc
     monkeypatch.setattr(django, "get_version", lambda: "5.9" if running_on() == "n2" else "5.8")
     with formed(1) as cluster:
         join(cluster, "n2")
-        assert "n2 has Django 5.9, and this machine 5.8" in cluster.log_of("n1")
-        assert "n1 has Django 5.8, and this machine 5.9" in cluster.log_of("n2")
+        assert "n2 runs Django 5.9, but this machine runs 5.8" in cluster.log_of("n1")
+        assert "n1 runs Django 5.8, but this machine runs 5.9" in cluster.log_of("n2")
         assert all("before the next migration" in cluster.log_of(name) for name in cluster.names)
 
 
@@ -267,7 +267,7 @@ def test_a_release_that_does_not_know_the_cluster_s_level_is_not_let_in():
     with formed(1) as cluster:
         cluster.network.carry_call = of_an_earlier_release
         cluster.add("n2", joins=True).start()
-        await_log(cluster, "n2", "install the one that the members have")
+        await_log(cluster, "n2", "Install the same release")
         assert list(stored_members(cluster)) == ["n1"]
 
 

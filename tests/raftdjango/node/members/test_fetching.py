@@ -28,7 +28,7 @@ from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("small_logs")
-NO_COPY_FROM_N1 = "n1 does not give this machine a copy of the database"
+NO_COPY_FROM_N1 = "Could not download a snapshot from n1"
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def notes(cluster, monkeypatch):
 def test_a_lost_database_comes_back(cluster, notes):
     cluster.start("n3")
     notes.assert_everywhere()
-    assert "Took a copy of the database from" in cluster.log_of("n3")
+    assert "Downloaded a snapshot from" in cluster.log_of("n3")
     assert not list(cluster.directory.rglob("copy.*"))
     notes.write(3)
     notes.assert_everywhere()
@@ -99,7 +99,7 @@ def test_the_sender_is_killed_in_the_middle(cluster, notes):
         cluster.start("n3").await_end("n1")
         cluster.start("n1").await_ready("n3")
     notes.assert_everywhere()
-    assert f"{NO_COPY_FROM_N1}: it has another copy by now" in cluster.log_of("n3")
+    assert f"{NO_COPY_FROM_N1}. The requested snapshot is no longer" in cluster.log_of("n3")
     assert not list(cluster.directory.rglob("copy.*"))
 
 
@@ -118,7 +118,7 @@ def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
     wait_until(lambda: NO_COPY_FROM_N1 in cluster.log_of("n3"), "n3 to give up")
     cluster.network.cut_between("n2", "n3")
     cluster.network.cut -= {("n1", "n3"), ("n3", "n1")}
-    wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "the copy")
+    wait_until(lambda: "Downloaded a snapshot" in cluster.log_of("n3"), "the copy")
     cluster.network.mend()
     notes.assert_everywhere()
     assert offsets.count(0) == 1
@@ -139,11 +139,11 @@ def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
     wait_until(has_all, "the last chunk")
     cluster.pass_time(SNAPSHOT_IDLE_S + 5)
     assert not ask(cluster).name, "a node of 0.3 installs what has a name"
-    assert "Took a copy" not in cluster.log_of("n3")
+    assert "Downloaded a snapshot" not in cluster.log_of("n3")
     checked.set()
     notes.assert_everywhere()
-    assert "Took a copy of the database from n2" in cluster.log_of("n3")
-    assert "Took a copy of the database from n1" not in cluster.log_of("n3")
+    assert "Downloaded a snapshot from n2" in cluster.log_of("n3")
+    assert "Downloaded a snapshot from n1" not in cluster.log_of("n3")
     assert cluster.status("n3")["copied_bytes"] is None
 
 
@@ -169,10 +169,9 @@ def test_a_copy_fills_no_disk(cluster, notes):
     cluster["n3"].free_bytes = 9 << 20
     notes.assert_everywhere()
     log = cluster.log_of("n3")
-    assert f"{NO_COPY_FROM_N1}: could not create a snapshot (the disk is nearly full: 9 MiB" in log
-    assert (
-        log.count("not enough space for a snapshot: the disk is nearly full: 0 MiB are free") == 1
-    )
+    error = "The node could not create a snapshot: the disk is nearly full: 9 MiB"
+    assert f"{NO_COPY_FROM_N1}. {error}" in log
+    assert log.count("MiB: the disk is nearly full: 0 MiB are free") == 1
 
 
 def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
@@ -184,14 +183,14 @@ def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
     cluster.network.carry_answer = flip
     cluster.start("n3")
     notes.assert_everywhere()
-    assert f"{NO_COPY_FROM_N1}: it was damaged on its way" in cluster.log_of("n3")
+    assert f"{NO_COPY_FROM_N1}: the file was corrupted in transit" in cluster.log_of("n3")
 
 
 def test_without_a_peer_it_waits_until_it_is_told_to_stop(cluster, notes):
     cluster.kill()
     cluster.start("n3")
-    await_reason(cluster, "n3", "waits (n1, n2: not reachable")
-    assert "n2 does not give this machine" in cluster.log_of("n3")
+    await_reason(cluster, "n3", "request to n1, n2 failed: not reachable")
+    assert "Could not download a snapshot from n2" in cluster.log_of("n3")
     cluster.stop("n3")
     cluster.start()
     notes.assert_everywhere()
@@ -203,7 +202,7 @@ def test_a_node_alone_says_what_helps():
         notes.write(ENOUGH)
         await_compaction(cluster)
         cluster.stop("n1")
-        backup = shutil.call(cluster.database("n1"), cluster.directory / "backup")
+        backup = shutil.copy(cluster.database("n1"), cluster.directory / "backup")
         cluster.start()
         notes.write(2)
         cluster.kill()
@@ -211,7 +210,7 @@ def test_a_node_alone_says_what_helps():
         with pytest.raises(StartupError, match="Replace the file with a copy"):
             cluster.start()
         cluster.lose_database("n1")
-        shutil.call(backup, cluster.database("n1"))
+        shutil.copy(backup, cluster.database("n1"))
         cluster.start()
         notes.assert_everywhere()
 

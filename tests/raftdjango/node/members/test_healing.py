@@ -82,7 +82,7 @@ def test_a_copy_does_not_take_the_database_back_in_time(cluster, has_uncommitted
     cluster.network.mend()
     cluster.assert_equal()
     assert seen == sorted(seen)
-    assert cluster.log_of("n2").count("Took a copy") == 1
+    assert cluster.log_of("n2").count("Downloaded a snapshot") == 1
     assert not list(cluster.data_dir("n2").glob("**/copy.taken*"))
 
 
@@ -105,7 +105,7 @@ def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path):
         cluster.await_ready("n2")
         assert shell.execute("SELECT count(*) FROM restored").fetchall() == [(0,)]
         assert seen == sorted(seen)
-        assert cluster.log_of("n2").count("Took a copy") == 2
+        assert cluster.log_of("n2").count("Downloaded a snapshot") == 2
 
 
 def test_a_copy_waits_for_an_entry_that_takes_long():

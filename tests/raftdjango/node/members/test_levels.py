@@ -7,7 +7,11 @@ from unittest import mock
 from raftcore import Role, Status
 from raftcore.status import MemberStatus
 from raftdjango.entries import FORMAT_VERSION
-from raftdjango.node.members.info_exchange import FACTS_S, LEVEL_VALID_S, Facts
+from raftdjango.node.members.info_exchange import (
+    FORMAT_VERSION_TTL_S,
+    INFO_INTERVAL_S,
+    InfoExchange,
+)
 from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
@@ -38,7 +42,7 @@ class Leader:
             transferring=False,
         )
         self._raft = mock.Mock(**{"compaction.update_unneeded_index.return_value": 0})
-        state.tasks.start(Facts(state, self._raft).run())
+        state.tasks.start(InfoExchange(state, self._raft).run())
         sleep(0)
 
     def hear(self, peer: str, format_version: int) -> None:
@@ -48,7 +52,7 @@ class Leader:
         """Return the levels that the leader proposes in its next round."""
         proposed: list[int] = []
         self._raft.proposals.submit_internal = lambda body: proposed.append(body.format_version)
-        sleep(FACTS_S)
+        sleep(INFO_INTERVAL_S)
         return proposed
 
 
@@ -69,7 +73,7 @@ def test_only_when_all_support_it(loop) -> None:
 def test_an_old_report_does_not_count(loop) -> None:
     leader = Leader()
     leader.hear("n2", FORMAT_VERSION)
-    sleep(LEVEL_VALID_S)
+    sleep(FORMAT_VERSION_TTL_S)
     leader.hear("n3", FORMAT_VERSION)
     assert leader.lead() == []
     leader.hear("n2", FORMAT_VERSION)

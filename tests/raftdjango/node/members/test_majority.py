@@ -27,7 +27,9 @@ def test_a_node_that_differs_makes_itself_whole():
         original = cluster.rows("n1")
 
         def await_copies(count: int) -> None:
-            wait_until(lambda: cluster.log_of("n2").count("Took a copy") == count, "a copy")
+            wait_until(
+                lambda: cluster.log_of("n2").count("Downloaded a snapshot") == count, "a copy"
+            )
             notes.assert_everywhere()
             assert cluster.rows("n2")[:1] == original
 
@@ -36,8 +38,8 @@ def test_a_node_that_differs_makes_itself_whole():
         change(cluster, "n2")
         cluster.start("n2")
         # Killed amid that, it is no healthy node when it is back.
-        cluster.kill_when("n2", lambda: "it takes another's copy" in cluster.log_of("n2"))
-        assert "Took a copy" not in cluster.log_of("n2")
+        cluster.kill_when("n2", lambda: "is downloading a snapshot" in cluster.log_of("n2"))
+        assert "Downloaded a snapshot" not in cluster.log_of("n2")
         assert not cluster.start("n2").status("n2").get("ready")
         await_copies(1)
 
@@ -48,7 +50,7 @@ def test_a_node_that_differs_makes_itself_whole():
             await_copies(count)
         change(cluster, "n2")
         notes.write()
-        assert "raftctl resync" in await_reason(cluster, "n2", "again after 3 copies")
+        assert "raftctl resync" in await_reason(cluster, "n2", "been resynced 3 times")
         cluster.pass_time(10)
         assert not cluster.status("n2")["ready"]
         timeouts = {"timeout_s": NODE_TIMEOUT_S, "copy_timeout_s": NODE_TIMEOUT_S}

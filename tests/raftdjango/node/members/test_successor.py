@@ -75,8 +75,10 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
 
     cluster.start(victim, behind)
     cluster.pass_time(10)
-    reason = await_reason(cluster, victim, f"{behind}: it has not heard from a leader")
-    assert f"{leader}: " in reason
+    reason = await_reason(
+        cluster, victim, f"{behind} failed. The contacted member has not caught up"
+    )
+    assert f"{leader} failed" in reason
     assert "The log is truncated" in reason
     assert "will not vote" in reason
     assert cluster.status(behind)["leader"] is None

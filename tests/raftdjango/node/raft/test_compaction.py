@@ -92,7 +92,7 @@ def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
     await_compaction(cluster, *present, beyond=lacks)
     await_held_up(cluster, [])
     notes.assert_everywhere()
-    assert "Took a copy" not in cluster.log_of(away)
+    assert "Downloaded a snapshot" not in cluster.log_of(away)
 
 
 def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
@@ -112,11 +112,11 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
         assert reading.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
         with notes.steadily():
             cluster.start("n3")
-            wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "n3 to take a copy")
+            wait_until(lambda: "Downloaded a snapshot" in cluster.log_of("n3"), "n3 to take a copy")
             cluster.await_ready("n3")
         notes.assert_everywhere()
         assert reading.execute("SELECT count(*) FROM note").fetchall() == [(notes.written,)]
-    assert "needs a copy of another node's database" in cluster.log_of("n3")
+    assert "Requesting a snapshot from another node" in cluster.log_of("n3")
     # It counts as before.
     cluster.kill("n1")
     notes.through("n3").write(3)
@@ -137,13 +137,13 @@ def test_a_machine_that_joins_a_large_and_busy_database_needs_one_copy(cluster, 
     leader = cluster.leader()
     cluster.add("n4", joins=True)
     cluster.start("n4", wait=False)
-    wait_until(lambda: "Took a copy" in cluster.log_of("n4"), "n4 to take a copy")
+    wait_until(lambda: "Downloaded a snapshot" in cluster.log_of("n4"), "n4 to take a copy")
     wait_until(lambda: "AddLearner n4" in cluster.log_of(leader), "a learner")
     notes.write(4 * ENOUGH)
     cluster.pass_time(6)
     notes_are_written.set()
     notes.assert_everywhere()
-    assert cluster.log_of("n4").count("Took a copy") == 1
+    assert cluster.log_of("n4").count("Downloaded a snapshot") == 1
 
 
 @pytest.mark.parametrize("file", ["base.unfinished", "base"])

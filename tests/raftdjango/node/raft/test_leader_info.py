@@ -11,7 +11,7 @@ from raftcore import Role, Status
 from raftcore.status import MemberStatus
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.node.link.peers import Peers
-from raftdjango.node.members.info_exchange import Facts
+from raftdjango.node.members.info_exchange import InfoExchange
 from raftdjango.node.raft.leader_info import build_member_info, current_leader_info
 from raftdjango.node.status.member import member_rows
 from tests.support.node.states import member_state
@@ -53,7 +53,7 @@ def test_leader_tells_the_others(loop) -> None:
         LEADER,
     )
     raft.compaction.update_unneeded_index.return_value = 7
-    state.tasks.start(Facts(state, raft).run())
+    state.tasks.start(InfoExchange(state, raft).run())
     sleep(0)
     expected = build_member_info(LEADER)
     expected.held, expected.format_version = 7, FORMAT_VERSION

@@ -35,7 +35,7 @@ SKIP_NOTHING = bool(os.environ.get("RAFTDJANGO_SKIP_NOTHING"))
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """What is collected stays to the end, so the garbage collector need not scan it."""
+    """Pause the garbage collector during collection, since the collected objects stay alive."""
     gc.disable()
     try:
         return (yield)
@@ -66,7 +66,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None]:
-    """A model that stays in Django's registry fails whichever later test reads all tables."""
+    """Fail a test that leaves a model in Django's registry, where it would break later tests."""
     yield
     left = [
         models.pop(name).__qualname__

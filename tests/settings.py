@@ -59,7 +59,7 @@ def _database(name: str, engine: str = "raftdjango.backends.sqlite3") -> dict[st
     return {
         "ENGINE": engine,
         "NAME": FOLDER / f"raftdjango-tests-{name}.db",
-        # The applier compares the tables after each write with what capture saw of it.
+        # After each write, the applier verifies the tables against the captured changes.
         "TEST": {"VERIFY": True},
     }
 
@@ -70,5 +70,5 @@ DATABASES = {
     "plain": _database("plain", "django.db.backends.sqlite3"),
 }
 MIGRATION_MODULES = {"django_celery_beat": None, "django_celery_results": None}
-"""Their tables are made at once, not in forty steps."""
+"""Create these apps' tables directly instead of running about forty migrations."""
 RAFTDJANGO: dict[str, object] = {}

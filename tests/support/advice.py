@@ -1,9 +1,8 @@
-"""Ties a test to the problem whose advice it carries out.
+"""Links each kind of problem to a test that follows its advice.
 
-`tests/raftdjango/node/test_advice.py` checks that every problem has such a test.
-
-A test that `carries_out` a kind causes it, gets the advice from `await_problem`, does what that
-says, and calls `await_health`.
+`tests/raftdjango/node/test_advice.py` checks that every problem has such a test. A test that is
+decorated with `carries_out` causes the problem, gets the advice from `await_problem`, follows it,
+and calls `await_health`.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ from raftdjango.node.problems import Kind
 from tests.support.waiting import wait_until, wait_while
 
 TESTS: dict[Kind, Callable[..., None]] = {}
-"""The tests of the modules that have been imported."""
+"""The registered test for each kind, from the modules imported so far."""
 _HEALTHY = "health"
 _seen: list[Kind | str] = []
 
 
 def carries_out(*kinds: Kind):
-    """Have a test fail unless it has awaited these problems, and at last health."""
+    """Make a test fail unless it awaits these problems and then a healthy status."""
 
     def decorate(test):
         @functools.wraps(test)
@@ -42,7 +41,7 @@ def await_problem(kind: Kind, get_status: Callable[[], dict]) -> str:
 
     def shown() -> str | None:
         status, code = get_status(), kind.name.lower()
-        # A node that is in no cluster yet has the code only in its own row.
+        # A node that has not joined a cluster yet reports the code only in its own row.
         reasons = [row["reason"] for row in status.get("members", ()) if row["reason_code"] == code]
         for each in status.get("health", {}).get("problems", ()):
             if each["code"] == code or any(reason in each["text"] for reason in reasons):

@@ -77,9 +77,9 @@ CLOSED_STATUS: dict[str, Any] = {
     "not_ready_reason": "it reopens its database",
     "health": down_health("n1 is not ready: it reopens its database"),
 }
-"""What a member says while its database is closed."""
+"""The status of a member whose database is closed."""
 WARNINGS = {"stuck_warning": Kind.STUCK_ENTRY, "disk_low": Kind.DISK_LOW}
-"""The keys under which a fake status has the texts of its node's warnings."""
+"""Maps the keys of warning texts in a fake status to their kinds of problem."""
 
 
 def not_ready(kind: Kind, text: str) -> dict[str, Any]:

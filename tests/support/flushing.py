@@ -1,6 +1,6 @@
-"""After a test that commits, put content types and permissions back instead of deriving them anew.
+"""Speeds up the flush after a transactional test by restoring content types and permissions.
 
-Deriving them for all applications took more than half the time of such tests.
+Recreating them for all apps took more than half the time of such tests.
 """
 
 from __future__ import annotations

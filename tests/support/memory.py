@@ -1,15 +1,14 @@
-"""Bound the memory that a piece of code takes."""
+"""Assert an upper bound on the memory that a block of code allocates."""
 
 import sys
 import tracemalloc
 from contextlib import contextmanager
 
-# Protobuf imports this on first use, and to compile it takes 15 MB.
+# Protobuf imports this on first use, and compiling it takes 15 MB.
 import google.protobuf.descriptor_pb2  # noqa: F401
 
-# CPython keeps its interned strings in one dictionary, and builds that anew whenever enough of
-# them have come and gone. That takes megabytes, at any line of any test.
-# These are the sizes that such a dictionary can have.
+# CPython keeps its interned strings in one dictionary, which it rebuilds from time to time. That
+# allocates megabytes, and can happen in any test. These are the dictionary's possible sizes.
 SIZES_OF_INTERNED_STRINGS = {32 + 4 * 2**n + 16 * (2 ** (n + 1) // 3) for n in range(16, 25)}
 
 

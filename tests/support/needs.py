@@ -1,7 +1,9 @@
 """What `make test-all` needs besides Python and make, and how to get it.
 
 A test that needs any of it has the marker `needs`, or is a case on real clusters without the marker
-`smoke`. `make test` runs neither. `python3 -P tests/support/needs.py debian` prints the missing packages.
+`smoke`. `make test` runs neither.
+
+`python3 -P tests/support/needs.py debian` prints the missing packages.
 """
 
 from __future__ import annotations
@@ -30,14 +32,14 @@ DEBIAN_PACKAGES = {
     "systemd-analyze": "systemd",
 }
 CONDA_PACKAGES = {"actionlint": "actionlint", "python3.14": "python=3.14", "weed": "seaweedfs"}
-"""Debian lacks these programs."""
+"""Programs that Debian does not package."""
 FIRST_RELEASE = "28e3a28"
 ONLY_PYTHON = "RAFTDJANGO_ONLY_PYTHON"
-"""`make test` sets this variable, so that a missing marker also shows where all is installed."""
+"""Set by `make test`, so that a missing marker fails even if the program is installed."""
 
 
 def which(program: str) -> str | None:
-    """Return the path of a program, also in the folders in which Debian hides it."""
+    """Return the path of a program, also searching Debian's directories outside `PATH`."""
     assert ONLY_PYTHON not in os.environ, f"mark this test with needs({program!r})"
     # Debian's RabbitMQ in /usr/sbin is a wrapper that changes the user and forgets the environment.
     postgresql = Path("/usr/lib/postgresql").glob("*/bin")
@@ -68,7 +70,7 @@ def advice(programs: list[str]) -> list[str]:
 
 
 def all_advice() -> list[str]:
-    """Return what this machine lacks for `make test-all`, as commands."""
+    """Return the commands that install what is missing for `make test-all`."""
     steps = advice([each for each in DEBIAN_PACKAGES | CONDA_PACKAGES if not which(each)])
     if not which("micromamba"):
         steps.append("# Install micromamba, with which `make` gets the lowest allowed SQLite.")

@@ -69,7 +69,7 @@ LEFT_OUT = {
     ],
     "serialize() would run in the newer library": ["test_the_connection_stays_at_its_database"],
 }
-"""Parts of the names of tests, by reason."""
+"""Substrings of the ids of deselected tests, by reason."""
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -83,8 +83,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def main(library: str, *arguments: str) -> None:
-    # Python was linked to serialize() and deserialize(), which the old library lacks. So its own
-    # library is loaded too, behind the old one.
+    # Python is linked against serialize() and deserialize(), which the old library does not have.
+    # So Python's usual library is loaded too, after the old one.
     own = re.search(r"/\S*libsqlite3\.so\S*", Path("/proc/self/maps").read_text())
     assert own, "SQLite is built into this Python, so another version cannot take its place"
     environment = os.environ | {"LD_PRELOAD": f"{Path(library).resolve(strict=True)} {own[0]}"}

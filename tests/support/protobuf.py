@@ -1,4 +1,4 @@
-"""Generate the protobuf modules beside their schemas: `python -m tests.support.protobuf [--check]`."""
+"""Generate the protobuf modules: `python -m tests.support.protobuf [--check]`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def schemas() -> list[Path]:
 
 
 def generate(target: Path) -> list[Path]:
-    """Generate into `target`; the files made, relative to it."""
+    """Generate the modules in `target`, and return their paths relative to it."""
     names = [str(path) for path in schemas()]
     subprocess.run(
         [

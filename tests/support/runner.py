@@ -76,7 +76,7 @@ async def _execute(command: list[str], log: Path, environment: dict[str, str]) -
     try:
         return await process.wait()
     except asyncio.CancelledError:
-        await process.wait()  # Ctrl-C has reached the stage too, and it is ending its clusters.
+        await process.wait()  # The stage got Ctrl-C too, and is stopping its clusters.
         raise
 
 

@@ -21,9 +21,7 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "raftdj
 
 
 def sources(name: str, versions: str) -> Path:
-    """Return the extracted folder of a distribution, preferring the newest cached version that
-    fits.
-    """
+    """Return the directory of an extracted distribution, preferring the newest cached match."""
     prefix = f"{name.lower()}-"
     wanted = SpecifierSet(versions)
     cached = {
@@ -35,7 +33,7 @@ def sources(name: str, versions: str) -> Path:
 
 
 def installed(directory: Path, needs: Sequence[str] = ()) -> Path:
-    """Install the package of a source folder, since some read their metadata, and return where.
+    """Install the package of a source directory, since some read their metadata, and return where.
 
     `needs` must name all of its dependencies, because pip does not resolve them here.
     """
@@ -84,7 +82,7 @@ def _fetch(name: str, versions: str) -> Path:
 
 
 def _publish(complete: Path, target: Path) -> None:
-    """Move a folder into the cache, unless another process has been quicker."""
+    """Move a directory into the cache, unless another process has already done so."""
     target.parent.mkdir(exist_ok=True)
     try:
         complete.rename(target)

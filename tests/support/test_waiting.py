@@ -20,7 +20,7 @@ def statuses() -> dict[str, dict]:
     } | {"r1": common | {"role": "replica"}}
 
 
-def test_settled_nodes_lack_nothing(statuses):
+def test_why_unsettled_is_empty_only_if_all_nodes_answer_and_include_the_leader(statuses):
     assert why_unsettled(statuses) == ""
     assert why_unsettled(statuses | {"n2": {}}) == "n2 does not answer"
     assert "no leader among them" in why_unsettled({"n2": statuses["n2"]})
@@ -39,7 +39,7 @@ def test_settled_nodes_lack_nothing(statuses):
         ("n2", {"replicas": {"count": 0}}, "n2 knows of 0 of the 1 replicas"),
     ],
 )
-def test_a_node_that_is_behind_is_named(statuses, name, change, why):
+def test_why_unsettled_names_a_lagging_node(statuses, name, change, why):
     statuses[name] |= change
     assert why in why_unsettled(statuses)
 
@@ -48,11 +48,11 @@ def test_a_node_that_is_behind_is_named(statuses, name, change, why):
     "change",
     [{"match_index": 6}, {"lag": 1}, {"state": "down"}, {"problems": ["old"]}, {"voter": False}],
 )
-def test_an_outdated_report_is_named(statuses, change):
+def test_why_unsettled_names_an_outdated_member_report(statuses, change):
     statuses["n1"]["members"][1] |= change
     assert why_unsettled(statuses).startswith("n1 shows n2 with")
 
 
-def test_a_timeout_says_what_was_missing():
+def test_wait_while_timeout_includes_the_last_reason():
     with pytest.raises(AssertionError, match="waited 0 s for calm: n2 does not answer"):
         wait_while(lambda: "n2 does not answer", "calm", timeout_s=0)

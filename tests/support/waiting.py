@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 TIMEOUT_S = 180.0
-"""A timeout that only something broken reaches, however busy the machine is."""
+"""Long enough that only a real failure reaches it, however busy the machine is."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.002, 0.02
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ def why_unsettled(statuses: dict[str, dict]) -> str:
     """Return what these nodes of one database have yet to apply or report, or "" if nothing.
 
     The status of a node that does not answer is {}. The leader has to be among the nodes. Members
-    report once a second, so nodes do not settle while a worker keeps writing.
+    report once a second, so nodes do not settle during continuous writes.
     """
     return why_unapplied(statuses) or _why_unreported(statuses)
 
@@ -92,7 +92,7 @@ def _why_unreported(statuses: dict[str, dict]) -> str:
             for key, value in due.items():
                 if row[key] != value:
                     return f"{name} shows {other} with {key} {row[key]!r}, not {value!r}"
-            # They are counted, since a text may have a figure that keeps changing.
+            # Compare counts, since a problem's text may contain a changing number.
             if len(row["problems"]) != len(own.get("problems", ())):
                 return f"{name} shows {other} with the outdated problems {row['problems']}"
         if replicas and (known := statuses[name]["replicas"]["count"]) < replicas:

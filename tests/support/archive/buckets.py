@@ -1,6 +1,6 @@
-"""Fakes of Google Cloud Storage and of Azure's blobs on the loopback, for their real clients.
+"""Fake Google Cloud Storage and Azure Blob Storage servers for the real client libraries.
 
-Like the services, they show a file only when all of it has arrived.
+They listen on loopback. As in the real services, a file is visible only once it is complete.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import google_crc32c
 from google.auth.credentials import AnonymousCredentials
 
 PAGE = 3
-"""So many names are in one answer to a listing."""
+"""The number of names on one page of a listing."""
 Answer = tuple[int, dict[str, Any], bytes]
 
 
@@ -56,7 +56,7 @@ class Request(BaseHTTPRequestHandler):
 
 
 class Service(ThreadingHTTPServer):
-    """Has one bucket, whatever its name."""
+    """A storage service with a single bucket."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Request)
@@ -74,7 +74,7 @@ class Service(ThreadingHTTPServer):
         raise NotImplementedError
 
     def page(self, names: set[str], after: str) -> tuple[list[str], str]:
-        """Return the next names, and what to ask for after them."""
+        """Return the next page of names and the continuation token."""
         rest = sorted(name for name in names if name > after)
         return rest[:PAGE], rest[PAGE - 1] if len(rest) > PAGE else ""
 

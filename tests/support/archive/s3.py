@@ -13,12 +13,12 @@ from tests.support.waiting import wait_until
 BUCKET = "archive"
 KEY, SECRET = "tests", "what the tests sign with"
 ENVIRONMENT = {"AWS_EC2_METADATA_DISABLED": "true", "NO_PROXY": "127.0.0.1"}
-"""This keeps boto from asking any other host."""
+"""Keeps boto from contacting any other host."""
 PORTS = ("master", "volume", "filer", "s3")
 
 
 class S3Server(Server):
-    """It keeps its files when it is killed and started again."""
+    """A SeaweedFS server, which keeps its files across restarts."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
@@ -48,7 +48,7 @@ class S3Server(Server):
 
     def close(self) -> None:
         super().close()
-        for port in self._ports:  # No option moves these sockets.
+        for port in self._ports:  # The location of these sockets is not configurable.
             for path in Path("/tmp").glob(f"seaweedfs-*-{port}.sock"):
                 path.unlink()
 

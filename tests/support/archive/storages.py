@@ -1,4 +1,4 @@
-"""Storages with the habits and faults of real ones."""
+"""Storages that imitate the quirks of real object stores."""
 
 from __future__ import annotations
 

@@ -31,9 +31,9 @@ START_MS = 1_800_000_000_000
 class ArchivedDatabase:
     """A database with a real applier, whose entries go to an archive.
 
-    It begins with two entries that form the cluster, and a base:
+    It begins with two entries that form the cluster, and a base backup:
 
-        with closing(ArchivedDatabase(folder, tmp_path / "db")) as source:
+        with closing(ArchivedDatabase(directory, tmp_path / "db")) as source:
             source.apply(WriteSet(source.applier.state.schema_version, (...,)), time_ms=...)
             source.flush()  # Ends a segment. So does `close`.
             source.base()
@@ -63,9 +63,9 @@ class ArchivedDatabase:
         self._pending: list[FeedEntry] = []
         self._after_ms = -1
         self.clock_ms = 0
-        """How far the writer's clock is ahead."""
+        """How far the writer's wall clock is ahead."""
         self.holds_time = False
-        """Whether the times stand still while that clock is behind them. 0.3 let them run back."""
+        """Whether timestamps pause when the clock is set back. In 0.3 they ran backwards."""
         nodes = (("n1", "http://127.0.0.1:7001"),)
         self.apply(
             FormCluster(cluster_id, group, nodes),
@@ -77,9 +77,9 @@ class ArchivedDatabase:
     def apply(
         self, *bodies: Body | Command | None, time_ms: int | None = None, rejection: str = ""
     ) -> FeedEntry:
-        """Apply entries in one batch, by default a second after the last. Return the last one.
+        """Apply entries in one batch, by default a second after the last. Return the last entry.
 
-        Any other time begins a term, as if the cluster had been down until then.
+        Passing `time_ms` starts a new term, as if the cluster had been down until then.
         """
         term = self.last.term + (time_ms is not None)
         self._now_ms = self._now_ms + 1000 if time_ms is None else time_ms
@@ -116,7 +116,7 @@ class ArchivedDatabase:
         return written
 
     def base(self) -> ArchiveFile:
-        """Write the database as it is now as a base."""
+        """Write a base backup of the current database."""
         with tempfile.TemporaryDirectory() as directory:  # Old SQLite has no serialize().
             with closing(sqlite3.connect(file := Path(directory, "base"))) as copy:
                 copy.execute("PRAGMA synchronous = OFF")
@@ -130,7 +130,7 @@ class ArchivedDatabase:
         self.last = replace(self.last, cluster_ms=self.last.cluster_ms + int(1000 * seconds))
 
     def become(self, name: str) -> None:
-        """Go on in another timeline, as after `raftctl recover` or on a disk that was put back."""
+        """Switch to another timeline, as after `raftctl recover` or a disk rollback."""
         self.flush()
         self.timeline = self.archive.timeline(name)
         self.connection.execute(

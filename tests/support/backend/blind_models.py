@@ -1,4 +1,4 @@
-"""Models for statements that go blind: every kind of field, and every kind of key."""
+"""Models for tests of blind writes, with every kind of field and primary key."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Everything(models.Model):
 
 
 class Stamped(models.Model):
-    """`pre_save` has the last word."""
+    """A model with fields whose values `pre_save` sets."""
 
     name = models.CharField(max_length=20)
     changed = models.DateTimeField(auto_now=True)
@@ -85,7 +85,7 @@ class Stamped(models.Model):
 
 
 class Defaulted(models.Model):
-    """Columns that the database fills in, with a constant and with the time."""
+    """A model with constant database defaults."""
 
     name = models.CharField(max_length=20, unique=True)
     size = models.IntegerField(db_default=7)

@@ -1,4 +1,4 @@
-"""What the tests of blind statements share."""
+"""Shared helpers for the tests of blind writes."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ def _noting(monkeypatch: pytest.MonkeyPatch, note: Callable[[WriteSet], Any]) ->
 
 @contextmanager
 def never_blind() -> Iterator[None]:
-    """Have every write executed locally and captured."""
+    """Disable blind writes, so that every write is executed locally and captured."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Planner, "_target_table", lambda *_: None)
         yield
 
 
 def stored(table: str, key: Any) -> list[Any]:
-    """The row as SQLite stores it: value and storage class of every column but the key."""
+    """Return the storage class and stored value of each of a row's non-key columns."""
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT name FROM pragma_table_xinfo('{table}') WHERE NOT pk")
         columns = [name for (name,) in cursor.fetchall()]
@@ -73,7 +73,10 @@ def stored(table: str, key: Any) -> list[Any]:
 
 
 def overtake(work: Callable[[], Any]) -> None:
-    """Have the next transaction lose its locks unawares just before its proposal, and another thread work then."""
+    """Run `work` in another thread just before the next transaction is proposed.
+
+    The transaction's locks are released first, without its knowledge.
+    """
     original = Committer.propose
 
     def propose(committer: Committer, write_set: WriteSet) -> Any:

@@ -1,4 +1,4 @@
-"""What tests of transactions share: others that come between, and a write lock that goes at a chosen moment."""
+"""Helpers that interleave transactions, or take the write lock away at a chosen moment."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def give_way() -> None:
 
 
 def lose_lock() -> None:
-    """Have the leader end all locks of the open transaction, without a warning."""
+    """Release the open transaction's locks on the leader, without telling the transaction."""
     connection.replication.client.unlock(connection.replication.transaction.lock.token)
 
 
@@ -44,7 +44,7 @@ def meanwhile(function: Callable[[], Any]) -> Any:
 
 @contextmanager
 def overtaken(function: Callable[[], Any]) -> Iterator[None]:
-    """The next proposal loses its locks on its way, and the function runs on other connections before it."""
+    """Drop the locks just before the next proposal, and run `function` on other connections."""
     client = connection.replication.client
     propose, left = client.propose, [function]
 
@@ -61,7 +61,7 @@ def overtaken(function: Callable[[], Any]) -> Iterator[None]:
 
 @contextmanager
 def given_way_at(part: str, *, skip: int = 0) -> Iterator[list[str]]:
-    """Another thread has the transaction yield, once, while a statement with `part` in its SQL is executed."""
+    """Yield the write lock once, from another thread, during a statement that contains `part`."""
     own, driver = connection.replication.transaction, connection.connection
     watchdog = threading.Thread(target=own.yield_lock)
     seen: list[str] = []
@@ -101,7 +101,11 @@ def beside(function: Callable[[], Any]) -> Iterator[Future[Any]]:
 def kept_open(
     first: Callable[[], Any], last: Callable[[Any], Any] = id
 ) -> Iterator[Callable[[], None]]:
-    """Another thread's block calls `first`, waits until it is told to go on, and gives the result to `last`."""
+    """Keep a transaction open in another thread.
+
+    The transaction calls `first` and waits until the yielded function is called or the `with` block
+    ends. It then passes the result of `first` to `last`, and commits.
+    """
     has_begun, go_on = threading.Event(), threading.Event()
 
     def block() -> None:
@@ -126,7 +130,7 @@ def until_wanted() -> None:
 
 
 def keeper() -> Any:
-    """The leader's table of locks."""
+    """Return the leader's lock manager."""
     return connection.replication.client.cluster.leader.locks.manager
 
 
@@ -147,7 +151,7 @@ def change_elsewhere(**values: object) -> None:
 
 
 def fails(function: Callable[[], Any], match: str = "constraint failed") -> None:
-    """Run it in an inner block, as `get_or_create()` does, and go on when it fails."""
+    """Assert that `function` raises `IntegrityError` in a nested `atomic()` block."""
     with pytest.raises(IntegrityError, match=match), transaction.atomic():
         function()
 
@@ -159,6 +163,6 @@ def many(sql: str, *params: Any) -> None:
 
 
 def lock_to_write() -> None:
-    """Have the open block take the cluster's write lock, and SQLite's own."""
+    """Make the open transaction take both the cluster's write lock and SQLite's."""
     connection.replication.transaction.acquire_write_lock()
     connection.replication.transaction.committer.start_writing()

@@ -1,4 +1,4 @@
-"""What tests of consistency share: a clock of their own, and a node that lags until it is asked."""
+"""Fixtures for consistency tests: a fake clock, and a node that lags until it is refreshed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Clock:
-    """Time that passes when a test says so, and a little with every look."""
+    """A fake clock that advances on `sleep()`, and by a microsecond on every reading."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -32,13 +32,13 @@ class Clock:
 
 
 class Node:
-    """This machine's node, which lags behind the others until it is asked to catch up, or for the write lock."""
+    """The local node, which lags until it gets a refresh or write lock request."""
 
     def __init__(self) -> None:
         self.asked: list[float] = []
-        """The timeout of each question."""
+        """The timeout of each refresh request."""
         self.meanwhile: list[Callable[[], Any]] = []
-        """What others did and this machine does not show yet."""
+        """Changes that other nodes have committed and this node has not applied yet."""
         self.down = False
         self.client = connection.replication.client
         self._refresh, self._lock = self.client.refresh, self.client.lock
@@ -61,7 +61,7 @@ class Node:
             elsewhere(change)
 
     def behind(self, change: Callable[[], Any]) -> None:
-        """Another node has committed this."""
+        """Queue a change as if another node had committed it."""
         self.meanwhile.append(change)
 
 
@@ -76,7 +76,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> Node:
-    """With one account, `ada`, that has 0; others have set it to 7, which does not show yet."""
+    """A lagging node on which the balance of `ada` is 0, although the cluster has set it to 7."""
     connection.ensure_connection()
     node = Node()
     monkeypatch.setitem(vars(node.client), "refresh", node.refresh)

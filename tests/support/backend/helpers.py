@@ -1,4 +1,4 @@
-"""What several of the backend's tests need: other connections, threads, and a look at the entries."""
+"""Shared helpers for backend tests: other connections, threads, and recorded entries."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ _far_keys = itertools.count(10**9, 10**6)
 
 
 def far_key() -> int:
-    """An unused key: the tests before have been given more keys than they can count."""
+    """Return a primary key far above any that earlier tests can have used."""
     return next(_far_keys)
 
 
 def elsewhere(function: Callable[[], Any]) -> Any:
-    """Run `function` in another thread, so on other connections, and wait for it; its result."""
+    """Run `function` in another thread, and so on other connections. Return its result."""
     result: list[Any] = []
     errors: list[BaseException] = []
 
@@ -50,9 +50,10 @@ def elsewhere(function: Callable[[], Any]) -> Any:
 
 
 def together(function: Callable[[int], Any], count: int) -> list[Any]:
-    """Run `function(0)` to `function(count - 1)` in a thread each, at once; their results.
+    """Run `function(0)` to `function(count - 1)` concurrently, and return their results.
 
-    A thread that a busy machine keeps waiting does not count as idle, and so keeps the write lock.
+    `LOCK_YIELD_MS` is raised so that a thread does not yield the write lock merely because the
+    machine is busy.
     """
     results: list[Any] = [None] * count
     errors: list[BaseException] = []
@@ -81,7 +82,7 @@ def together(function: Callable[[int], Any], count: int) -> list[Any]:
 
 @contextmanager
 def entries(alias: str = DEFAULT_DB_ALIAS) -> Iterator[list[WriteSet]]:
-    """Collects the write-sets that are applied meanwhile, by whatever connection."""
+    """Collect the write-sets that are applied during the block, from any connection."""
     consensus = InProcessCluster.of(str(connections[alias].settings_dict["NAME"]))
     found: list[WriteSet] = []
     apply_batch = consensus.applier.apply_batch
@@ -112,12 +113,12 @@ def only(write_sets: list[WriteSet]) -> tuple[Operation, ...]:
 
 
 def raw(sql: str, params: Any = None) -> Any:
-    """Execute SQL; the rows."""
+    """Execute SQL and return its rows, if any."""
     with connection.cursor() as cursor:
         cursor.execute(sql, params)
         return cursor.fetchall() if cursor.description else None
 
 
 def applied_index() -> int:
-    """As the local database has it."""
+    """Return the applied index of the local database."""
     return int(raw("SELECT applied_index FROM raftdjango_state")[0][0])

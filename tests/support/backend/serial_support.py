@@ -1,4 +1,4 @@
-"""The rows that tests of serializability begin with."""
+"""The initial rows for serializability tests."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from tests.support.backend.models import Account
 
 @pytest.fixture
 def accounts() -> tuple[Account, Account]:
-    """Two of them, with 1 and 2."""
+    """Two accounts, with balances of 1 and 2."""
     ada = Account.objects.create(name="ada", balance=1)
     return ada, Account.objects.create(name="bob", balance=2)

@@ -29,21 +29,21 @@ from tests.support.core.cluster import (
 
 
 class ChangingCluster(Cluster):
-    """`elected()` settles; members that join begin with no log and no membership."""
+    """A cluster with membership changes. New members start without a log or a membership."""
 
     def join(self, *names: str, **config: Any) -> None:
         for name in names:
             self.members[name] = member(name, "", now_ms=self.now_ms, **config)
 
     def change(self, *changes: Change, **options: Any) -> tuple[int, int]:
-        """Ask the leader, and let what follows happen."""
+        """Request a membership change on the leader, and deliver all resulting messages."""
         node = self.leader
         placed = node.core.change_membership(changes, self.now_ms, **options)
         self.settle()
         return placed
 
     def catch_up(self, name: str) -> None:
-        """Until a learner may become a voter."""
+        """Run until the learner has caught up and can be promoted."""
 
         def caught_up() -> bool:
             leader_state = self.leader.core._node.leader_state
@@ -54,13 +54,13 @@ class ChangingCluster(Cluster):
 
     @property
     def leader(self) -> Member:
-        """The one of the latest term."""
+        """The leader with the highest term."""
         if not self.leaders:
             raise NotLeader(None)
         return max(self.leaders, key=lambda node: node.core.current_term)
 
     def everywhere(self, expected: Membership, names: str) -> bool:
-        """Whether these have this membership in force, and committed."""
+        """Return whether the named members all use this membership and have committed it."""
         cores = [self[name].core for name in names]
         return all(
             core.membership == expected and core.commit_index >= core.membership_index
@@ -68,12 +68,12 @@ class ChangingCluster(Cluster):
         )
 
     def rest(self) -> None:
-        """Until no member remembers having heard a leader."""
+        """Run for three election timeouts, so that earlier contact with a leader expires."""
         self.run_for(3 * ELECTION_MS)
 
 
 def memberships(node: Member) -> list[Membership]:
-    """Those in its log, in order."""
+    """Return the memberships in the node's log, in order."""
     return [
         decode_membership(one.data) for one in node.entries() if one.kind is EntryKind.MEMBERSHIP
     ]
@@ -89,7 +89,7 @@ def of(
     removed: str = "",
     auto_leave: bool = False,
 ) -> Membership:
-    """A membership of nodes with names of one letter."""
+    """Build a membership from strings of one-letter node names."""
     return Membership(
         voters=frozenset(voters),
         learners=frozenset(learners),

@@ -1,7 +1,6 @@
-"""A cluster in memory for scripts that decide about every message, write and tick themselves.
+"""An in-memory cluster in which the test controls every message, write and timer.
 
-Nothing happens by itself: what a member sends stays where it is until it is delivered, dropped, or
-delivered again.
+Nothing happens automatically. A sent message stays queued until the test delivers or drops it.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def entry(index: int, term: int, data: bytes = b"", kind: EntryKind = EntryKind.
 
 
 def log_of(*terms: int) -> list[Entry]:
-    """A log with these terms, as the paper draws them; the first entry is the membership."""
+    """Return a log of commands with these terms, like the figures in the Raft paper."""
     return [entry(i, term, b"%d" % i) for i, term in enumerate(terms, 1)]
 
 
@@ -58,7 +57,7 @@ def member(
     slow_disk: bool = False,
     **config: Any,
 ) -> Member:
-    """A node as it starts from this disk; its term is that of its last entry unless told."""
+    """Start a node with this log. Its term defaults to the term of its last entry."""
     disk = MemoryLog()
     entries = entries or []
     if term is None:
@@ -81,7 +80,7 @@ def start(
     trace: Trace | None = None,
     **config: Any,
 ) -> Member:
-    """Start, or start again, from a disk."""
+    """Start or restart a node from a disk."""
     config.setdefault("witness", name in witnesses)
     core = RaftCore(
         Config(name, election_timeout_ms=ELECTION_MS, heartbeat_ms=HEARTBEAT_MS, **config),
@@ -101,7 +100,7 @@ def start(
 
 
 def candidate(name: str = "a", voters: str = "abc", **options: Any) -> Member:
-    """A node that has just won its pre-vote and asks for votes; alone it wins at once."""
+    """Return a node that has won its pre-vote and requests votes. A single voter wins at once."""
     node = member(name, voters, **options)
     node.tick()
     for voter in voters:
@@ -112,7 +111,7 @@ def candidate(name: str = "a", voters: str = "abc", **options: Any) -> Member:
 
 
 def leader(name: str = "a", voters: str = "abc", *, settled: bool = True, **options: Any) -> Member:
-    """A newly elected leader; unless told otherwise, all others then hold its whole log."""
+    """Return a newly elected leader. If `settled`, all voters have acknowledged its log."""
     node = candidate(name, voters, **options)
     for voter in voters:
         if voter != name and node.role is Role.CANDIDATE:
@@ -126,7 +125,7 @@ def leader(name: str = "a", voters: str = "abc", *, settled: bool = True, **opti
 
 
 def acknowledge(node: Member, follower: str, match_index: int | None = None) -> None:
-    """A follower's success, in the session of the last append to it."""
+    """Deliver a follower's successful `AppendEntriesResponse` in its current session."""
     session = max(
         p.session for name, p in node.core._node.leader_state.progress.items() if name == follower
     )
@@ -155,14 +154,14 @@ class Cluster:
         return self.members[name]
 
     def settle(self, rounds_max: int = 1000) -> None:
-        """Deliver until nothing is under way."""
+        """Deliver messages until none is in flight."""
         for _ in range(rounds_max):
             if not self.deliver_once():
                 return
         raise AssertionError("messages without end")
 
     def deliver_once(self) -> bool:
-        """Deliver what is under way now; whether there was anything."""
+        """Deliver the messages in flight, and return whether there were any."""
         batch = []
         for name, node in self.members.items():
             node.pump()
@@ -177,7 +176,7 @@ class Cluster:
         return bool(batch)
 
     def run(self, until: Callable[[], bool], limit_ms: int = 60_000) -> None:
-        """Let time pass, from timer to timer, until something is so."""
+        """Advance time from timer to timer until the condition holds."""
         end_ms = self.now_ms + limit_ms
         self.settle()
         while not until():

@@ -1,4 +1,4 @@
-"""A core with a driver in memory: its duties (`raftcore/effects.py`) one by one, as a script wants them.
+"""An in-memory driver that lets a test carry out a core's effects one by one.
 
 `pump()` carries out effects: writes go to disk at once unless `slow_disk` is set, what is to be
 applied is applied unless `slow_state` is, and what is sent waits for the script to look at it.
@@ -44,13 +44,13 @@ class Member:
     def __init__(self, name: str, disk: MemoryLog, now_ms: int = 0) -> None:
         self.name, self.disk, self.now_ms = name, disk, now_ms
         self.slow_disk = self.slow_state = False
-        """Nothing is written, or nothing applied and installed, until it is unset."""
+        """Set these to hold back disk writes, or applies and snapshot installs, respectively."""
         self.applied: list[Entry] = []
         self.snapshots: dict[SnapshotMeta, tuple[Entry, ...]] = {}
-        """States that are kept."""
+        """The applied entries that each stored snapshot contains."""
 
     def boot(self, core: RaftCore) -> None:
-        """Run a core made from what is on disk; what was under way is gone."""
+        """Attach a newly started core, and discard all pending effects."""
         self.core = core
         self.unwritten: list[Persist | Compact | InstallSnapshot] = []
         self.to_apply: list[Apply | InstallSnapshot] = []
@@ -58,9 +58,9 @@ class Member:
         """Sends waiting for a ticket."""
         self.durable_ticket = 0
         self.sent: list[Send] = []
-        """Sends released, in order, for the script to look at or deliver."""
+        """Released messages, in order, for the test to inspect or deliver."""
         self.to_send: list[SendSnapshot] = []
-        """Snapshots on their way."""
+        """Snapshots that are being sent."""
         self.wanted: list[TakeSnapshot] = []
         """Snapshots asked for and not taken yet."""
         self.persists: list[Persist] = []
@@ -68,7 +68,7 @@ class Member:
         self.installs: list[InstallSnapshot] = []
         self.roles: list[RoleChanged] = []
         self.reads: dict[int, ReadReady | ReadRefused] = {}
-        """Outcomes by the read's number."""
+        """The outcome of each read, by read id."""
 
     @property
     def role(self) -> Role:
@@ -85,7 +85,7 @@ class Member:
     # ------------------------------------------------------------------ inputs
 
     def call(self, action: Callable[[RaftCore, int], Any]) -> Any:
-        """Ask the core for something, and carry out what follows."""
+        """Call `action` with the core and the current time, and carry out its effects."""
         result = action(self.core, self.now_ms)
         self.pump()
         return result
@@ -107,7 +107,7 @@ class Member:
         return self.call(lambda core, now_ms: core.read_index(now_ms))  # type: ignore[no-any-return]
 
     def take_snapshot(self) -> SnapshotMeta | None:
-        """Take one at once, asked for or not; None if a newer one is being installed."""
+        """Take a snapshot now. Return None if a newer snapshot is being installed."""
         meta = self.core.snapshot_meta(self.core.applied_index, size=len(self.applied))
         self.wanted.clear()
         if meta is None:
@@ -118,7 +118,7 @@ class Member:
         return meta
 
     def snapshot_arrives(self, message: Snapshot, state: Sequence[Entry] = ()) -> bool:
-        """All of a snapshot is here; whether the core has a use for it."""
+        """Deliver a complete snapshot, and return whether the core installs it."""
         self.snapshots[message.meta] = tuple(state)
         return self.call(lambda core, now_ms: core.snapshot_arrived(message, now_ms))  # type: ignore[no-any-return]
 
@@ -136,10 +136,10 @@ class Member:
             self.keep_up()
 
     def begin(self, effects: list[Effect]) -> None:
-        """These come together."""
+        """Hook that is called with each batch of effects before they are carried out."""
 
     def take_effect(self, effect: Effect) -> None:
-        """Put an effect where it waits for its turn."""
+        """Add an effect to the queue for its type."""
         match effect:
             case Send() | SendSnapshot():
                 self.held.append(effect)
@@ -166,7 +166,7 @@ class Member:
                 self.to_apply.append(effect)
 
     def write(self, count: int | None = None) -> None:
-        """Make the oldest writes durable, all of them unless told how many."""
+        """Make the oldest `count` writes durable, or all writes by default."""
         for effect in self.unwritten[:count]:
             del self.unwritten[0]
             match effect:
@@ -191,7 +191,7 @@ class Member:
             self.apply()
 
     def apply(self) -> None:
-        """Bring the state machine as far as it may be."""
+        """Apply pending entries and snapshots, up to the first install that is not durable."""
         while self.to_apply:
             effect = self.to_apply[0]
             if isinstance(effect, InstallSnapshot):
@@ -207,11 +207,11 @@ class Member:
             self.core.applied(index)
 
     def take_over(self, meta: SnapshotMeta) -> None:
-        """A snapshot takes the place of the state machine."""
+        """Replace the state machine's contents with a snapshot."""
         if meta in self.snapshots:
             self.applied = list(self.snapshots[meta])
         else:
-            # A witness has no state: only how far it is.
+            # A witness stores no state, only its log position.
             first = len(self.applied) + 1
             self.applied += [
                 Entry(index, 0, EntryKind.WITNESSED, 0, b"")
@@ -219,7 +219,7 @@ class Member:
             ]
 
     def has_applied(self, effect: Apply | InstallSnapshot) -> None:
-        """The state machine shows this now."""
+        """Hook that is called after an effect has been applied to the state machine."""
 
     def release(self) -> None:
         """Send what waited for a write that is durable now."""
@@ -231,7 +231,7 @@ class Member:
                 self.to_send.append(effect)
 
     def take(self, kind: type[M] | None = None, to: str | None = None) -> list[M]:
-        """Take released messages out, of one kind and to one node where asked."""
+        """Remove and return released messages, optionally filtered by type and recipient."""
         taken, left = [], []
         for send in self.sent:
             fits = (kind is None or isinstance(send.message, kind)) and to in (None, send.to)

@@ -18,7 +18,7 @@ from tests.support.core.cluster import acknowledge, leader, log_of, member
 from tests.support.core.driven import Member
 
 ON: dict[str, Any] = {"snapshots": True, "snapshot_log_bytes": 0, "snapshot_trailing_entries": 0}
-"""Snapshots when the script takes them, and nothing kept before them."""
+"""Config in which only the test takes snapshots, and no trailing entries are kept."""
 
 
 def meta(index: int, term: int = 1, voters: str = "abc", **fields: Any) -> SnapshotMeta:
@@ -30,7 +30,7 @@ def meta(index: int, term: int = 1, voters: str = "abc", **fields: Any) -> Snaps
 def snapshot(
     index: int, term: int = 1, *, of_term: int | None = None, by: str = "b", **fields: Any
 ) -> Snapshot:
-    """What leader `by` of `term` sends; the snapshot's last entry is of that term unless told."""
+    """Return a snapshot message from leader `by`. `of_term` is its last entry's term."""
     stands_for = meta(index, term if of_term is None else of_term, **fields)
     return Snapshot(term, by, 7, stands_for)
 
@@ -42,7 +42,7 @@ def follower(*terms: int, term: int = 2, **options: Any) -> Member:
 
 
 def compacted(entries: int = 6, **options: Any) -> Member:
-    """Leader `a` whose log of so many entries is all in a snapshot; `b` holds only the first."""
+    """Return leader `a` with all its entries compacted. Only `c` has acknowledged them all."""
     node = leader(**ON | options)
     for _ in range(entries - 1):
         node.propose(b"x")
@@ -54,7 +54,7 @@ def compacted(entries: int = 6, **options: Any) -> Member:
 
 
 def elected(node: Member, voters: str) -> Member:
-    """It wins an election with these votes."""
+    """Make the node win an election with the votes of `voters`."""
     node.tick()
     for name in voters:
         if node.role is Role.PRE_CANDIDATE:
@@ -67,7 +67,7 @@ def elected(node: Member, voters: str) -> Member:
 
 
 def lags(node: Member, follower: str = "b", index: int = 1, term: int = 1) -> None:
-    """A follower says that it has no more than this."""
+    """Deliver a follower's rejection, which says that its log ends at this index and term."""
     progress = progress_of(node, follower)
     rejected = progress.next_index - 1
     node.receive(
@@ -79,7 +79,7 @@ def lags(node: Member, follower: str = "b", index: int = 1, term: int = 1) -> No
 
 
 def sending(node: Member) -> SendSnapshot:
-    """The one snapshot that it has begun to send."""
+    """Return the only snapshot that the node is sending."""
     (effect,) = node.to_send
     return effect
 
@@ -108,7 +108,7 @@ class SnapshotCluster(ChangingCluster):
         super().__init__(names, seed=seed, **usual | config)
         self.sent = 0
         self.stuck: set[str] = set()
-        """Snapshots to these stay on their way."""
+        """Snapshots sent to these members stay in flight."""
 
     def deliver_once(self) -> bool:
         busy = super().deliver_once()
@@ -123,7 +123,7 @@ class SnapshotCluster(ChangingCluster):
         return busy
 
     def carry(self, sender: Member, effect: SendSnapshot) -> None:
-        """Bring a snapshot to its end."""
+        """Deliver a snapshot unless the link is cut, and report the result to the sender."""
         arrives = not self.cut & {sender.name, effect.to}
         if arrives:
             self.sent += 1

@@ -1,6 +1,6 @@
 """The one harness for clusters of real raftnode processes, which all run on this machine.
 
-    with Cluster(folder) as cluster:
+    with Cluster(directory) as cluster:
         cluster.start_and_migrate()
         cluster.worker("n1").call("create_item", "first")
         cluster.kill(cluster.leader())

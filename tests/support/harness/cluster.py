@@ -1,7 +1,7 @@
-"""Start, kill and query the raftnodes of a cluster, and start workers and commands beside them.
+"""Start, kill and query the raftnodes of a cluster, and run other processes beside them.
 
-Each node has a folder that stands for its machine, with the database, `DATA_DIR` and the logs. The
-Django settings of its processes read their share of the configuration as JSON from the environment
+Each node has a directory that represents its machine, with the database, `DATA_DIR` and the logs.
+The Django settings of its processes read the node's configuration as JSON from the environment
 variable `CLUSTER_NODE`; see `tests.support.project.settings`.
 """
 
@@ -37,9 +37,9 @@ from tests.support.waiting import TIMEOUT_S, wait_until, wait_while, why_unsettl
 
 STATUS_TIMEOUT_S = 2.0
 STEADY = {"ELECTION_TIMEOUT_MS": 5000}
-"""With these settings a busy machine causes no election, and costs no transaction its lock.
+"""Settings under which a busy machine causes no elections and no lost write locks.
 
-The first election takes five seconds longer. A leader that is killed is replaced as soon as ever.
+The first election takes five seconds longer. A killed leader is replaced as quickly as usual.
 """
 
 _naming_group = threading.Lock()
@@ -62,7 +62,7 @@ class Cluster:
         forks: bool = True,
         **raftdjango: Any,
     ) -> None:
-        # The client that asks for a node's status reads this process' Django settings.
+        # The client that asks for a node's status reads this process's Django settings.
         os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
         self.directory = directory
         self.names = [f"n{n + 1}" for n in range(size)]
@@ -74,13 +74,13 @@ class Cluster:
         self.settings = {"SECRET": "what the nodes of the tests sign with", **raftdjango}
         """The part of `RAFTDJANGO` that is the same on all nodes."""
         self.own_settings: dict[str, dict[str, Any]] = {}
-        """The keys of `RAFTDJANGO` that one node has besides, or in place of, the common ones."""
+        """Per-node additions to and overrides of the common `RAFTDJANGO` settings."""
         self.nodes_setting = dict.fromkeys(self.names, self.urls)
         """The `NODES` setting of each node."""
         self.listen: dict[str, str] = {}
         """The `LISTEN` setting of each node that is behind a proxy."""
         self.roots = dict.fromkeys(self.names, ROOT)
-        """The folder with the sources that each node and its workers run."""
+        """The directory with the sources that each node and its application processes run."""
         self.files = ["db.sqlite3"]
         """The file names of the replicated databases, the default one first.
 
@@ -164,14 +164,14 @@ class Cluster:
         self.lose_database(name)
         shutil.rmtree(self.data_dir(name))
 
-    # Starting and ending nodes
+    # Starting and stopping nodes
 
     def start(
         self, *names: str, options: Sequence[str] = (), file_bytes_max: int | None = None
     ) -> None:
         """Start raftnodes without waiting for them.
 
-        With `file_bytes_max`, the system refuses them larger files, which imitates a full disk.
+        `file_bytes_max` limits the size of the files that they can write, to imitate a full disk.
         """
         limit = None
         if file_bytes_max is not None:
@@ -192,7 +192,8 @@ class Cluster:
     def add_three_replicas(self) -> None:
         """Start two replicas of members and a replica of a replica, and wait for them."""
         for name, source in {"r1": "n1", "r2": "r1", "r3": "n3"}.items():
-            # Otherwise it begins with another source, and its move costs a transaction its lock.
+            # Otherwise the replica starts with another source, and switching later makes a
+            # transaction lose its lock.
             if source in self.replicas:
                 self.await_ready(source)
             self.add_replica(name, source)
@@ -205,10 +206,11 @@ class Cluster:
         return [*self.names, *self.replicas]
 
     def start_and_migrate(self) -> None:
-        """Start all nodes, wait for a leader, and make the project's tables on all nodes.
+        """Start all nodes, wait for a leader, and create the project's tables on all nodes.
 
         Unless a node runs an earlier release, also wait for the entries that a new cluster appends
-        by itself: the newest level, and each member's data directory. The nodes are settled then.
+        automatically: the newest format version, and each member's incarnation. The nodes have
+        settled when this returns.
         """
         self.start()
         self.leader()
@@ -235,7 +237,7 @@ class Cluster:
             self.nodes[name].wait()
 
     def stop(self, name: str) -> int:
-        """Send SIGTERM to a raftnode, and return its exit code."""
+        """Send SIGTERM to a raftnode, and return its exit status."""
         self.signal(signal.SIGTERM, name)
         return self.nodes[name].wait(TIMEOUT_S)
 
@@ -249,14 +251,14 @@ class Cluster:
     # Other processes on a node
 
     def worker(self, name: str, **variables: str) -> Worker:
-        """Start a worker on a node, with these further environment variables."""
+        """Start an application process on a node, with these extra environment variables."""
         log = self.directory / name / "worker.log"
         worker = Worker(self.environment(name) | variables, log, self.roots[name])
         self.workers.append(worker)
         return worker
 
     def dismiss_workers(self, *workers: Worker) -> None:
-        """Kill these workers, or all if none is given."""
+        """Kill these application processes, or all of them if none is given."""
         for worker in workers or list(self.workers):
             self.workers.remove(worker)
             worker.close()
@@ -269,7 +271,7 @@ class Cluster:
         log: str,
         preexec_fn: Callable[[], object] | None = None,
     ) -> Process:
-        """Start `python -m command` on a node; its output goes to `log` in the node's folder."""
+        """Start `python -m command` on a node; its output goes to `log` in the node's directory."""
         with (self.directory / name / log).open("ab") as file:
             process = self._run(name, command, stdout=file, stderr=file, preexec_fn=preexec_fn)
         self._processes = [*(each for each in self._processes if each.poll() is None), process]
@@ -278,7 +280,7 @@ class Cluster:
     def manage(
         self, name: str, *arguments: str, timeout_s: float = TIMEOUT_S
     ) -> subprocess.CompletedProcess[str]:
-        """Run a management command on a node, and return its exit code and output."""
+        """Run a management command on a node, and return its exit status and output."""
         with TemporaryFile("w+") as stdout, TemporaryFile("w+") as stderr:
             process = self._run(name, ["django", *arguments], stdout=stdout, stderr=stderr)
             try:
@@ -314,7 +316,7 @@ class Cluster:
         return [name for name, process in self.nodes.items() if process.poll() is None]
 
     def client(self, name: str, alias: str = "default") -> SocketClient:
-        """Return a new client of a node's worker socket, which the caller closes."""
+        """Return a new client of a node's application socket. The caller must close it."""
         settings = Settings(
             node_id=name,
             nodes=self.urls,
@@ -350,7 +352,7 @@ class Cluster:
         )
 
     def await_level(self, name: str) -> None:
-        """Wait until a node has the newest level, to which a new cluster rises by itself."""
+        """Wait until a node has the newest format version, as a new cluster soon does."""
         wait_until(
             lambda: self.status(name).get("level") == FORMAT_VERSION,
             f"{name} to have level {FORMAT_VERSION}",
@@ -392,7 +394,7 @@ class Cluster:
     def assert_equal(self, *names: str) -> None:
         """Wait until these nodes have applied the same entries, and compare their databases.
 
-        This reads only the files, so unlike `settle` it is quick, and it works while workers write
+        This reads only the files, so unlike `settle` it is quick, and it works during writes
         and while nodes are down or have no leader.
         """
         for file in self.files:

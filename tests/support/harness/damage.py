@@ -1,4 +1,4 @@
-"""Damages a node's files as a bad disk or a careless hand would."""
+"""Corrupts a node's files as a faulty disk or a careless operator would."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def root_page(database: Path, name: str) -> int:
 
 
 def checkpoint(database: Path) -> None:
-    """Move all of the `-wal` into the file of a node that is down."""
+    """Checkpoint the `-wal` into the database file of a node that is down."""
     with closing(sqlite3.connect(database)) as connection:
         connection.execute("PRAGMA wal_checkpoint")
 
@@ -75,10 +75,10 @@ def truncate(path: Path, size: int) -> None:
 
 
 def drop_unacknowledged(log: Path) -> None:
-    """Zero the records that follow the node's mark of its log's end.
+    """Zero the records after the node's log watermark.
 
-    A kill can fall between a write and its mark. The node has not acknowledged that write, so
-    damage to it is no loss, and needs no healing.
+    A kill can come between a write and the update of the watermark. The node has not acknowledged
+    that write, so corrupting it loses nothing and triggers no healing.
     """
     marked = read_watermarks(log.parent).log_position
     while True:
@@ -148,4 +148,4 @@ OF_THE_LOG = (
     flip_a_bit_in_the_identity,
     remove_the_identity,
 )
-"""The ways to damage the log of a node that is down. Each takes the log's folder."""
+"""Functions that corrupt the log of a stopped node. Each takes the log directory."""

@@ -21,20 +21,20 @@ class NotEqual(AssertionError):
 
 
 class Replicas:
-    """The copies of one database on several nodes. The connections stay open until `close()`."""
+    """The files of one database on several nodes. Connections stay open until `close()`."""
 
     def __init__(self, paths: Sequence[Path | str]) -> None:
         self._paths = paths
         self._connections: list[sqlite3.Connection] = []
 
     def index(self) -> int:
-        """Return the applied index of the first copy."""
+        """Return the applied index of the first file."""
         return _applied_index(self._connect()[0])
 
     def compare(self, timeout_s: float = TIMEOUT_S) -> int:
-        """Wait until all copies have the same applied index, and raise `NotEqual` if they differ.
+        """Wait until all files have the same applied index, and raise `NotEqual` if they differ.
 
-        Return the number of rows in one copy.
+        Return the number of rows in one file.
         """
         with ExitStack() as stack:
 

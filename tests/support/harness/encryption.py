@@ -1,6 +1,6 @@
-"""Encrypts a cluster's traffic with the very blocks and commands of docs/security.md.
+"""Encrypts a cluster's traffic with the exact code blocks and commands of docs/security.md.
 
-Only addresses, paths and the node's name are replaced in them.
+Only addresses, paths and the node's name are substituted.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.needs import find
 
 PROXIES = ("nginx", "haproxy", "caddy")
 
-# These frames keep a proxy in its folder and on the loopback, and change none of its limits.
+# These templates confine a proxy to its directory and to loopback without changing its limits.
 NGINX = """
 daemon off;
 master_process off;
@@ -81,7 +81,7 @@ def tls_settings(cluster: Cluster, name: str, *, proxied: bool = False) -> dict[
 
 
 def make_certificates(cluster: Cluster) -> Path:
-    """Run the manual's command for the cluster's `NODES`, and return the folder."""
+    """Run the manual's command for the cluster's `NODES`, and return the directory."""
     (line,) = re.findall(r"^ +python manage\.py (raftcerts .*)$", section(), re.MULTILINE)
     command, directory = shlex.split(line)
     made = cluster.manage("n1", command, str(cluster.directory / directory))
@@ -93,7 +93,10 @@ def make_certificates(cluster: Cluster) -> Path:
 def encrypted(
     cluster: Cluster, proxy: str = "", edit: Callable[[str], str] = str
 ) -> Iterator[None]:
-    """Give nodes that have yet to start their own TLS, or a proxy each, whose block `edit` gets."""
+    """Set up TLS for nodes that have not started yet, either built in or with a proxy each.
+
+    `edit` can modify the proxy's configuration block.
+    """
     for name in cluster.names:
         if proxy:
             cluster.move_behind_proxy(name)
@@ -125,7 +128,7 @@ def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) 
 
 
 def _localized(text: str, cluster: Cluster, name: str, *, as_n1: bool = False) -> str:
-    """Put the cluster's addresses and folder in. With `as_n1`, n1's address stands for `name`'s."""
+    """Substitute the cluster's addresses and paths. With `as_n1`, `name` takes n1's place."""
     for number, each in enumerate([name] if as_n1 else cluster.names, 1):
         text = text.replace(f"10.0.0.{number}:7001", urlsplit(cluster.urls[each]).netloc)
     text = text.replace("10.0.0.1", "127.0.0.1")

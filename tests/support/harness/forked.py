@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 ROOT = Path(__file__).resolve().parents[3]
-"""The repository. `tests.ROOT` may be missing here, if a third party's `tests` package shadows ours."""
+"""The repository. `tests.ROOT` is unavailable if a third-party `tests` package shadows ours."""
 
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["tests.support.harness.preloaded"])
@@ -79,7 +79,7 @@ def run_module(
     """Start `python -m command` with the sources in `root`; `options` are those of `Popen`.
 
     The sources of another release need a new interpreter. So does a benchmark that measures a
-    process' memory or the time of its start, and it passes `may_fork=False`.
+    process's memory or the time of its start, and it passes `may_fork=False`.
     """
     if may_fork and root == ROOT:
         return Forked(command, cwd=root, **options)

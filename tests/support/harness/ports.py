@@ -31,10 +31,10 @@ def free_base_port(*offsets: int) -> int:
 
 
 def allow_udp(port: int) -> None:
-    """Let a server with `SO_REUSEADDR` have the datagrams of a port, which stays reserved."""
+    """Let a server with `SO_REUSEADDR` receive UDP on a port, which stays reserved."""
     with socket.socket(fileno=os.dup(_reserved[port])) as udp:
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        udp.connect(udp.getsockname())  # From now on it receives from nobody else.
+        udp.connect(udp.getsockname())  # Now this socket receives no datagrams from others.
 
 
 def _reserve(port: int) -> bool:

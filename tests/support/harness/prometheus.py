@@ -16,7 +16,7 @@ FOLDER = ROOT / "raftdjango/monitoring"
 
 
 def promtool(*arguments: object, stdin: str = "") -> str:
-    """Return what promtool objects to, or "". Skip the test if the program is not installed."""
+    """Return promtool's errors, or "" on success. Skip the test if it is not installed."""
     program = find("promtool")
     done = subprocess.run(
         [program, *map(str, arguments)], input=stdin, capture_output=True, text=True, check=False

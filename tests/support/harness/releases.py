@@ -22,7 +22,7 @@ MOVED_MODULES = {
 
 
 def unpack(release: str, directory: Path) -> Path:
-    """Unpack the sources of a release into `folder`, and return the folder for `Cluster.roots`.
+    """Unpack a release's sources into `directory`, and return the path for `Cluster.roots`.
 
     A test that calls this has the marker `needs("git")`.
     """
@@ -47,7 +47,7 @@ def unpack(release: str, directory: Path) -> Path:
 
 
 def _add_todays_module_names(root: Path) -> None:
-    """Let the harness start a release's test project and worker under the names that it uses now."""
+    """Make a release's test project and `Worker` program importable under their current names."""
     modules = {name: f"from {former} import *\n" for name, former in MOVED_MODULES.items()}
     has_harness = (root / "tests/harness").exists()
     worker = "tests.harness.worker_main" if has_harness else "tests.cluster.worker"

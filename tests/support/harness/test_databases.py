@@ -38,7 +38,7 @@ def change(path: str, sql: str) -> None:
     connection.close()
 
 
-def test_equal_databases(paths: list[str]) -> None:
+def test_compare_returns_row_count_of_equal_databases(paths: list[str]) -> None:
     replicas = Replicas(paths)
     assert replicas.compare() == 4
     assert replicas.index() == 7
@@ -58,7 +58,7 @@ def test_equal_databases(paths: list[str]) -> None:
     ],
 )
 @pytest.mark.parametrize("node", [0, 1, 2])
-def test_a_node_that_differs_is_noticed(paths: list[str], node: int, sql: str, named: str) -> None:
+def test_compare_detects_a_diverged_node(paths: list[str], node: int, sql: str, named: str) -> None:
     change(paths[node], sql)
     replicas = Replicas(paths)
     with pytest.raises(NotEqual, match=named):
@@ -66,6 +66,6 @@ def test_a_node_that_differs_is_noticed(paths: list[str], node: int, sql: str, n
     replicas.close()
 
 
-def test_a_file_that_is_missing_is_waited_for(paths: list[str]) -> None:
+def test_compare_reports_a_file_still_missing_at_timeout(paths: list[str]) -> None:
     with pytest.raises(NotEqual, match="yet to make"):
         Replicas([*paths, f"{paths[0]}.missing"]).compare(timeout_s=0)

@@ -1,4 +1,4 @@
-"""The test's end of a worker: a Django process on one node that runs scripts when it is told to.
+"""Controls a `Worker`: an application process on one node that runs scripts on request.
 
 A script is a function of the module that the Django setting `SCRIPTS` names. Its arguments and its
 result travel as JSON lines over the worker's standard input and output.

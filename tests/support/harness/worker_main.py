@@ -1,4 +1,4 @@
-"""The program of a worker process: it runs the scripts that `tests.support.harness.worker` asks for."""
+"""The main program of a `Worker` process. It runs the scripts that the test requests."""
 
 from __future__ import annotations
 

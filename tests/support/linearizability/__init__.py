@@ -1,1 +1,1 @@
-"""Whether a history of operations on shared data could have happened one operation at a time."""
+"""Checks whether a history of concurrent operations is linearizable."""

@@ -1,9 +1,9 @@
-"""Is a history linearizable? The algorithm of Wing and Gong with Lowe's memoisation.
+"""A linearizability checker: the algorithm of Wing and Gong with Lowe's memoization.
 
-Wing and Gong (1993) search for an order: of the operations called before the first return that is
-left, try each as the next one. Lowe (2017) adds what makes it usable: the same set of operations in
-two orders that lead to the same state need not be continued twice. A map is linearizable exactly if
-each key is by itself (locality, Herlihy and Wing), so keys are judged one by one.
+Wing and Gong (1993) search for a valid order by trying, as the next operation, each one that was
+called before the earliest remaining return. Lowe (2017) makes this practical: if two orders of the
+same operations lead to the same state, only one needs to be explored. A map is linearizable if and
+only if each key is (locality, Herlihy and Wing), so keys are checked separately.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from dataclasses import dataclass
 from tests.support.linearizability.history import Action, Cas, Get, Operation, Put, Value
 
 STEPS_MAX = 5_000_000
-"""Beyond this a history is not judged: `Undecided`."""
+"""The search raises `Undecided` after this many steps."""
 
 
 class Undecided(Exception):
-    """The history has too many operations at once for its order to be searched."""
+    """The history has too many concurrent operations to be checked."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What a search found, for one key."""
+    """The result of the search for one key."""
 
     linearizable: bool
     order: tuple[Operation, ...]
-    """An order that explains the results: of all operations, or of as many as could be."""
+    """A valid order of all operations, or else the longest valid prefix that was found."""
     state: Value
-    """The value behind that order."""
+    """The key's value after the operations in `order`."""
     steps: int
     """Operations tried."""
 
 
 def apply(state: Value, action: Action) -> tuple[Value, Value]:
-    """What a register does: its next state, and the result."""
+    """Apply an action to a register, and return its next state and the result."""
     match action:
         case Get():
             return state, state
@@ -46,7 +46,7 @@ def apply(state: Value, action: Action) -> tuple[Value, Value]:
 
 
 def by_key(history: Iterable[Operation]) -> dict[object, list[Operation]]:
-    """A history's parts, each of which is judged by itself."""
+    """Split a history by key, so that each key can be checked separately."""
     parts: dict[object, list[Operation]] = {}
     for operation in history:
         parts.setdefault(operation.action.key, []).append(operation)
@@ -75,7 +75,7 @@ def relevant(part: Sequence[Operation]) -> list[Operation]:
 
 
 class _Search:
-    """Calls and returns in the order of time, as a list from which operations can be lifted out."""
+    """A linked list of calls and returns in time order, from which operations can be removed."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self.operations = operations
@@ -147,8 +147,8 @@ def judge(part: Sequence[Operation], initial: Value = None) -> Verdict:
         elif not path:
             return Verdict(False, best, best_state, steps)
         else:
-            # Something returned before anything that is left can be the next: go back. The
-            # longest order is copied only here, at a dead end, since a copy per step is quadratic.
+            # No remaining call can precede this return, so backtrack. The longest order is copied
+            # only at a dead end, because copying it at every step would take quadratic time.
             if len(path) > len(best):
                 best = tuple(operations[search.number[call]] for call, _ in path)
                 best_state = state
@@ -162,7 +162,7 @@ def judge(part: Sequence[Operation], initial: Value = None) -> Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Counterexample:
-    """A key whose operations no order explains, without what does not matter."""
+    """A reduced history of one key that is not linearizable."""
 
     key: object
     operations: tuple[Operation, ...]
@@ -192,7 +192,7 @@ class Counterexample:
 def find_counterexample(
     history: Iterable[Operation], initial: Value = None
 ) -> Counterexample | None:
-    """None if the history of a map is linearizable; else a small part of it that is not."""
+    """Return a small non-linearizable part of a map's history, or None if there is none."""
     for key, part in by_key(history).items():
         if not judge(part, initial).linearizable:
             small = _reduce(part, initial)
@@ -201,7 +201,7 @@ def find_counterexample(
 
 
 def until(part: Iterable[Operation], time: float) -> list[Operation]:
-    """What is known of a history at some moment: what has not returned is of unknown outcome."""
+    """Return the history as of `time`. Operations still in progress have an unknown outcome."""
     return [
         o
         if o.returned is not None and o.returned <= time
@@ -212,10 +212,10 @@ def until(part: Iterable[Operation], time: float) -> list[Operation]:
 
 
 def _reduce(part: Sequence[Operation], initial: Value) -> list[Operation]:
-    """The part up to the first return that no order explains, without what is not needed for that.
+    """Return the shortest non-linearizable prefix, without the operations that it does not need.
 
-    It is sound: every beginning of a linearizable history is linearizable, and so it is without any
-    of the operations that are removable.
+    This is sound because a linearizable history stays linearizable when it is cut to a prefix, or
+    when a `_removable` operation is dropped.
     """
     returns = sorted({o.returned for o in part if o.returned is not None})
     low, high = 0, len(returns) - 1
@@ -226,7 +226,7 @@ def _reduce(part: Sequence[Operation], initial: Value) -> list[Operation]:
         else:
             high = middle
     small = sorted(relevant(until(part, returns[low])), key=lambda o: o.called)
-    # Reads first: then writes without a read can go, too.
+    # Drop reads first, so that the writes which they observed become removable too.
     for operation in sorted(small, key=lambda o: not isinstance(o.action, Get)):
         without = [other for other in small if other is not operation]
         if _removable(operation, without) and not judge(without, initial).linearizable:
@@ -235,7 +235,7 @@ def _reduce(part: Sequence[Operation], initial: Value) -> list[Operation]:
 
 
 def _removable(operation: Operation, others: Sequence[Operation]) -> bool:
-    """Whether an order of all is, without this one, an order of the others."""
+    """Return whether any valid order remains valid when this operation is dropped from it."""
     match operation.action:
         case Get():
             return True
@@ -243,5 +243,5 @@ def _removable(operation: Operation, others: Sequence[Operation]) -> bool:
             compared = any(isinstance(other.action, Cas) for other in others)
             return not compared and all(other.result != value for other in others if other.known)
         case Cas():
-            # One that failed changed nothing.
+            # A failed compare-and-set changes nothing.
             return operation.known and operation.result is False

@@ -1,4 +1,4 @@
-"""What clients did and were told, and when: the material that is judged.
+"""The history that is checked: the clients' operations with their times and results.
 
 Times are numbers on one clock that all clients share. An operation takes effect at one instant
 between its call and its return (Herlihy and Wing, 1990); one with an unknown outcome takes
@@ -36,7 +36,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Cas:
-    """Write a key if it has a certain value; the result is whether it had."""
+    """Compare-and-set. The result is whether the key had the expected value."""
 
     key: Hashable
     expected: Value
@@ -65,7 +65,7 @@ class Operation:
 
     @property
     def known(self) -> bool:
-        """Whether the client learned what came of it."""
+        """Whether the client learned the outcome."""
         return self.returned is not None
 
     def __str__(self) -> str:

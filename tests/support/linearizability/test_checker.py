@@ -138,12 +138,12 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_known_to_be_linearizable(name):
+def test_linearizable_history_has_no_counterexample(name):
     assert find_counterexample(GOOD[name]) is None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_known_not_to_be_linearizable(name):
+def test_non_linearizable_history_has_a_counterexample(name):
     assert find_counterexample(BAD[name]) is not None
 
 
@@ -162,7 +162,7 @@ def test_the_order_found_explains_every_result():
 
 
 def by_definition(history: list[Operation]) -> bool:
-    """Every order of every choice of the operations of unknown outcome, tried."""
+    """Check by brute force: try every order, with every subset of the unknown outcomes."""
     known = [o for o in history if o.known]
     unknown = [o for o in history if not o.known]
     for chosen in range(1 << len(unknown)):
@@ -212,7 +212,7 @@ def test_the_checker_agrees_with_the_definition(history):
 
 
 def atomic_history(seed: int, count: int, clients: int, keys: int, unknown: float = 0.0):
-    """What clients of one correct map see: each operation takes effect at a moment of its own."""
+    """Generate a history of a correct map, in which each operation takes effect atomically."""
     rng = random.Random(seed)
     free = dict.fromkeys(range(clients), 0.0)
     planned = []
@@ -242,12 +242,12 @@ def atomic_history(seed: int, count: int, clients: int, keys: int, unknown: floa
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_long_histories_of_an_atomic_map(seed):
+def test_long_history_of_an_atomic_map_is_linearizable(seed):
     assert find_counterexample(atomic_history(seed, 3000, clients=8, keys=6)) is None
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_long_histories_with_unknown_outcomes(seed):
+def test_long_history_with_unknown_outcomes_is_linearizable(seed):
     history = atomic_history(seed, 600, clients=6, keys=40, unknown=0.1)
     assert find_counterexample(history) is None
 
@@ -270,28 +270,28 @@ def test_one_stale_read_in_a_long_history_is_found(seed):
 
 
 def test_memoisation_keeps_overlapping_writes_from_being_tried_in_every_order():
-    # Twelve writes at once have 479 million orders, but only 12 * 2^12 sets with a last one.
+    # Twelve concurrent writes have 479 million orders, but at most 12 * 2^12 search states.
     history = [put(f"c{n}", 0, 100, n) for n in range(12)] + [get("r", 200, 201, 99)]
     verdict = judge(history)
     assert not verdict.linearizable
     assert verdict.steps < 12 * 12 * 2**12
 
 
-def test_unknown_writes_that_no_client_saw_cost_nothing():
+def test_unread_writes_of_unknown_outcome_do_not_slow_the_search():
     history = [put(f"c{n}", n, None, n) for n in range(1, 60)]
     history += [get("r", 100 + n, 100.5 + n, 7) for n in range(50)]
     assert judge(history).linearizable
     assert judge(history).steps < 300
 
 
-def test_what_is_too_much_to_decide_is_not_called_good(monkeypatch):
+def test_search_raises_undecided_at_the_step_limit(monkeypatch):
     monkeypatch.setattr("tests.support.linearizability.checker.STEPS_MAX", 1000)
     history = [put(f"c{n}", 0, 100, n) for n in range(12)] + [get("r", 200, 201, 99)]
     with pytest.raises(Undecided):
         judge(history)
 
 
-def test_keys_are_judged_by_themselves():
+def test_by_key_partitions_a_history():
     history = atomic_history(1, 50, clients=3, keys=3)
     parts = by_key(history)
     assert sum(map(len, parts.values())) == 50
@@ -301,7 +301,7 @@ def test_keys_are_judged_by_themselves():
 # ---------------------------------------------------------------- the counterexample
 
 
-def test_a_counterexample_is_short_and_says_what_would_have_been_right():
+def test_counterexample_is_reduced_and_shows_the_expected_result():
     history = [put("a", 2 * n, 2 * n + 1, n) for n in range(50)]
     history += [get("b", 2 * n + 0.2, 2 * n + 1.5, n) for n in range(50)]
     history += [get("c", 61.1, 61.5, 12), put("a", 200, 201, 1000)]

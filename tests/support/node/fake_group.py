@@ -15,7 +15,7 @@ from raftdjango.wire.placement import NotAppended, Placement
 
 
 class FakeGroup:
-    """This node is `me`; what it appends and forwards is kept in lists."""
+    """The group of node `me`. It records appended and forwarded proposals in lists."""
 
     def __init__(self) -> None:
         self.node_id = "me"
@@ -29,9 +29,9 @@ class FakeGroup:
         self.refusal: NotAppended | None = None
         self.last_index = 0
         self.ends: dict[bytes, Any] = {}
-        """What each proposal came to."""
+        """The outcome of each proposal, by id."""
         self.holder = ""
-        """The process that keeps the local applier from the write lock."""
+        """The process that blocks the local applier by holding SQLite's write lock."""
         self.proposals = Proposals(
             self,
             append=lambda *proposal: self.append(*proposal),
@@ -60,7 +60,7 @@ class FakeGroup:
         self.proposals.on_leader()
 
     def submit(self, name: bytes, command: bytes = b"command", timeout_s: float = 10.0) -> None:
-        """Take a proposal; its end goes to `ends`."""
+        """Submit a proposal. Its outcome is recorded in `ends`."""
 
         def settled(end: Any) -> None:
             assert name not in self.ends, "settled twice"
@@ -69,7 +69,7 @@ class FakeGroup:
         self.proposals.submit(name, command, deadline=self.time + timeout_s, on_settled=settled)
 
     def apply(self, ids: Iterable[bytes | None], term: int | None = None) -> None:
-        """The applier met these, from the next index on."""
+        """Report these proposals as applied, starting at the next index."""
         verdict = ApplyResult(ApplyResultKind.APPLIED)
         applied = []
         for proposal_id in ids:

@@ -33,7 +33,7 @@ def loop():
 
 @pytest.fixture
 def small_logs(monkeypatch):
-    """Limits of the log that a few notes reach."""
+    """Lower the log's size limits so that a few notes reach them."""
     monkeypatch.setattr(compaction, "LOG_COMPACT_BYTES", SEGMENT_BYTES)
     monkeypatch.setattr(compaction, "LOG_HELD_UP_BYTES", 2 * SEGMENT_BYTES)
     monkeypatch.setattr(compaction, "LOG_KEPT_BYTES", 8 * SEGMENT_BYTES)
@@ -41,6 +41,6 @@ def small_logs(monkeypatch):
 
 @pytest.fixture
 def node():
-    """One real raftnode, for what the simulator has only stand-ins for."""
+    """One real raftnode, for testing components that the simulator replaces with fakes."""
     with OneNode() as node:
         yield node

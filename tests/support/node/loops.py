@@ -17,7 +17,7 @@ def finish(work):
 
 
 class Loop:
-    """Keeps what is called soon, by whatever thread, until the test runs it."""
+    """A fake event loop that queues callbacks from any thread until the test calls `run()`."""
 
     def __init__(self) -> None:
         self.posted: list[tuple[Callable[..., Any], tuple[Any, ...]]] = []
@@ -32,14 +32,14 @@ class Loop:
         self.posted.append((callback, arguments))
 
     def run(self) -> None:
-        """One iteration: what is called soon meanwhile waits for the next."""
+        """Run one iteration. Callbacks scheduled during it wait for the next iteration."""
         posted, self.posted = self.posted, []
         for callback, arguments in posted:
             callback(*arguments)
 
 
 class Clock:
-    """In place of the module `time`: time passes when a test says so."""
+    """Replaces the `time` module with a clock that the test advances."""
 
     def __init__(self) -> None:
         self.time = 100.0

@@ -1,4 +1,4 @@
-"""What an operator does to the members of a simulated cluster, and what the nodes say of them."""
+"""Helpers that change and inspect the membership of a simulated cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def formed(size, **settings):
 
 
 def change(cluster, name, body):
-    """Have an entry applied, by way of one node."""
+    """Propose a command through one node, and assert that it is applied."""
     client = cluster.client(name)
     outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
     assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
@@ -52,7 +52,7 @@ def wipe(cluster, *names):
 
 
 def make_unheard_successor(cluster):
-    """Wipe n3, and have it hear a leader that does not hear it, once it is started."""
+    """Wipe n3, and cut its outgoing links so that after starting it can only receive."""
     wipe(cluster, "n3")
     cluster.network.cut |= {("n3", "n1"), ("n3", "n2")}
     # A leader that remembers the log of the former n3 would make its successor stop listening.
@@ -66,7 +66,7 @@ def expect(cluster, name, url):
 
 
 def remove(cluster, name):
-    """Do through n1 what `raftctl remove` does, and wait until the table lacks the member."""
+    """Do through n1 what `raftctl remove` does, and wait until the member's row is gone."""
     leaving = member_id(cluster, name)
     change(cluster, "n1", ChangeMember(leaving, role=MemberRole.LEAVING))
     wait_until(lambda: leaving not in stored_members(cluster), f"{name} to be removed")
@@ -79,7 +79,7 @@ def transfer(cluster, name):
 
 
 def raftctl(cluster, name, verb, **options):
-    """Run a verb of `raftctl` on a machine, and agree to its questions."""
+    """Run a `raftctl` subcommand on a machine, and confirm its prompts."""
     operation = SUBCOMMANDS[verb](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
     # A simulated machine has no Django connection to propose through.
     with mock.patch.object(members, "propose", lambda alias, body: change(cluster, name, body)):
@@ -120,7 +120,7 @@ def await_log(cluster, name, words):
 
 
 def assert_written(cluster, *writers):
-    """End the writers. Assert that all running nodes have exactly the notes that they wrote."""
+    """Stop the writers, and assert that all running nodes have exactly their notes."""
     acknowledged = sorted(key for writer in writers for key in writer.finish())
     cluster.assert_equal()
     assert acknowledged

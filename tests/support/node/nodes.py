@@ -28,19 +28,19 @@ NOTES = Table("note", ("id", "text"), (0,))
 
 
 def command(body: Any, *, client: SocketClient, expires_in_ms: int = 20_000) -> tuple[bytes, bytes]:
-    """(proposal id, encoded command) that expires as a worker's would."""
+    """Return a proposal id and an encoded command that expires after `expires_in_ms`."""
     proposal_id = proposal_ids.next()
     expires_at_ms = client.cluster_time_ms() + expires_in_ms
     return proposal_id, encode_command(Command(proposal_id, expires_at_ms, body))
 
 
 def make_table(client: SocketClient) -> int:
-    """Make the table `note`; the schema version that it gives."""
+    """Create the table `note`, and return the new schema version."""
     return run_sql(client, "CREATE TABLE note (id INTEGER PRIMARY KEY AUTOINCREMENT, text TEXT)")
 
 
 def run_sql(client: SocketClient, *statements: str) -> int:
-    """Have statements run on every node, each as an entry; the schema version that the last gives."""
+    """Propose each statement as an entry, and return the resulting schema version."""
     pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
     version = 0
     for sql in statements:
@@ -52,7 +52,7 @@ def run_sql(client: SocketClient, *statements: str) -> int:
 
 
 def asking(token: bytes, *keys: int, **options: Any) -> application_pb2.LockRequest:
-    """A worker's request for these notes, or without keys for the write lock."""
+    """Build a request to lock these notes, or for the write lock if no keys are given."""
     if keys:
         usual: dict[str, Any] = {
             "rows": encode_locked_rows(LockedRow("note", (key,)) for key in keys)
@@ -69,7 +69,7 @@ def asking(token: bytes, *keys: int, **options: Any) -> application_pb2.LockRequ
 def lock(
     client: SocketClient, token: bytes, *keys: int, **options: Any
 ) -> application_pb2.LockState:
-    """Ask for notes or for the write lock, and stand in the queue until there is an answer."""
+    """Request row locks or the write lock, and wait until it is granted or denied."""
     take = asking(token, *keys, **options)
     for _ in range(int(TIMEOUT_S / REPEAT_S)):  # No clock is read, since it may be a virtual one.
         if not (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:

@@ -10,7 +10,7 @@ from tests.support.waiting import wait_until
 
 NOTE_BYTES = 8000
 ENOUGH = 20
-"""So many notes make a node compact its log, under the fixture `small_logs`."""
+"""The number of notes that triggers log compaction with the `small_logs` fixture."""
 
 
 class Notes:
@@ -59,7 +59,7 @@ class Notes:
         writing.result()
 
     def assert_everywhere(self) -> None:
-        """Assert that the running nodes come to have equal databases, with each note once."""
+        """Wait for the running nodes to settle, and assert that each has every note once."""
         self.cluster.assert_equal()
         for name in self.cluster.running:
             keys = [key for (key,) in self.cluster.rows(name, "SELECT id FROM note ORDER BY id")]
@@ -86,7 +86,7 @@ def await_compaction(cluster, *names: str, beyond: int = 1) -> None:
 
 
 def await_reason(cluster, name: str, words: str) -> str:
-    """Wait until a node says with these words why it is not ready, and return all that it says."""
+    """Wait until a node's `not_ready_reason` contains `words`, and return the whole reason."""
 
     def reason() -> str:
         found = cluster.status(name).get("not_ready_reason") or ""

@@ -21,7 +21,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 
 
 class OneNode:
-    """The raftnode `n1`, which is ready within a `with` block. A patch of a module reaches it."""
+    """The raftnode `n1`, ready within a `with` block. It runs in-process, so patches apply."""
 
     def __init__(self, **settings: Any) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="rn"))  # A socket's path must be short.

@@ -1,4 +1,4 @@
-"""Settings of the raftnode processes that tests start; what differs comes by environment."""
+"""Settings of the raftnode processes that tests start, configured through the environment."""
 
 from __future__ import annotations
 

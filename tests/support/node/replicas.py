@@ -22,7 +22,7 @@ def add_chain(cluster, top: str, *names: str) -> None:
 
 
 def path(cluster, name: str) -> list[str]:
-    """Return the nodes by way of which a replica gets its entries, the member first."""
+    """Return the nodes through which a replica gets its entries, starting with the member."""
     return cluster.status(name)["replica"]["path"]
 
 
@@ -31,7 +31,7 @@ def await_path(cluster, name: str, *nodes: str) -> None:
 
 
 def copies(cluster, *names: str) -> list[int]:
-    """Return how many copies these replicas, or all, have begun."""
+    """Return how many snapshot downloads each of these replicas, or of all, has started."""
     return [
         cluster.log_of(name).count("Downloading a snapshot from")
         for name in names or cluster.replicas
@@ -40,7 +40,7 @@ def copies(cluster, *names: str) -> list[int]:
 
 @contextmanager
 def not_applying(cluster, name: str):
-    """Within it, the applier of a machine hangs in its next entry."""
+    """Block a machine's applier at its next entry until the `with` block ends."""
     goes_on = Event()
     cluster[name].before_applying = goes_on.wait
     yield
@@ -58,7 +58,7 @@ def write_long_note(cluster, name: str, key: int, size: int = SEGMENT_BYTES) -> 
 
 
 def compact(cluster, monkeypatch, *names: str, beyond: int) -> None:
-    """Have the running members drop the beginning of their logs, and wait until these have."""
+    """Make the running members compact their logs, and wait until the named ones have."""
     with monkeypatch.context() as patch:
         patch.setattr(compaction, "LOG_COMPACT_BYTES", SEGMENT_BYTES)
         wait_until(

@@ -44,7 +44,7 @@ def member_state(
 
 
 def answer_calls(state, answer) -> None:
-    """Have the coroutine `answer(name, call)` stand for the nodes that this member calls."""
+    """Answer this member's calls to other nodes with the coroutine `answer(name, call)`."""
 
     def at(name, urls, timeout_s):
         node = mock.MagicMock()

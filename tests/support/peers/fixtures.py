@@ -11,8 +11,8 @@ from tests.support.waiting import TIMEOUT_S
 
 @pytest.fixture(autouse=True)
 def patient_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a busy machine from reaching the short timeouts. A test of one of them sets it."""
-    # A call that times out loses the items that wait for it, and no Raft repeats them here.
+    """Raise short timeouts so that a busy machine cannot trigger them. Tests may lower them."""
+    # A call that times out drops its queued items, and there is no Raft here to resend them.
     monkeypatch.setattr(calls, "CONNECT_S", 2 * TIMEOUT_S)
     monkeypatch.setattr(server, "ON_LOOP_S", 2 * TIMEOUT_S)
     monkeypatch.setattr(server, "LINGER_S", 2 * TIMEOUT_S)

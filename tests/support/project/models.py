@@ -30,7 +30,7 @@ class Note(models.Model):
 
 
 class Item(models.Model):
-    """What writers of the fault tests write; the name identifies the writer."""
+    """The rows written by fault tests. The name identifies the writer."""
 
     name = models.CharField(max_length=80, unique=True)
     value = models.IntegerField(default=0)

@@ -56,4 +56,4 @@ STORAGES = {
 }
 RAFTDJANGO = _node["raftdjango"]
 SCRIPTS = "tests.system.cluster.scripts"
-"""The module with the functions that a test can have a worker run."""
+"""The module with the functions that a test can run in a `Worker`."""

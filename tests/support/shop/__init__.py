@@ -1,4 +1,4 @@
-"""A project with Celery, whose tasks write down that they ran."""
+"""A Celery project whose tasks record their runs."""
 
 from tests.support.shop.app import app
 

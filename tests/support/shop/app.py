@@ -1,4 +1,4 @@
-"""The project's Celery app, as Celery's manual has it."""
+"""The project's Celery app, set up as Celery's manual describes."""
 
 from __future__ import annotations
 

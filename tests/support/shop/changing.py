@@ -86,7 +86,7 @@ def change_until(stop_file: str, prefix: str) -> list[tuple[str, str, int]]:
     changes: list[tuple[str, str, int]] = []
     while not Path(stop_file).exists():
         changes += one_round(f"{prefix}-{len(changes)}")
-        time.sleep(0.2)  # Each change costs the test a task.
+        time.sleep(0.2)  # Each change sends a task, so limit the rate.
     return changes
 
 
@@ -95,7 +95,7 @@ def begin_watching() -> int:
 
 
 def watch_until(last_file: str, after: int) -> list[tuple[str, int, int]]:
-    """Return the changes of notes, once they have reached the index that appears in a file."""
+    """Collect changes to notes until the index in `last_file` is reached, and return them."""
     notes, found, last = watch(Note, after=after, timeout=0.1), [], Path(last_file)
     while not (last.exists() and notes.index >= int(last.read_text() or 2**62)):
         found += [(change.action, change.pk, change.index) for change in notes]
@@ -103,7 +103,7 @@ def watch_until(last_file: str, after: int) -> list[tuple[str, int, int]]:
 
 
 def ballast(size: int) -> None:
-    """Write so many bytes to the log, in a table that has no subscription."""
+    """Write `size` bytes to the log, using a table that has no subscription."""
     item, _ = Item.objects.get_or_create(name="")
     for letter in itertools.islice(itertools.cycle("ab"), size // PIECE):
         Item.objects.filter(pk=item.pk).update(name=letter * PIECE)

@@ -9,7 +9,7 @@ from typing import Any
 
 
 def note(kind: str, **facts: Any) -> None:
-    """One write of one line, so that lines of several processes stay whole."""
+    """Append a line with a single write, so that lines of several processes do not interleave."""
     line = json.dumps({"kind": kind, **facts}) + "\n"
     file = os.open(Path(os.environ["NOTES"]), os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     try:

@@ -30,7 +30,10 @@ def every(seconds: int, name: str) -> None:
 
 
 def schedule(every_s: dict[str, int], begin: str) -> None:
-    """Crontabs, and an interval where the name says seconds; all as if they had run at the beginning."""
+    """Create periodic tasks that last ran at `begin`.
+
+    A task uses an interval if its name contains "seconds", and a crontab otherwise.
+    """
     for name, seconds in every_s.items():
         if "seconds" in name:
             how = {"interval": IntervalSchedule.objects.create(every=seconds, period="seconds")}
@@ -52,7 +55,7 @@ def switch_off(name: str) -> None:
 
 
 def active_scheduler() -> str:
-    """`node (process id)`; empty if none is."""
+    """Return the active scheduler as `node (process id)`, or "" if there is none."""
     place = LockPlace.objects.filter(lock="celery beat").order_by("token").first()
     return place.holder if place else ""
 

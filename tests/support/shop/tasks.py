@@ -50,7 +50,7 @@ def slow(name: str, seconds: float) -> None:
 
 @shared_task
 def look(name: str) -> None:
-    """Whether this machine has the item that the sender had made."""
+    """Record whether this machine has the item that the sender created."""
     note("look", name=name, found=Item.objects.filter(name=name).exists())
 
 

@@ -1,4 +1,4 @@
-"""Many seeds, on as many processors as there are."""
+"""Runs many seeds in parallel."""
 
 from __future__ import annotations
 
@@ -129,13 +129,13 @@ EXPECTED = (
     "write failed",
     "write lost by a crash",
 )
-"""What has to happen now and then. A batch in which something of it never does proves nothing."""
+"""Events that every large batch must cover. A batch that misses one has not tested it."""
 PROGRESS_EVERY_S = 5
 
 
 @dataclass(slots=True)
 class Outcome:
-    """One seed, in a form that travels between processes."""
+    """The picklable result of one seed."""
 
     seed: int
     failure: str = ""
@@ -147,7 +147,7 @@ class Outcome:
 
 @dataclass(slots=True)
 class Summary:
-    """Many seeds."""
+    """The combined results of many seeds."""
 
     seeds: int = 0
     events: int = 0
@@ -155,12 +155,12 @@ class Summary:
     elapsed_s: float = 0.0
     coverage: Counter[str] = field(default_factory=Counter)
     slowest_service: tuple[int, int] = (0, 0)
-    """Microseconds until a cluster served again, and the seed of that."""
+    """The longest time until a cluster served again, in microseconds, and its seed."""
     failure: str = ""
 
     @property
     def missing(self) -> list[str]:
-        """What never happened."""
+        """The expected events that never occurred."""
         return [name for name in EXPECTED if not self.coverage[name]]
 
     def line(self) -> str:

@@ -24,17 +24,17 @@ if TYPE_CHECKING:
     from tests.support.simulated_core.world import World
 
 MACHINES_MAX = 12
-"""Ever, in one run: ids are never used again."""
+"""The total for one run, since node ids are never reused."""
 
 
 def survivable(membership: Membership, damaged: set[str]) -> bool:
-    """Whether a majority of each half is left, and what it knows, without the damaged."""
+    """Return whether each voter set keeps a majority without the `damaged` nodes."""
     halves = (membership.voters, membership.voters_outgoing)
     return all(2 * len(half - damaged) > len(half) for half in halves if half)
 
 
 class Churn:
-    """Asks for changes at random moments, until told to stop."""
+    """Requests membership changes at random times until it is stopped."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -45,11 +45,14 @@ class Churn:
             world.after(0, self._act, None)
 
     def stop(self) -> None:
-        """No more changes; what was begun is brought to its end."""
+        """Request no more changes. Changes in progress still complete."""
         self.active = False
 
     def settled(self) -> bool:
-        """Whether the leader's membership is committed and no joint one; helps it along."""
+        """Return whether the leader's membership is committed and not joint.
+
+        If a joint configuration must be left explicitly, request that.
+        """
         leaders = self.world.leaders()
         if not leaders:
             return False
@@ -62,8 +65,8 @@ class Churn:
         self.in_force = core.membership
         if newest.id not in core.membership.voters or not self._alone(newest):
             return False
-        # Nor may a node use a membership that was never committed: if only this node's log could win,
-        # it would need majorities that the others do not know.
+        # No voter may use an uncommitted membership either. If only that voter's log could win an
+        # election, it would need majorities that the other nodes do not know about.
         return all(
             machine.core.membership_index <= machine.core.commit_index
             for machine in map(self.world.machines.__getitem__, sorted(core.membership.voters))
@@ -112,7 +115,7 @@ class Churn:
                     machine.retired = True
 
     def _draw(self, machine: Machine) -> list[Change]:
-        """One change or several; mostly such as can be granted."""
+        """Choose one or more random changes, most of which are valid."""
         rng, membership = self.world.rng, machine.core.membership
         voters, learners = sorted(membership.voters), sorted(membership.learners)
         changes: list[Change] = []
@@ -141,7 +144,7 @@ class Churn:
         return changes if survivable(Membership(frozenset(after)), damaged) else []
 
     def _removal_of_receiver(self, leader: Machine) -> list[Change]:
-        """Remove one that is just being sent a snapshot."""
+        """Return a change that removes a member to which a snapshot is being sent."""
         membership, receiver = leader.core.membership, next(iter(leader.sending.transfers))
         spared = receiver in membership.voters and len(membership.voters) < 3
         return [] if spared or receiver not in membership.members else [Remove(receiver)]

@@ -1,9 +1,9 @@
-"""Clients of the replicated map, and what they were told: judged when the run is over.
+"""Clients of the replicated map. Their history is checked when the run ends.
 
-A client has one operation at a time. What a node has refused, or what was replaced in the log, it
-tries again: it was certainly not done. What is not answered for a while it tries again elsewhere,
-under the same serial number, so that it is done once. Of what is still under way at the client's
-own deadline the outcome is unknown: it may be done now, later, or never.
+A client runs one operation at a time. It retries an operation that was rejected or whose entry was
+overwritten, since that operation certainly had no effect. After a timeout it retries on another
+node with the same serial number, so that the operation runs only once. An operation still in
+progress at the client's deadline has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ if TYPE_CHECKING:
 
 
 class Client:
-    """One of them."""
+    """One client of the replicated map."""
 
     def __init__(self, clients: Clients, number: int) -> None:
         self.clients = clients
         self.world = clients.world
         self.name = f"c{number}"
         self.serial = 0
-        """Of the operation under way; the client ignores answers to earlier ones."""
+        """The current operation's number. Responses to earlier operations are ignored."""
         self.action: Action | None = None
         self.called_us = 0
         self.attempts = 0
         self.under_way: set[int] = set()
-        """Attempts that have come to no end that is known."""
+        """The attempts whose outcome is not known yet."""
         self.seen: dict[str, int] = {}
         """By key, the index of the newest write it has seen."""
         self.token = 0
-        """How far a state machine must be, not to show this client less than it knows."""
+        """The lowest applied index at which this client's reads are monotonic."""
         self.world.after(self._pause_us(), self._begin, None)
 
     def _pause_us(self) -> int:
@@ -125,13 +125,13 @@ class Client:
             self.clients.last_seen[str(self.action.key)] = result  # type: ignore[assignment]
 
     def close(self) -> None:
-        """The run is over; what is under way stays unknown."""
+        """Record the operation in progress, if any, as having an unknown outcome."""
         if self.under_way:
             self._remember(None, None)
         self.serial += 1
 
     def _read_own_session(self) -> None:
-        """Read somewhere that is as far as this client has seen: never less than it saw before."""
+        """Check that reads are monotonic on any node that has reached this client's token."""
         world = self.world
         machines = [m for m in world.machines.values() if m.up and not m.paused and not m.witness]
         if not machines:
@@ -149,7 +149,7 @@ class Client:
 
 
 class Clients:
-    """All clients, and those that only make load."""
+    """All clients, and a generator of background load."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -180,7 +180,7 @@ class Clients:
         return plan.reads and self.world.rng.random() < 0.8
 
     def pick(self, *, anybody: bool = False) -> Machine | None:
-        """A node that may be the leader, or any node: clients guess."""
+        """Guess the leader as a client would, or with `anybody`, pick any node."""
         rng = self.world.rng
         machines = self.world.machines.values()
         up = [m for m in machines if m.up and not m.paused and not m.witness]
@@ -193,7 +193,7 @@ class Clients:
         if leader in up and choice < 0.7:
             machine = leader
         elif choice < 0.9:
-            # One that takes itself for the leader, be it cut off and of a term long past.
+            # Pick a node that believes it leads, even if it is partitioned and its term is old.
             machine = rng.choice([m for m in up if m.core.role is Role.LEADER] or up)
         return self.know_only or machine
 
@@ -236,7 +236,7 @@ class Clients:
             machine.waiting.for_command(place, told)
 
     def judge(self) -> None:
-        """The run is over: could all that clients were told have happened one by one?"""
+        """Check that no acknowledged entry was lost and that the history is linearizable."""
         for client in self.all:
             client.close()
         committed = self.world.oracle.committed

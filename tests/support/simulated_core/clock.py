@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Clock:
-    """Of one boot of one machine."""
+    """A machine's clock during one boot."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -22,21 +22,21 @@ class Clock:
         self._timer_us: int | None = None
 
     def local_ms(self) -> int:
-        """What it shows."""
+        """Return the clock's current reading."""
         elapsed_us = self.world.now_us - self._at_us
         return self._offset_ms + elapsed_us * self.machine.rate // (1000 * MS)
 
     def _when_us(self, local_ms: int) -> int:
-        """When it will show that time, at the earliest."""
+        """Return the earliest simulated time at which the clock reads `local_ms`."""
         elapsed_ms = local_ms - self._offset_ms
         return self._at_us - (-elapsed_ms * 1000 * MS // self.machine.rate)
 
     def freeze(self) -> None:
-        """Stand still."""
+        """Stop the clock."""
         self._frozen_since_us = self.world.now_us
 
     def resume(self) -> None:
-        """Go on, if it has stood still."""
+        """Restart the clock if it is frozen."""
         if self._frozen_since_us is not None:
             self._at_us += self.world.now_us - self._frozen_since_us
             self._frozen_since_us = None
@@ -44,7 +44,7 @@ class Clock:
             self.set_alarm()
 
     def set_alarm(self) -> None:
-        """Wake the core when it wants to be woken."""
+        """Schedule the core's next timer."""
         due_ms = self.machine.core.next_timer()
         if due_ms is None:
             return
@@ -62,7 +62,7 @@ class Clock:
             self.machine.input(self.on_timer)
 
     def on_timer(self, now_ms: int) -> None:
-        """Time has passed."""
+        """Fire the core's timer."""
         core = self.machine.core
         due_ms = core.next_timer()
         if due_ms is not None and due_ms + 60 < now_ms:

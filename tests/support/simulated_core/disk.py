@@ -1,7 +1,7 @@
-"""A machine's disk: in memory, or the real write-ahead log on files whose power can be cut.
+"""A machine's disk: in memory, or the real write-ahead log on files with simulated power cuts.
 
-`durable` is what the machine may count on: what it was told to be on disk, and after a crash what
-was found there. A disk that gives back less breaks its promise, and the run fails.
+`durable` is the log that the machine may rely on: the writes reported as synced and, after a crash,
+whatever was found on disk. The run fails if the disk returns less.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from tests.raftcore.storage.disks import PowerCut, PowerCutDisk
 from tests.support.simulated_core.violation import Violation
 
 LogWrite = Persist | Compact | InstallSnapshot
-"""What a log is written by."""
+"""The effects that modify a log."""
 NEVER = 1 << 60
 EVERYTHING = 1 << 40
 Content = tuple[HardState, SnapshotMeta | None, int, list[Entry]]
-"""All there is to a log."""
+"""The complete state of a log."""
 _OWN_CHECK = range(16, 20)
-"""The bytes of a frame that nothing depends on while the frame is whole."""
+"""The bytes of a frame that are ignored as long as the frame is intact."""
 
 
 def entries_of(log: LogReader) -> list[Entry]:
@@ -56,7 +56,7 @@ def content_of(log: LogStore) -> Content:
 
 
 def apply_to(log: LogStore, write: LogWrite) -> None:
-    """Do to a log what an effect asks for."""
+    """Carry out a write effect on a log."""
     match write:
         case Persist():
             log.append(write.hard_state, write.entries)
@@ -69,7 +69,7 @@ def apply_to(log: LogStore, write: LogWrite) -> None:
 def fill(twin: MemoryLog, log: LogStore) -> MemoryLog:
     """Make an empty log equal to another one."""
     if log.first_index > 1:
-        # Something has to stand before the first entry, whatever it is.
+        # The first entry needs a preceding snapshot, whose contents do not matter.
         twin.reset(SnapshotMeta(log.first_index - 1, 0, 0, Membership(frozenset())))
     twin.append(log.hard_state, entries_of(log))
     if log.snapshot is not None:
@@ -78,7 +78,7 @@ def fill(twin: MemoryLog, log: LogStore) -> MemoryLog:
 
 
 class ReadLog(MemoryLog):
-    """What the core reads of the log; counts that it does."""
+    """The log that the core reads. It counts reads for coverage."""
 
     def __init__(self, durable: MemoryLog, coverage: Counter[str]) -> None:
         super().__init__()
@@ -91,22 +91,22 @@ class ReadLog(MemoryLog):
 
 
 class MemoryDisk:
-    """Loses what was not synced, or the end of it."""
+    """An in-memory disk that loses some or all unsynced writes in a crash."""
 
     def __init__(self, coverage: Counter[str], *, read_early: bool) -> None:
         self.coverage = coverage
         self.read_early = read_early
         self.durable = MemoryLog()
         self.writes: deque[LogWrite] = deque()
-        """Taken, and not yet synced."""
+        """Writes that have been accepted but not yet synced."""
         self.error: OSError | None = None
         """The error of the next write, until an operator repairs the disk."""
         self.damaged = False
-        """A bit has flipped: this disk must not be believed any more."""
+        """Whether a bit flip has corrupted this disk."""
         self.log: LogStore
 
     def boot(self, newest: SnapshotMeta | None) -> LogReader:
-        """What the core reads from after a start; behind the newest snapshot where it must be."""
+        """Return the log for a starting core, aligned with the newest snapshot."""
         self.writes.clear()
         self._align(self.durable, newest)
         self.log = ReadLog(self.durable, self.coverage)
@@ -124,7 +124,7 @@ class MemoryDisk:
             apply_to(self.log, write)
 
     def sync(self, count: int) -> list[LogWrite]:
-        """Make the oldest writes durable; which those are. Raises `LogFailed`."""
+        """Make the oldest `count` writes durable and return them, or raise `LogFailed`."""
         if self.error is not None:
             raise LogFailed(str(self.error))
         writes = [self.writes.popleft() for _ in range(count)]
@@ -135,7 +135,7 @@ class MemoryDisk:
         return writes
 
     def crash(self, rng: random.Random, *, keeps_unsynced: bool) -> None:
-        """The process is gone; a write under way may have got to the disk or not."""
+        """Simulate a crash, in which pending writes may or may not reach the disk."""
         if keeps_unsynced and self.writes:
             kept = rng.randint(0, len(self.writes))
             for write in [self.writes.popleft() for _ in range(kept)]:
@@ -151,16 +151,19 @@ class MemoryDisk:
             self.coverage["write lost by a crash"] += 1
 
     def close(self) -> None:
-        """It is not used any more."""
+        """Release the disk's resources."""
 
     def flip_bit(self, rng: random.Random) -> bool:
-        """Damage something that was synced long ago; whether there was anything."""
+        """Corrupt data that was synced earlier, and return whether there was any."""
         return False
 
 
 class _Files(PowerCutDisk):
-    """Fails when told to. What a failed sync was to write stays unwritten: the kernel has forgotten
-    that it is not on the disk, and a later sync succeeds without it."""
+    """Files that fail on demand.
+
+    After a failed sync, the kernel considers the affected pages clean. A later sync therefore
+    succeeds without writing them.
+    """
 
     def __init__(self) -> None:
         super().__init__(NEVER)
@@ -178,7 +181,7 @@ class _Files(PowerCutDisk):
     def write(self, file: io.FileIO, data: bytes, offset: int) -> None:
         self._fail(errno.ENOSPC)
         super().write(file, data, offset)
-        # Written again, it is known again; what stood there before stays the same.
+        # Rewriting a forgotten range makes it dirty again. Its earlier contents stay on record.
         path = Path(str(file.name))
         for one in [one for one in self._forgotten if one[0] == path]:
             if offset <= one[1] and one[1] + len(one[2]) <= offset + len(data):
@@ -208,8 +211,11 @@ class _Files(PowerCutDisk):
 
 
 class FileDisk(MemoryDisk):
-    """The real log. A crash of the machine cuts the power at any operation and takes any sectors of
-    what was not synced; a crash of the process alone takes nothing, but nothing is synced by it."""
+    """The real write-ahead log.
+
+    A power cut can interrupt any operation and lose any unsynced sectors. A process crash loses
+    nothing, but syncs nothing either.
+    """
 
     log: WriteAheadLog
 
@@ -219,10 +225,10 @@ class FileDisk(MemoryDisk):
         self._segment_bytes = segment_bytes
         self.files = _Files()
         self._possible: list[Content] = []
-        """What may be found at the next start beside `durable`."""
+        """Log states other than `durable` that are valid at the next start."""
         self._open = False
         self._damage: tuple[Path, bytes] | None = None
-        """Where a bit has flipped; of the file that is always replaced as a whole, its content."""
+        """The file with a flipped bit and, for the atomically replaced `base`, its contents."""
 
     def boot(self, newest: SnapshotMeta | None) -> LogReader:
         self.writes.clear()
@@ -247,7 +253,7 @@ class FileDisk(MemoryDisk):
         try:
             align(log, newest)
         except LogFailed:
-            # It may have got anywhere: both ends, or only the term.
+            # The alignment may have written nothing, only the term, or everything.
             term = fill(MemoryLog(), self.durable)
             term.append(twin.hard_state, ())
             self._possible = [content_of(term), content_of(twin)]
@@ -259,7 +265,7 @@ class FileDisk(MemoryDisk):
         return log
 
     def _check_damage(self) -> None:
-        """What was damaged is noticed, unless it is not there any more."""
+        """Fail if the log opened although the corrupt file is still there."""
         if self._damage is None:
             return
         path, content = self._damage
@@ -275,7 +281,7 @@ class FileDisk(MemoryDisk):
             try:
                 self._write(write)
             except LogNotCompacted:
-                # "It goes on as it was."
+                # A failed compaction leaves the log unchanged and usable.
                 self.coverage["log could not be compacted"] += 1
                 self.writes.remove(write)
         self.log.sync()
@@ -286,7 +292,7 @@ class FileDisk(MemoryDisk):
 
     def _write(self, write: LogWrite) -> None:
         if isinstance(write, Compact):
-            # A compaction is durable at once; so is what stands before it, to have an order.
+            # A compaction is durable at once, so sync earlier writes first to keep the order.
             self.log.sync()
         apply_to(self.log, write)
 
@@ -298,7 +304,7 @@ class FileDisk(MemoryDisk):
         if self.writes and not failed:
             self._write_some(rng)
         elif self.writes:
-            # The failed write itself may have got anywhere.
+            # Any prefix of the failed writes may have reached the disk.
             self._remember(len(self.writes))
         if self.writes:
             self.coverage["write lost by a crash"] += 1
@@ -326,7 +332,7 @@ class FileDisk(MemoryDisk):
         self.files.operations = NEVER
 
     def _remember(self, count_max: int) -> None:
-        """What may be there later: the first of the writes, any number of them."""
+        """Record every prefix of the pending writes as a valid state after the restart."""
         twin = fill(MemoryLog(), self.durable)
         for write in [self.writes[i] for i in range(count_max)]:
             apply_to(twin, write)
@@ -341,7 +347,7 @@ class FileDisk(MemoryDisk):
                 length = FRAME_OVERHEAD_BYTES + len(frame[0])
                 frames.append((path, offset, length))
                 offset += length
-        # The last one may be torn and is cut off then; damage is what cannot be a torn tail.
+        # Skip the last frame: corruption there looks like a torn write, and is truncated.
         if len(frames) < 3:
             return False
         path, offset, length = rng.choice(frames[:-1])

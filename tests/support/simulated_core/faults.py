@@ -1,4 +1,4 @@
-"""What goes wrong, and how it ends."""
+"""Injects and repairs faults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LONG_US = 8 * ELECTION_TIMEOUT_MS * MS
 
 
 class Faults:
-    """Strikes at random moments with the faults that the plan has on, until told to stop."""
+    """Injects the plan's faults at random times until it is stopped."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -45,7 +45,7 @@ class Faults:
         world.before_sending = self._before_sending
 
     def stop(self) -> None:
-        """No more faults, and those that are there end; the network behaves from now on."""
+        """Stop injecting faults, repair existing ones, and make the network reliable."""
         self.active = False
         world = self.world
         world.note("all faults end")
@@ -56,7 +56,7 @@ class Faults:
             machine.writer.end_stall()
             machine.disk.error = None
             if (machine.disk.damaged or machine.shelf.damaged) and machine.up:
-                # What lies there must be noticed, at the next start at the latest.
+                # Force a restart, at which the corruption must be detected.
                 machine.crash()
             self._restart(machine)
             self._resume(machine)
@@ -98,11 +98,11 @@ class Faults:
             self.world.after(self._duration_us(), self._restart, machine)
 
     def _raise_alarm(self) -> None:
-        """Connections end, and the process at their other end lives."""
+        """Report a node's connections as closed although the node is still running."""
         self._tell_gone(self._some())
 
     def _tell_gone(self, gone: Machine) -> None:
-        """Some of the others see that their connections to it have ended."""
+        """Notify some of the other nodes that their connections to `gone` have closed."""
         rng = self.world.rng
         for machine in self.world.machines.values():
             if machine is not gone and machine.up and rng.random() < 0.7:
@@ -175,7 +175,7 @@ class Faults:
         self._flip_in(machine)
 
     def _before_sending(self, machine: Machine) -> None:
-        """The driver is about to open its newest snapshot, to send it."""
+        """Sometimes corrupt a snapshot just before the driver opens it for sending."""
         world = self.world
         if not self.active or "bit flip in a snapshot" not in world.plan.faults:
             return
@@ -188,8 +188,7 @@ class Faults:
             self.world.coverage["bit of a snapshot flipped"] += 1
 
     def _may_lose(self, machine: Machine) -> bool:
-        """Whether a majority has what was acknowledged without it, whichever membership is in
-        force."""
+        """Return whether every membership in use keeps an intact majority without `machine`."""
         machines = self.world.machines.values()
         damaged = {one.id for one in machines if one.damaged} | {machine.id}
         return all(survivable(one.core.membership, damaged) for one in machines)
@@ -247,8 +246,7 @@ class Faults:
     # ------------------------------------------------------------------ what remains
 
     def duel(self) -> None:
-        """Let a leader continue alone while the others elect another; then all leaders lose
-        office."""
+        """Isolate the leader while the others elect a new one, then crash all nodes."""
         world = self.world
         leaders = world.leaders()
         world.clients.know_only = world.rng.choice(leaders) if leaders else None
@@ -258,7 +256,7 @@ class Faults:
         self._crash_all()
 
     def leave(self, trouble: str) -> None:
-        """Break what the cluster must be able to do without."""
+        """Inject a lasting fault that the cluster must tolerate."""
         world = self.world
         voters = sorted(world.membership.voters)
         ruined = [name for name in voters if world.machines[name].lost]
@@ -298,8 +296,7 @@ class Faults:
                 world.cut(frozenset({(one, other), (other, one)}))
 
     def _worst(self, size: int) -> list[str] | None:
-        """Which node to remove so that, of the remaining ones, one has the later and another the
-        longer log."""
+        """Choose a minority to fail so that, among the rest, the longest log is not the latest."""
         machines = self.world.machines
         ends = {
             name: (machine.handed_out[-1].term, len(machine.handed_out))

@@ -1,5 +1,7 @@
-"""The library's own store of snapshots, on files that share a disk with the log: its power cuts take
-what the store has not made durable, and its faults are met by both."""
+"""raftcore's real snapshot store, on the same simulated disk as the log.
+
+Power cuts lose what the store has not synced, and disk errors affect both the store and the log.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ _WRITE_BYTES = 200
 
 @dataclass(slots=True)
 class FileStored(Stored):
-    """What is in a file."""
+    """A snapshot stored in a file."""
 
     shelf: FileShelf
 
@@ -48,20 +50,20 @@ class FileStored(Stored):
 
 
 class FileShelf(Shelf):
-    """`stored` is what may be counted on."""
+    """A snapshot store on files. `stored` lists the snapshots that must be durable."""
 
     disk: FileDisk
 
     def __init__(self, coverage: Counter[str], disk: FileDisk) -> None:
         super().__init__(coverage, disk)
         self.flipped: set[int] = set()
-        """Indexes of those in which a bit has flipped."""
+        """The indexes of the snapshots that have a flipped bit."""
         self._ever: dict[SnapshotMeta, bytes] = {}
-        """All that were ever written, or begun to be."""
+        """Every snapshot whose write was ever started."""
         self._store: DiskSnapshots
 
     def content(self, meta: SnapshotMeta) -> bytes:
-        """What the store gives out."""
+        """Read a snapshot from the store."""
         reader = self._store.open(meta)
         try:
             return reader.read(meta.size)
@@ -80,14 +82,14 @@ class FileShelf(Shelf):
         self.remove(meta)
         self.stored.append(FileStored(meta, content, 0, self))
         self.stored.sort(key=lambda one: one.meta.index)
-        # The damaged ones, on which no node relies, may still replace others.
+        # Corrupt snapshots are unusable, but can still evict others from the store.
         held = self._store.snapshots()
         self.stored = [one for one in self.stored if one.meta in held]
         self.lost = False
 
     def put_at_crash(self, rng: random.Random, meta: SnapshotMeta, content: bytes) -> None:
         if self.disk.error is not None or meta.index in self.flipped:
-            # In place of a damaged one: then the test could not tell whether it still is.
+            # After replacing a corrupt snapshot, the test could not tell if it is still corrupt.
             return
         self.disk.files.error = None
         self._ever[meta] = content
@@ -131,7 +133,7 @@ class FileShelf(Shelf):
         return super().boot()
 
     def check_start(self, log: LogReader) -> None:
-        """The library has the same to say about where to start from."""
+        """Check that raftcore's `starting_point` chooses the expected snapshot."""
         usable = [one.meta for one in self.stored if one.meta.index >= log.first_index - 1]
         expected = usable[-1] if usable else None
         try:

@@ -1,9 +1,9 @@
-"""The state machine that is replicated: a map, in which every value remembers where it was written.
+"""The replicated state machine: a map that records the log index at which each value was written.
 
-A command is `number client serial action key [expected] value padding`, a background one just
-`number - 0 - padding`. A client that does not know what became of its command sends it again with
-the same serial, so the state machine remembers each client's last result, and never does a command
-twice (thesis §6.3): that table is part of the state, and of every snapshot of it.
+A command is `number client serial action key [expected] value padding`, and a background command is
+`number - 0 - padding`. A client resends a command of unknown outcome with the same serial. The
+state machine stores each client's last result so that it never executes a command twice (thesis
+§6.3). That session table is part of the state and of every snapshot.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class KeyValues:
         """By client: the serial of its last command, and the result."""
 
     def snapshot(self) -> bytes:
-        """All of it; equal states give equal bytes."""
+        """Serialize the state. Equal states give equal bytes."""
         return json.dumps([self.values, self.sessions], sort_keys=True).encode()
 
     @classmethod
@@ -60,7 +60,7 @@ class KeyValues:
         return self.values.get(key, (None, 0))[0]
 
     def apply(self, entry: Entry) -> object:
-        """Apply an entry; the result of its command."""
+        """Apply an entry, and return its command's result."""
         if entry.kind is not EntryKind.COMMAND:
             return None
         _, client, serial, *action = entry.data.decode().split(" ")

@@ -1,7 +1,7 @@
-"""One machine of the simulated cluster: a core, its driver, its disk, its state machine, its clock.
+"""One simulated machine, with a core, a driver, a disk, a state machine and a clock.
 
-The machine does with effects what `raftcore.effects` demands and not a bit more: every freedom that
-is left to a driver is drawn at random.
+The driver provides only the guarantees that `raftcore.effects` requires. Every choice that is left
+to a driver is made at random.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ Held = Send | Apply | SendSnapshot
 
 
 class Machine:
-    """Survives crashes: `disk`, `shelf`, and `state` as far as it was saved."""
+    """A machine. Its `disk`, its `shelf` and the saved part of its `state` survive crashes."""
 
     core: RaftCore
 
@@ -79,7 +79,7 @@ class Machine:
         self.boots = 0
         self.up = False
         self.ruined = False
-        """Its disk has given back something else than was written: it refuses to start for ever."""
+        """Whether corruption permanently prevents the node from starting."""
         self.retired = False
         """It was removed from the cluster and switched off."""
         self.paused = False
@@ -101,7 +101,7 @@ class Machine:
 
     @property
     def damaged(self) -> bool:
-        """Whether it may be lost for what its disk has done, or is."""
+        """Whether corruption has put the node out of service, or may do so."""
         return self.ruined or self.disk.damaged or self.shelf.damaged
 
     @property
@@ -129,7 +129,7 @@ class Machine:
         self._boot()
 
     def _restore(self) -> bool:
-        """Bring the state machine to where the log can go on; False if nothing does."""
+        """Restore the state machine to an index that the log continues. Return success."""
         world, state, known = self.world, self.state, self.log.snapshot
         first = self.log.first_index - 1
         covered = known.index if known is not None else 0
@@ -188,7 +188,7 @@ class Machine:
         self._turn()
 
     def crash(self) -> None:
-        """Lose what is not on disk; a write under way may have got there or not."""
+        """Discard volatile state. A write in progress may or may not reach the disk."""
         plan, rng, coverage = self.world.plan, self.world.rng, self.world.coverage
         self.world.tapes.end(self)
         if self.leads:
@@ -220,7 +220,7 @@ class Machine:
             self.start()
 
     def come_through(self, step: str, probability: float = 0.3) -> None:
-        """This step is done: a good moment for a crash, where the seed has those."""
+        """Sometimes crash right after this step, if the plan enables `crash_at_steps`."""
         world = self.world
         if not world.quiet and world.plan.crash_at_steps and world.rng.random() < probability:
             delay_us = world.rng.choice((0, 0, world.rng.randrange(3 * MS)))
@@ -232,13 +232,13 @@ class Machine:
             self.stop(f"crash when {step}")
 
     def pause(self, *, frozen: bool = False) -> None:
-        """Do nothing; `frozen`: its clock stands still meanwhile."""
+        """Pause the process. With `frozen`, its clock stops too."""
         self.paused = True
         if frozen:
             self.clock.freeze()
 
     def resume(self) -> None:
-        """Everything that waited comes at once, timers first or last."""
+        """Deliver all inputs that queued up during the pause, with timers first or last."""
         self.paused = False
         self.clock.resume()
         waiting, self.inbox = self.inbox, []
@@ -251,7 +251,7 @@ class Machine:
     # ------------------------------------------------------------------ time
 
     def later(self, delay_us: int, step: Input) -> None:
-        """Do something in a while, if this process still runs then."""
+        """Schedule `step`, which is dropped if this process exits first."""
         self.world.after(delay_us, self._on_later, (self.boots, step))
 
     def _on_later(self, which: tuple[int, Input]) -> None:
@@ -260,7 +260,7 @@ class Machine:
             self.input(step)
 
     def on_disk(self, step: Input) -> None:
-        """Do something once a snapshot is written."""
+        """Schedule `step` after the time that it takes to write a snapshot."""
         plan, rng = self.world.plan, self.world.rng
         self.later(rng.randrange(plan.snapshot_max_us), lambda now_ms: self._on_disk(step, now_ms))
 
@@ -273,7 +273,7 @@ class Machine:
     # ------------------------------------------------------------------ inputs
 
     def input(self, step: Input) -> None:
-        """Give the core one input; while paused it waits."""
+        """Give the core one input, or queue the input while the machine is paused."""
         if not self.up:
             return
         if self.paused:
@@ -377,7 +377,7 @@ class Machine:
         self.reported_leading = change.term if change.role is Role.LEADER else 0
 
     def release(self) -> None:
-        """Let go of effects whose ticket is durable, in order among those of one kind."""
+        """Carry out the held effects whose ticket is durable, in order within each type."""
         waiting: deque[Held] = deque()
         for effect in self.held:
             if effect.after > self.writer.durable_ticket:
@@ -396,7 +396,7 @@ class Machine:
         self.held = waiting
 
     def has_durable(self, entry: Entry) -> bool:
-        """Whether this very entry is on this machine's disk, or a snapshot in its place."""
+        """Return whether this exact entry, or a snapshot that covers it, is on disk."""
         log = self.durable
         if entry.index < log.first_index:
             return self.world.oracle.committed[entry.index - 1].term == entry.term

@@ -1,4 +1,4 @@
-"""What must hold after every step, whatever happened: judged from outside, by what goes in and out.
+"""The invariants that are checked after every step, from the nodes' inputs and outputs.
 
 The five properties of the paper (Figure 3):
 
@@ -10,7 +10,7 @@ The five properties of the paper (Figure 3):
 
 and what the effects promise: nothing leaves a node, and nothing is applied, before what it depends
 on is on that node's disk; an entry is committed only when a majority of disks hold it; cluster time
-never falls and never outruns the clocks; an entry appears once. Of snapshots `rules` judges.
+never falls and never outruns the clocks; an entry appears once. `rules` checks snapshots.
 
 Nothing here asks the core what it thinks of its own log: the log is known from `Persist` effects.
 """
@@ -44,7 +44,7 @@ CLOCK_RATE_MAX = 1.06
 
 
 class Oracle:
-    """Every promise that any node has made."""
+    """Tracks the nodes' votes, entries and commits, and checks Raft's invariants."""
 
     def __init__(self, coverage: Counter[str], bootstrap: Membership) -> None:
         self.machines: Mapping[str, Machine] = {}
@@ -52,7 +52,7 @@ class Oracle:
         self.committed = self.reference.entries
         self.leaders: dict[int, str] = {}
         self._commit_terms: list[int] = []
-        """In which term each of them was committed."""
+        """The term in which each committed entry was committed."""
         self._coverage = coverage
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}
         """By index and term: the entry, and the term before it."""
@@ -65,7 +65,7 @@ class Oracle:
     # ------------------------------------------------------------------ after each input
 
     def after_input(self, machine: Machine) -> None:
-        """One node has taken one input."""
+        """Check a node's state after it has handled one input."""
         core = machine.core
         term = core.current_term
         if term < machine.seen_term:
@@ -97,7 +97,7 @@ class Oracle:
             self._coverage["follower commits before it hears of a change"] += 1
 
     def _on_own_commit(self, machine: Machine, term: int, commit_index: int) -> None:
-        """A node has counted copies itself."""
+        """Check a commit that a node has decided itself by counting replicas."""
         if commit_index > len(machine.handed_out):
             raise Violation(f"{machine.id} committed {commit_index}, which it has not handed out")
         entry = machine.handed_out[commit_index - 1]
@@ -146,7 +146,7 @@ class Oracle:
     # ------------------------------------------------------------------ effects
 
     def on_persist(self, machine: Machine, persist: Persist) -> None:
-        """Entries go to a node's disk; `handed_out` is its log from now on."""
+        """Check entries that a node writes, and record them in its `handed_out` log."""
         if persist.ticket != machine.last_ticket + 1:
             raise Violation(f"{machine.id}: ticket {persist.ticket} after {machine.last_ticket}")
         machine.last_ticket = persist.ticket
@@ -201,7 +201,7 @@ class Oracle:
         self._entries[entry.index, entry.term] = (entry, previous_term)
 
     def _check_change(self, machine: Machine, entry: Entry) -> None:
-        """A new membership follows another: only a committed one, one whose majorities it shares."""
+        """Check that the previous membership is committed and its quorums overlap the new ones."""
         before = machine.world.plan.membership
         for earlier in reversed(machine.handed_out):
             if earlier.kind is EntryKind.MEMBERSHIP:
@@ -224,7 +224,7 @@ class Oracle:
             self._coverage["leader removes itself"] += 1
 
     def after_turn(self, machine: Machine, local_ms: int) -> None:
-        """All effects of a turn are known."""
+        """Check a node's state after all effects of a turn have been taken."""
         core = machine.core
         if core.commit_index > machine.seen_commit:
             if core.commit_index > len(machine.handed_out):
@@ -260,8 +260,8 @@ class Oracle:
             raise Violation(f"{leader.id} leads term {term}, chosen by {voters} only")
 
     def _check_completeness(self, leader: Machine) -> None:
-        # "If a log entry is committed in a given term": a leader that wakes up late owes nothing to
-        # the terms after its own.
+        # "If a log entry is committed in a given term": a stale leader need not have the entries
+        # that were committed in later terms.
         owed = bisect_left(self._commit_terms, leader.leads_since)
         if leader.handed_out[:owed] != self.committed[:owed]:
             raise Violation(
@@ -270,7 +270,7 @@ class Oracle:
             )
 
     def on_apply(self, machine: Machine, entries: tuple[Entry, ...]) -> None:
-        """Entries go to a node's state machine."""
+        """Check entries that a node applies to its state machine."""
         for entry in entries:
             if entry.index != machine.apply_released + 1:
                 raise Violation(f"{machine.id}: applies {entry} after {machine.apply_released}")
@@ -288,7 +288,7 @@ class Oracle:
     # ------------------------------------------------------------------ messages
 
     def on_send(self, machine: Machine, message: Message) -> None:
-        """A message leaves a node: is what it says on that node's disk?"""
+        """Check that the state on which an outgoing message depends is on the sender's disk."""
         state = machine.durable.hard_state
         match message:
             case PreVote():
@@ -322,8 +322,8 @@ class Oracle:
     def _on_acknowledgement(self, machine: Machine, message: AppendEntriesResponse) -> None:
         log, index = machine.durable, message.match_index
         if message.term < log.hard_state.current_term:
-            # One sync wrote these entries and what a later leader has put in their place. It can
-            # do no harm: this node chose, or a majority without it, before the answer left.
+            # A single sync wrote these entries and a later leader's replacements. That is safe:
+            # this node, or a majority without it, voted before the response was sent.
             return
         if index > log.last_index:
             raise Violation(f"{machine.id} acknowledges what is not on its disk: {message}")

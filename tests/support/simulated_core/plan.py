@@ -1,7 +1,7 @@
-"""What a seed draws: the cluster, its network, its disks, and which faults are on.
+"""The parameters that a seed selects: the cluster, its network, its disks and its faults.
 
-Swarm testing: with every fault always on, each hides what the others would show. So each seed
-switches each of them on or off, and picks its own bounds.
+This is swarm testing. If all faults were always enabled, some would mask the bugs that others
+expose. So each seed enables a random subset of faults, and picks its own limits.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ ELECTION_TIMEOUT_MS = 150
 HEARTBEAT_MS = 30
 WRITE_STALL_MS = 600
 RATES = (950, 1050)
-"""How fast clocks run where they differ, in parts per thousand."""
+"""The range of skewed clock rates, in parts per thousand."""
 CLOCK_DRIFT = 0.12
-"""A little more than by what those differ."""
+"""Slightly more than the largest relative difference between `RATES`."""
 
 FAULTS = (
     "crash",
@@ -48,29 +48,29 @@ REMAINING_TROUBLES = (
     "minority disk stuck",
     "link cut",
 )
-"""What is left broken while the cluster must already serve again."""
+"""Faults that remain in place while the cluster must resume service."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """One seed's draw."""
+    """The parameters of one run."""
 
     voters: tuple[str, ...]
     fault_time_us: int
     faults: tuple[str, ...]
     fault_every_us: int
     duel: bool
-    """Whether the faults end with two nodes left of which one has the later, one the longer log."""
+    """Whether the faults end with `Faults.duel`, so that the longest log may not be the latest."""
     remaining_trouble: str
     # The network.
     loss: float
     duplication: float
     delay_max_us: int
     straggler: float
-    """Share of messages that take up to an election timeout and more."""
+    """The share of messages that are delayed by up to two election timeouts."""
     fifo: bool
     cut_in_flight: bool
-    """Whether a partition also takes what is already under way."""
+    """Whether a partition also drops messages that are in flight."""
     through_codec: bool
     # Disks.
     write_max_us: int
@@ -85,23 +85,23 @@ class Plan:
     snapshot_log_bytes: int
     snapshot_trailing_entries: int
     snapshot_every_us: int
-    """Time between those that a driver takes unasked, on average; 0: never."""
+    """The average time between snapshots that the core did not request; 0: never."""
     snapshot_max_us: int
-    """How long it takes to write one."""
+    """The longest time that writing a snapshot takes."""
     snapshot_padding: int
-    """Bytes by which each is larger than its content."""
+    """Padding bytes added to each snapshot."""
     chunk_bytes: int
     gives_up_us: int
     """Silence after which a sender gives up."""
     stream_bytes_per_s: int
-    """How fast they are sent at most; 0: as fast as can be."""
+    """The rate limit for sending snapshots; 0: unlimited."""
     sends_on: bool
-    """Whether a leader that is none any more goes on with what it sends."""
+    """Whether a deposed leader continues its snapshot transfers."""
     state_on_disk: bool
     """Whether state machines survive a crash; else they begin with the newest snapshot."""
     # Processes.
     crash_at_steps: bool
-    """Whether crashes come in the middle of what is done with snapshots, too."""
+    """Whether crashes are also injected between the steps of snapshot handling."""
     turn_max_us: int
     """How long inputs are collected before effects are taken; 0: never."""
     apply_max_us: int
@@ -110,9 +110,9 @@ class Plan:
     churn_every_us: int
     """Time between changes of the membership, on average; 0: never."""
     witnesses: bool
-    """Whether some of those that are added keep no data."""
+    """Whether some new members are witnesses."""
     founding_witnesses: tuple[str, ...]
-    """Voters from the beginning that keep no data."""
+    """The initial voters that are witnesses."""
     priorities: tuple[int, ...]
     # Clients.
     propose_every_us: int
@@ -123,10 +123,10 @@ class Plan:
     think_us: int
     """How long a client waits between two operations, on average."""
     reads: bool
-    """Whether clients read by read index, too, or by entries alone."""
+    """Whether clients may use ReadIndex reads. Otherwise all reads go through the log."""
     lease_reads: bool
     forwarded: float
-    """Share of proposals that the leader takes for another member's, and hurries that one for."""
+    """The share of proposals treated as forwarded by a member, which triggers `hurry`."""
     # Bounds of the core.
     append_bytes_max: int
     inflight_max: int
@@ -173,13 +173,13 @@ def draw(rng: random.Random) -> Plan:
     skewed = rng.random() < 0.5
     lease_reads = rng.random() < 0.3
     if lease_reads:
-        # Leases are only as good as clocks are: one that stands still breaks them.
+        # Leases rely on clocks, so a frozen clock breaks them.
         faults = tuple(fault for fault in faults if fault != "freeze")
     segment_bytes = 0
     if "bit flip" in faults or rng.random() < 0.1:
         segment_bytes = rng.choice((4096, 65536))
     snapshot_log_bytes = rng.choice((0, 600, 2000, 6000))
-    # What a witness has agreed to may be on one disk alone: that one must not be damaged.
+    # With a witness, a committed entry's data may be on only one disk, so rule out corruption.
     witnesses = not {"bit flip", "bit flip in a snapshot"} & set(faults) and rng.random() < 0.7
     founding = voters[1 + size // 2 :] if witnesses and rng.random() < 0.4 else ()
     return Plan(
@@ -213,7 +213,7 @@ def draw(rng: random.Random) -> Plan:
         state_on_disk=rng.random() < 0.5,
         crash_at_steps=rng.random() < 0.5,
         turn_max_us=turn_max_us,
-        # Where little is handed out at once, each helping must not take long: appliers keep up.
+        # Small batches must be applied quickly, or the state machine would fall behind.
         apply_max_us=rng.choice((0, 1) if small else (0, 2, 20)) * MS,
         rates=tuple(rng.randint(*RATES) if skewed else 1000 for _ in voters),
         churn_every_us=rng.choice((0, 0, 60, 200)) * MS,

@@ -1,4 +1,4 @@
-"""Snapshots that come in to one machine: written chunk by chunk, made durable, handed over."""
+"""Receives snapshots: writes their chunks, makes them durable, and passes them to the core."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ if TYPE_CHECKING:
 
 
 class Receiving:
-    """Of one boot of one machine."""
+    """The snapshots that a machine receives during one boot."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self.world = machine.world
         self.keeping: tuple[Chunk, Snapshot] | None = None
-        """With this all of a snapshot is here, and the core has not been told of it."""
+        """The final chunk and message of a complete snapshot not yet reported to the core."""
         self._receiver = SnapshotReceiver(machine.id, idle_ms=2 * ELECTION_TIMEOUT_MS)
 
     def on_chunk(self, chunk: Chunk, now_ms: int) -> None:
-        """Some of a snapshot has come in."""
+        """Handle one chunk of a snapshot."""
         machine = self.machine
         if machine.witness:
             raise Violation(f"{machine.id} keeps no data and is sent {chunk}")
@@ -47,7 +47,7 @@ class Receiving:
             self._answer(received.receipt, chunk.message)
 
     def _begin(self, chunk: Chunk, received: Received) -> None:
-        """Make room for what begins with this chunk."""
+        """Drop or start a partial snapshot, as the receiver has decided."""
         shelf, coverage = self.machine.shelf, self.world.coverage
         if received.receipt.verdict is Verdict.FAILED:
             coverage["damaged transfer noticed"] += 1
@@ -59,7 +59,7 @@ class Receiving:
             shelf.unfinished = Unfinished(chunk.message, self._boots_of(chunk.message))
 
     def _write(self, chunk: Chunk, data: bytes) -> bool:
-        """Write some more of it; whether the disk takes that."""
+        """Append data to the partial snapshot, and return whether the write succeeded."""
         unfinished, message = self.machine.shelf.unfinished, chunk.message
         coverage = self.world.coverage
         if unfinished is None:
@@ -85,7 +85,7 @@ class Receiving:
         self._answer(self._receiver.failed(chunk), chunk.message)
 
     def _kept(self, _now_ms: int) -> None:
-        """It is durable; or it cannot be."""
+        """Store the complete snapshot durably, or fail the transfer on a disk error."""
         machine, unfinished = self.machine, self.machine.shelf.unfinished
         assert unfinished is not None
         assert self.keeping is not None

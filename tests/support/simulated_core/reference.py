@@ -1,4 +1,4 @@
-"""What is committed, and everything that follows from it: the state and the membership anywhere."""
+"""The reference model: the committed log, with the state and membership at each index."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from tests.support.simulated_core.kv import KeyValues
 
 
 class Reference:
-    """One log without nodes."""
+    """The committed log, independent of any node."""
 
     def __init__(self, bootstrap: Membership) -> None:
         self.entries: list[Entry] = []
         self._kv = KeyValues()
         self._states = [self._kv.snapshot()]
-        """By index; made when asked for."""
+        """The serialized state at each index, computed on demand."""
         self._memberships = [(0, bootstrap)]
 
     def add(self, entry: Entry) -> None:
-        """This is committed next."""
+        """Append the next committed entry."""
         self.entries.append(entry)
         if entry.kind is EntryKind.MEMBERSHIP:
             self._memberships.append((entry.index, decode_membership(entry.data)))
@@ -33,11 +33,11 @@ class Reference:
         return self._states[index]
 
     def membership(self, index: int) -> tuple[int, Membership]:
-        """The one in force there, and the entry that brought it."""
+        """Return the entry index and value of the membership in effect at `index`."""
         return self._memberships[bisect_right(self._memberships, index, key=lambda one: one[0]) - 1]
 
     def meta(self, index: int, size: int = 0) -> SnapshotMeta:
-        """What a snapshot of the state there stands for."""
+        """Return the metadata that a snapshot at `index` must have."""
         entry = self.entries[index - 1]
         membership_index, membership = self.membership(index)
         return SnapshotMeta(index, entry.term, entry.time_ms, membership, membership_index, size)

@@ -1,7 +1,7 @@
-"""What must hold of snapshots and of logs that begin behind one (paper §7): part of the oracle.
+"""The oracle's invariants for snapshots and compacted logs (paper §7).
 
-The oracle knows every node's log as it would be had nothing ever been dropped: what a snapshot
-covers is what was committed, and anything else that a node makes of it is a violation.
+The oracle tracks each node's log as if it had never been compacted. A snapshot must match the
+committed entries that it covers.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 
 class SnapshotRules:
-    """Judges what nodes do with snapshots, by what is committed."""
+    """Checks the nodes' handling of snapshots against the committed log."""
 
     def __init__(self, reference: Reference, leaders: Mapping[int, str]) -> None:
         self.reference = reference
         self._leaders = leaders
 
     def check_meta(self, machine: Machine, meta: SnapshotMeta) -> None:
-        """A snapshot stands for what is committed, membership included."""
+        """Check that a snapshot's metadata, including its membership, matches the committed log."""
         if meta.index > len(self.reference.entries):
             raise Violation(f"{machine.id}: {meta} covers what is not committed")
         known = self.reference.meta(meta.index, meta.size)
@@ -35,7 +35,7 @@ class SnapshotRules:
             raise Violation(f"{machine.id}: {meta} should be {known}")
 
     def on_start(self, machine: Machine) -> None:
-        """A node has started from what is on its disk."""
+        """Check the log and membership of a node that has just started."""
         self._check_beginning(machine)
         self.check_membership(machine)
 
@@ -54,7 +54,7 @@ class SnapshotRules:
             )
 
     def on_compact(self, machine: Machine, effect: Compact) -> None:
-        """Entries go, and a snapshot stands for them."""
+        """Check that a stored snapshot covers the entries that a compaction drops."""
         meta, coverage = effect.meta, machine.world.coverage
         self.check_meta(machine, meta)
         if effect.through > meta.index:
@@ -76,7 +76,7 @@ class SnapshotRules:
             coverage["compaction leaves a follower behind"] += 1
 
     def on_install(self, machine: Machine, effect: InstallSnapshot) -> None:
-        """A snapshot takes the place of a node's log."""
+        """Check a snapshot install, which replaces a node's log."""
         meta, log, committed = effect.meta, machine.handed_out, self.reference.entries
         if effect.ticket != machine.last_ticket + 1:
             raise Violation(f"{machine.id}: ticket {effect.ticket} after {machine.last_ticket}")
@@ -117,12 +117,12 @@ class SnapshotRules:
             coverage["snapshot installed by a witness"] += 1
 
     def on_election(self, machine: Machine) -> None:
-        """A node leads: it has to be able to apply and to send what it has."""
+        """Check that a new leader is not in the middle of installing a snapshot."""
         if machine.state.installing:
             raise Violation(f"{machine.id} leads with a snapshot half installed")
 
     def on_send(self, machine: Machine, effect: SendSnapshot) -> None:
-        """A leader sends the state instead of entries."""
+        """Check a snapshot that a leader sends."""
         message = effect.message
         if self._leaders.get(message.term) != machine.id or message.leader != machine.id:
             raise Violation(f"{machine.id} sends a snapshot without leading: {message}")
@@ -136,11 +136,11 @@ class SnapshotRules:
             machine.world.coverage["snapshot sent to a new member"] += 1
 
     def after_sync(self, machine: Machine) -> None:
-        """Something has become durable."""
+        """Check a node's durable log after a sync."""
         self._check_beginning(machine)
 
     def _check_beginning(self, machine: Machine) -> None:
-        """What the log on disk does not hold a durable snapshot does."""
+        """Check that a durable snapshot covers everything before the log's first entry."""
         log = machine.durable
         if log.snapshot is not None:
             self.check_meta(machine, log.snapshot)

@@ -20,14 +20,14 @@ SERVE_WITHIN_US = 30 * ELECTION_TIMEOUT_MS * MS
 """How long a cluster may take to serve again once a majority works."""
 COMMANDS_SERVED = 3
 RECORDED_EVERY = 48
-"""Seeds; a run that is recorded takes some ten times as long."""
+"""One seed in this many is recorded, since recording makes a run about ten times slower."""
 EVENTS_MAX = 400_000
-"""Some forty times what a run takes: nodes that keep each other busy for nothing are caught."""
+"""About forty times the events of a typical run. Exceeding it indicates a livelock."""
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What a run was."""
+    """The result of a successful run."""
 
     seed: int
     digest: int
@@ -37,11 +37,11 @@ class Result:
     serving_after_us: int
     equal_after_us: int
     trace: int
-    """Of everything that happened: every message that arrived, with all that stood in it."""
+    """A checksum of the traced events, including the contents of delivered messages."""
 
 
 class SimulationFailed(Exception):
-    """A seed under which a promise is broken."""
+    """A seed violated an invariant."""
 
     def __init__(self, seed: int, world: World, cause: BaseException) -> None:
         self.seed = seed
@@ -61,9 +61,10 @@ def replay_line(seed: int) -> str:
 def run(
     seed: int, *, trace_length: int = TRACE_LENGTH, recorded: frozenset[str] | None = None
 ) -> Result:
-    """Run a seed; raises `SimulationFailed`.
+    """Run a seed, and raise `SimulationFailed` if it fails.
 
-    The traces of the nodes that are recorded are run again; of a few seeds one's is, if not told.
+    The traces of the `recorded` nodes are replayed. By default, one node is recorded in every
+    `RECORDED_EVERY` seeds.
     """
     rng = random.Random(seed)
     plan = draw(rng)
@@ -93,13 +94,13 @@ def run(
 
 
 def _text(event: tuple[int, str, object]) -> str:
-    """The same in every process, which the order in a set is not."""
+    """Format an event identically in every process, regardless of set ordering."""
     text = repr(event)
     return repr(encode(event)) if "frozenset" in text else text
 
 
 def _story(world: World) -> tuple[int, int]:
-    """Faults; then they end, and what the cluster owes falls due."""
+    """Inject faults, end them, and check that the cluster serves again and converges."""
     plan = world.plan
     world.events_max = EVENTS_MAX
     faults = Faults(world)
@@ -115,7 +116,7 @@ def _story(world: World) -> tuple[int, int]:
         faults.stop()
         trouble = "minority down"
     if world.membership.witnesses:
-        # With a witness, failures must be apart: after one, the others need time to agree again.
+        # A cluster with a witness needs time to catch up between two failures.
         world.run_until(world.now_us + 9 * ELECTION_TIMEOUT_MS * MS)
         committed = len(world.oracle.committed)
         world.run_until(world.now_us + ELECTION_TIMEOUT_MS * MS)
@@ -131,14 +132,14 @@ def _story(world: World) -> tuple[int, int]:
     world.clients_active = False
     equal_us = 0
     while not _equal(world):
-        # With windows of one entry a new member may take long; it has to get on all the same.
+        # With a window of one entry, a new member may be slow, but it must make progress.
         equal_us += _wait(world, _gets_on(world), "get equal")
     world.clients.judge()
     return serving_us, equal_us
 
 
 def _gets_on(world: World) -> Callable[[], bool]:
-    """Whether something has been applied since."""
+    """Return a condition that holds once the nodes have applied more or have converged."""
     before = _applied(world)
     return lambda: _equal(world) or _applied(world) > before
 
@@ -179,7 +180,7 @@ def _applied(world: World) -> int:
 
 
 def _equal(world: World) -> bool:
-    """Whether all nodes have applied all that is committed; what it is has been checked."""
+    """Return whether all members that are not lost have applied every committed entry."""
     members = [world.machines[name] for name in sorted(world.membership.members)]
     machines = [machine for machine in members if not machine.lost]
     committed = len(world.oracle.committed)

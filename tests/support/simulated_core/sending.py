@@ -1,4 +1,4 @@
-"""Snapshots on their way from one machine to others: `raftcore.snapshot_stream` over the same bad network."""
+"""Sends snapshots with `raftcore.snapshot_stream` over the simulated network."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Transfer:
-    """One to one follower."""
+    """The transfer of one snapshot to one follower."""
 
     effect: SendSnapshot
     content: bytes
@@ -30,7 +30,7 @@ class Transfer:
 
 
 class Sending:
-    """Of one boot of one machine."""
+    """The snapshots that a machine sends during one boot."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -38,16 +38,16 @@ class Sending:
         self.transfers: dict[str, Transfer] = {}
         """By follower."""
         self._opened: deque[tuple[SendSnapshot, bytes | None]] = deque()
-        """To be sent, with the content; None where that is damaged."""
+        """Snapshots waiting to be sent, with their contents, or None if corrupt or missing."""
         self._sent = 0
 
     def open(self, effect: SendSnapshot) -> None:
-        """Get hold of the snapshot, which may be gone when it can be sent."""
+        """Read the snapshot now, since it may be deleted before it can be sent."""
         machine, meta = self.machine, effect.message.meta
         self.world.before_sending(machine)
         stored, newest = machine.shelf.find(meta), machine.shelf.newest
         if stored is None and newest is not None and newest.index > meta.index:
-            # Newer ones pushed it out, of which no crash let the core be told.
+            # Newer snapshots evicted it, and crashes kept them from being reported to the core.
             self.world.coverage["snapshot that newer ones had replaced"] += 1
             machine.shelf.lost = True
         if stored is None and not machine.shelf.lost:
@@ -62,13 +62,13 @@ class Sending:
         self._opened.append((effect, content))
 
     def begin(self, effect: SendSnapshot) -> None:
-        """Send it; its turn has come."""
+        """Start sending the oldest opened snapshot."""
         plan, now_ms = self.world.plan, self.machine.clock.local_ms()
         self.world.oracle.snapshots.on_send(self.machine, effect)
         opened, content = self._opened.popleft()
         assert opened is effect
         if content is None:
-            # Another one has to be taken.
+            # The snapshot is unusable, so take a new one.
             self.machine.later(0, lambda now_ms: self._report(effect, now_ms, ok=False))
             self.machine.snapshots.take_soon()
             return
@@ -89,7 +89,7 @@ class Sending:
         self.machine.core.snapshot_sent(effect.to, effect.message, now_ms, ok=ok)
 
     def _go_on(self, transfer: Transfer, now_ms: int) -> None:
-        """Send what is to be sent now, or see that it is over."""
+        """Send the next chunk if it is due, or report the end of the transfer."""
         to, sender = transfer.effect.to, transfer.sender
         if self.transfers.get(to) is not transfer:
             return
@@ -138,7 +138,7 @@ class Sending:
             self._go_on(transfer, now_ms)
 
     def on_receipt(self, receipt: Receipt, now_ms: int) -> None:
-        """The receiver has told how far it is."""
+        """Handle the receiver's progress report."""
         transfer = self.transfers.get(receipt.follower)
         if transfer is not None and transfer.sender.answered(receipt, now_ms):
             transfer.awaited = 0

@@ -1,7 +1,7 @@
-"""Where one machine keeps its snapshots, and the one that is coming in.
+"""A machine's snapshot store, including the snapshot that it is receiving.
 
-A snapshot is there whole and durable, or not at all. A bit may flip in it, or in the one that comes in:
-each is kept with a checksum, and each reader compares it.
+Snapshots are stored atomically and durably. Any snapshot may suffer a bit flip, so each has a
+checksum that readers verify.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from tests.support.simulated_core.disk import MemoryDisk
 
 KEPT = 3
-"""The newest that the core was told of, and one taken and one that came in of which it was not."""
+"""The newest snapshot known to the core, plus one taken and one received but not yet reported."""
 
 
 @dataclass(slots=True)
 class Stored:
-    """One that is whole."""
+    """A complete snapshot."""
 
     meta: SnapshotMeta
     content: bytes
@@ -44,19 +44,19 @@ class Stored:
 
 @dataclass(slots=True)
 class Unfinished:
-    """The one that comes in; it ends with the process."""
+    """A partly received snapshot, which is lost when the process exits."""
 
     message: Snapshot
-    """By which it is sent at present."""
+    """The message of the current transfer."""
     boots: int
-    """Of the machine that sends it, when it began to."""
+    """The sender's boot count when the transfer started."""
     content: bytearray = field(default_factory=bytearray)
     good: bytearray = field(default_factory=bytearray)
-    """What was to be written."""
+    """The content without any bit flips."""
 
 
 class Shelf:
-    """In memory."""
+    """An in-memory snapshot store."""
 
     def __init__(self, coverage: Counter[str], disk: MemoryDisk) -> None:
         self.coverage = coverage
@@ -65,7 +65,7 @@ class Shelf:
         """The oldest first."""
         self.unfinished: Unfinished | None = None
         self.lost = False
-        """One was damaged and taken away, and none has come in its place."""
+        """Whether a snapshot was lost or discarded as corrupt, and has not been replaced."""
 
     @property
     def newest(self) -> SnapshotMeta | None:
@@ -73,18 +73,18 @@ class Shelf:
 
     @property
     def damaged(self) -> bool:
-        """Whether something cannot be counted on, or could not and has not been replaced."""
+        """Whether a snapshot is corrupt, or was lost and has not been replaced."""
         coming = self.unfinished
         flipped = coming is not None and coming.content != coming.good
         return flipped or self.lost or any(one.damaged for one in self.stored)
 
     def find(self, meta: SnapshotMeta) -> Stored | None:
-        """The one that stands for this."""
+        """Return the snapshot at the index of `meta`, or None."""
         found = [one for one in self.stored if one.meta.index == meta.index]
         return found[0] if found else None
 
     def put(self, meta: SnapshotMeta, content: bytes) -> None:
-        """Keep one, durably, in place of the oldest.
+        """Store a snapshot durably, and keep only the newest `KEPT`.
 
         Raises `SnapshotFailed`.
         """
@@ -97,7 +97,7 @@ class Shelf:
         self.lost = False
 
     def put_at_crash(self, rng: random.Random, meta: SnapshotMeta, content: bytes) -> None:
-        """The machine crashes while this is written: it is there, or it is not."""
+        """Simulate a crash during `put`: the snapshot is stored completely or not at all."""
         if self.disk.error is None and rng.random() < 0.5:
             self.put(meta, content)
 
@@ -105,16 +105,16 @@ class Shelf:
         self.stored = [one for one in self.stored if one.meta.index != meta.index]
 
     def crash(self) -> None:
-        """What came in is gone."""
+        """Discard the partly received snapshot."""
         if self.unfinished is not None:
             self.coverage["crash while a snapshot came in"] += 1
             self.unfinished = None
 
     def check_start(self, log: LogReader) -> None:
-        """Whether others see it the same."""
+        """Hook with which `FileShelf` checks the real store's starting point."""
 
     def boot(self) -> SnapshotMeta | None:
-        """Look through all of it after a start; the newest that is whole."""
+        """Discard corrupt snapshots at startup, and return the newest intact one."""
         whole = [one for one in self.stored if not one.damaged]
         if len(whole) < len(self.stored):
             self.coverage["damaged snapshot noticed at a start"] += 1
@@ -123,7 +123,7 @@ class Shelf:
         return self.newest
 
     def flip_bit(self, rng: random.Random) -> bool:
-        """Damage what is there; whether there was anything."""
+        """Corrupt a random snapshot, and return whether one was corrupted."""
         if self.unfinished is not None and self.unfinished.content and rng.random() < 0.8:
             content = self.unfinished.content
             content[rng.randrange(len(content))] ^= 1 << rng.randrange(8)
@@ -134,7 +134,7 @@ class Shelf:
         return True
 
     def flip_bit_in(self, meta: SnapshotMeta, rng: random.Random) -> None:
-        """Damage this one."""
+        """Corrupt the given snapshot."""
         stored = self.find(meta)
         if stored is not None:
             self._flip_stored(stored, rng)

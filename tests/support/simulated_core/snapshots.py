@@ -1,4 +1,4 @@
-"""A driver's part in taking snapshots: asked for by the core, or at its own whim."""
+"""Takes snapshots, either at the core's request or at random times."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ if TYPE_CHECKING:
 
 
 class Snapshots:
-    """Of one boot of one machine."""
+    """The snapshots that a machine takes during one boot."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self.world = machine.world
         self.asked: int | None = None
-        """The core waits for one at this index, or later."""
+        """The lowest index of the snapshot that the core has requested."""
         self.writing: tuple[SnapshotMeta, bytes] | None = None
-        """On its way to the disk."""
+        """The snapshot that is being written."""
         self._soon = False
 
     def begin(self) -> None:
-        """The machine has started: tell what is there, and mend what is not."""
+        """At startup, report the newest snapshot to the core, or replace a missing one."""
         machine, core = self.machine, self.machine.core
         known = machine.log.snapshot
         covered = known.index if known is not None else 0
-        # A state that has survived in part may be older than the newest.
+        # A state machine that lost recent entries may be behind the newest snapshot.
         kept = [
             each.meta for each in machine.shelf.stored if each.meta.index <= machine.state.index
         ]
@@ -39,32 +39,32 @@ class Snapshots:
             core.snapshot_taken(kept[-1], machine.clock.local_ms())
         elif known is not None and machine.shelf.find(known) is None:
             self.take_soon()
-        self._at_whim()
+        self._schedule_unrequested()
 
-    def _at_whim(self) -> None:
+    def _schedule_unrequested(self) -> None:
         every_us = self.world.plan.snapshot_every_us
         if every_us:
-            self.machine.later(1 + self.world.rng.randrange(2 * every_us), self._on_whim)
+            self.machine.later(1 + self.world.rng.randrange(2 * every_us), self._take_unrequested)
 
-    def _on_whim(self, now_ms: int) -> None:
-        self._at_whim()
+    def _take_unrequested(self, now_ms: int) -> None:
+        self._schedule_unrequested()
         if self.asked is None:
             self._capture(now_ms)
 
     def take_soon(self) -> None:
-        """Take one unasked: the one that should exist is damaged."""
+        """Schedule a snapshot to replace one that is corrupt or missing."""
         if not self._soon:
             self._soon = True
-            self.machine.later(self.world.rng.randrange(20 * MS), self._mend)
+            self.machine.later(self.world.rng.randrange(20 * MS), self._replace_lost)
 
-    def _mend(self, now_ms: int) -> None:
+    def _replace_lost(self, now_ms: int) -> None:
         self._soon = False
         if self.machine.shelf.lost:
             self._capture(now_ms)
             self.take_soon()
 
     def on_take(self, effect: TakeSnapshot) -> None:
-        """The core asks for one."""
+        """Handle the core's request for a snapshot."""
         if self.asked is not None:
             raise Violation(f"{self.machine.id}: {effect} while one at {self.asked} is owed")
         self.world.coverage["snapshot asked for"] += 1
@@ -82,7 +82,7 @@ class Snapshots:
         self._capture(now_ms)
 
     def _capture(self, now_ms: int) -> None:
-        """Hold the state as it is now, to be written beside everything else."""
+        """Capture the current state, and write it in the background."""
         machine = self.machine
         if machine.witness or self.writing is not None or not machine.state.index:
             return
@@ -120,7 +120,7 @@ class Snapshots:
             self.machine.core.snapshot_failed(now_ms)
 
     def crash(self) -> None:
-        """What was being written may have got there all the same."""
+        """Simulate a crash, which the snapshot being written may survive."""
         if self.writing is not None:
             self.world.coverage["crash while a snapshot was taken"] += 1
             self.machine.shelf.put_at_crash(self.world.rng, *self.writing)

@@ -1,5 +1,7 @@
-"""One machine's state machine: it applies what it is handed, in its own time, and remembers some of
-it over a crash, or nothing where the seed has it in memory alone."""
+"""One machine's state machine, which applies entries asynchronously.
+
+A crash loses some recent entries, or everything if the plan keeps the state in memory.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +27,10 @@ class StateMachine:
         self.kv = KeyValues()
         self.queue: deque[Entry | InstallSnapshot] = deque()
         self._busy = 0
-        """How many of those it is at work on."""
+        """The number of queued items that are being applied."""
 
     def crash(self, rng: random.Random) -> None:
-        """Fall back to what was saved, or not so far."""
+        """Roll back to an index from `saved_index` on, or to 0 if the state is in memory."""
         world = self.machine.world
         if not world.plan.state_on_disk and not self.machine.witness:
             remembered = 0
@@ -38,28 +40,28 @@ class StateMachine:
                 world.coverage["state machine fell back"] += 1
         else:
             remembered = self.index
-        # It was the same on every node: the run checks that after every step.
+        # The reference state can be used, because `check` has compared it after every batch.
         self.restore(remembered, world.oracle.reference.state(remembered))
 
     def restore(self, index: int, content: bytes) -> None:
-        """Be this from now on, durably."""
+        """Durably replace the state with a snapshot's contents."""
         self.index = self.saved_index = index
         if not self.machine.witness:
             self.kv = KeyValues.restored(content)
 
     @property
     def installing(self) -> bool:
-        """Whether a snapshot waits to take its place."""
+        """Whether a snapshot is queued for installation."""
         return any(isinstance(one, InstallSnapshot) for one in self.queue)
 
     def boot(self) -> None:
-        """Nothing was handed out to this process."""
+        """Clear the queue for a new process."""
         self.queue.clear()
         self._busy = 0
         self.check()
 
     def take(self, effect: Apply | InstallSnapshot) -> None:
-        """This is to be done next."""
+        """Queue entries or a snapshot install."""
         if isinstance(effect, Apply):
             self.queue.extend(effect.entries)
         else:
@@ -67,7 +69,7 @@ class StateMachine:
         self.go_on()
 
     def go_on(self) -> None:
-        """Begin with what waits, or the first of it, if it may be begun."""
+        """Start applying some or all of the queue, unless busy or waiting for the disk."""
         if self._busy or not self.queue:
             return
         machine, world = self.machine, self.machine.world
@@ -118,8 +120,7 @@ class StateMachine:
         machine.waiting.forget(self.index)
 
     def check(self) -> None:
-        """It is what the committed log makes of it, however it came to be (Figure 3, State Machine
-        Safety)."""
+        """Check that the state matches the committed log (Figure 3, State Machine Safety)."""
         machine = self.machine
         if machine.witness:
             return

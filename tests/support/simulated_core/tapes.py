@@ -1,4 +1,4 @@
-"""Nodes' traces of a run, run again: the core has to do the same (`raftcore.trace`)."""
+"""Replays the nodes' traces to check that the core is deterministic (`raftcore.trace`)."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ if TYPE_CHECKING:
 
 
 class Tapes:
-    """One for each process that runs, of those nodes that are recorded."""
+    """The trace of each recorded node's current process."""
 
     def __init__(self, recorded: frozenset[str]) -> None:
         self._recorded = recorded
         self._tapes: dict[str, list[str]] = {}
 
     def begin(self, machine: Machine) -> TraceWriter | None:
-        """What a new process is to be traced by."""
+        """Return a trace writer for a new process, or None if its node is not recorded."""
         if machine.id not in self._recorded:
             return None
         tape = self._tapes[machine.id] = []
         return TraceWriter(tape.append, machine.id)
 
     def end(self, machine: Machine) -> None:
-        """The process is gone: would it do all that again?"""
+        """Replay the trace of a process that has ended, and compare the final status."""
         tape = self._tapes.pop(machine.id, None)
         if tape is None:
             return

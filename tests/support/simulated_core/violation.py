@@ -1,4 +1,4 @@
-"""What the simulator's judges have in common."""
+"""Helpers shared by the simulator's invariant checks."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from raftcore import Entry, EntryKind, Membership
 
 
 class Violation(AssertionError):
-    """A promise was broken."""
+    """An invariant was violated."""
 
 
 def is_quorum(membership: Membership, names: Iterable[str]) -> bool:
-    """The definition: more than half of each half that there is (paper §6)."""
+    """Return whether `names` include a majority of each non-empty voter set (paper §6)."""
     chosen = set(names)
     halves = (membership.voters, membership.voters_outgoing)
     return all(2 * len(half & chosen) > len(half) for half in halves if half)

@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from tests.support.simulated_core.machine import Machine
 
 Told = Callable[[bool | None, object], None]
-"""Called with whether it was done, None where nothing is known, and its result."""
+"""A callback that gets whether the operation ran (None if unknown) and its result."""
 
 
 class Waiting:
-    """Of one boot of one machine."""
+    """The clients that wait on a machine during one boot."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -26,7 +26,7 @@ class Waiting:
         """By id: the key, what to call, and how much any node had committed when it began."""
 
     def for_command(self, place: tuple[int, int], told: Told) -> None:
-        """Tell what comes of the command at this index and term."""
+        """Call `told` with the outcome of the command at this index and term."""
         index, term = place
         self._commands.setdefault(index, []).append((term, told))
 
@@ -41,7 +41,7 @@ class Waiting:
             told(term == entry.term, result)
 
     def forget(self, index: int) -> None:
-        """A snapshot brought everything up to there: the outcomes are unknown."""
+        """Report an unknown outcome for the commands that an installed snapshot covers."""
         for place in sorted(place for place in self._commands if place <= index):
             for _, told in self._commands.pop(place):
                 self.machine.world.coverage["waiter swallowed by a snapshot"] += 1
@@ -56,7 +56,7 @@ class Waiting:
         self._reads[machine.core.read_index(now_ms)] = (key, told, committed)
 
     def on_read(self, effect: ReadReady | ReadRefused) -> None:
-        """A read may be answered now, or never."""
+        """Answer a read that is ready, or report that it was rejected."""
         machine, coverage = self.machine, self.machine.world.coverage
         key, told, committed = self._reads.pop(effect.read_id)
         if isinstance(effect, ReadRefused):

@@ -73,9 +73,9 @@ class World:
         }
         self.oracle.machines = self.machines
         self.membership = plan.membership
-        """The last one that was committed and seen to be so, after the faults."""
+        """The committed membership after the faults have ended."""
         self.quiet = False
-        """The network neither loses, doubles nor delays out of measure any more."""
+        """Whether the network has stopped losing, duplicating and greatly delaying messages."""
         self.clients_active = True
         self.before_sending: Callable[[Machine], None] = lambda _: None
         """Called when a machine is about to open a snapshot to send it."""
@@ -109,7 +109,7 @@ class World:
         return FileDisk(self.coverage, Path(self._folder.name) / name, self.plan.segment_bytes)
 
     def end(self) -> None:
-        """The run is over, and nothing was wrong so far."""
+        """Replay the remaining traces at the end of a successful run."""
         for machine in self.machines.values():
             if machine.up:
                 self.tapes.end(machine)
@@ -125,7 +125,7 @@ class World:
     # ------------------------------------------------------------------ time
 
     def at(self, time_us: int, action: Callable[[Any], None], argument: Any) -> None:
-        """Have something happen."""
+        """Schedule an event."""
         self._pushed += 1
         heapq.heappush(self._queue, (time_us, self._pushed, action, argument))
 
@@ -133,7 +133,7 @@ class World:
         self.at(self.now_us + delay_us, action, argument)
 
     def step(self) -> None:
-        """The next event."""
+        """Run the next event."""
         time_us, _, action, argument = heapq.heappop(self._queue)
         self.now_us = time_us
         self.events += 1
@@ -214,7 +214,7 @@ class World:
         self.machines[to].receive(message)
 
     def in_memory(self, data: bytes) -> bytes:
-        """What becomes of these bytes between a disk and the network, where bits of snapshots flip."""
+        """Return the data, sometimes with a flipped bit if snapshot bit flips are enabled."""
         is_on = not self.quiet and "bit flip in a snapshot" in self.plan.faults
         if not data or not is_on or self.rng.random() > 0.02:
             return data

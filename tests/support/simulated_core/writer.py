@@ -1,4 +1,4 @@
-"""Writing a log: what was asked for becomes durable in order, some time later, several at once."""
+"""The log writer, which makes writes durable asynchronously, in order and in batches."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FOR_EVER_US = 1 << 60
 
 
 class Writer:
-    """Of one boot of one machine."""
+    """A machine's log writer during one boot."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -23,13 +23,13 @@ class Writer:
         self._syncing = 0
 
     def write(self, effect: LogWrite) -> None:
-        """This is to be written behind all that was before."""
+        """Queue a write after all earlier writes."""
         self.machine.disk.take(effect)
         if not self._syncing:
             self._start_sync()
 
     def _start_sync(self) -> None:
-        """Sync what waits, or the first of it."""
+        """Start syncing some or all of the queued writes."""
         machine, world = self.machine, self.machine.world
         self._syncing = len(machine.disk.writes)
         if world.rng.random() < 0.2:
@@ -40,7 +40,7 @@ class Writer:
         world.at(due_us, self.on_disk, machine.boots)
 
     def on_disk(self, boot: int) -> None:
-        """The disk has done it, unless it stalls."""
+        """Complete the current sync, unless the disk is stalled."""
         machine = self.machine
         if not machine.up or boot != machine.boots or not self._syncing:
             return
@@ -51,7 +51,7 @@ class Writer:
         try:
             done = machine.disk.sync(self._syncing)
         except LogFailed:
-            # "A failed write is final: stop."
+            # A driver must stop after a failed write.
             machine.stop("write failed")
             return
         self._syncing = 0

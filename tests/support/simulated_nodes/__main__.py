@@ -1,4 +1,7 @@
-"""Whole raftnodes under faults: `python -m tests.support.simulated_nodes SEEDS [--first N] [--log]`."""
+"""Simulate raftnodes under faults.
+
+Usage: `python -m tests.support.simulated_nodes SEEDS [--first N] [--log]`
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def main() -> int:
     options = parser.parse_args()
     began, coverage, failures = time.monotonic(), Counter[str](), 0
     seeds = range(options.first, options.first + options.seeds)
-    # What the operating system keeps for a killed node is freed with the process.
+    # Replace pool processes regularly to free the resources that killed nodes leave open.
     pool = get_context("spawn").Pool(options.jobs, maxtasksperchild=50)
     done = 0
     run = partial(run_one, log=options.log, accidents=options.accidents)

@@ -1,4 +1,4 @@
-"""An operator who makes mistakes: `python -m tests.support.simulated_nodes SEEDS --accidents`.
+"""Simulates operator mistakes: `python -m tests.support.simulated_nodes SEEDS --accidents`.
 
 The operator copies disks and starts them as staging, puts snapshots back, wipes disks, swaps node
 ids, cuts the power, starts machines in any order and sets clocks wrong, while both sites write. Two
@@ -47,15 +47,15 @@ class Accidents(Cluster):
         self.images: dict[str, list] = {name: [] for name in MEMBERS}
         self.written = 0
         self.owed: set[int] = set()
-        """The acknowledged writes of production, but for those that the operator has destroyed."""
+        """Production's acknowledged writes, except those that the operator has destroyed."""
         self.in_log: dict[str, set[int]] = {name: set() for name in MEMBERS}
         """What a machine's database had before a power cut."""
         self.of_staging: set[int] = set()
         self.copied_at = 0
-        """The last write before staging was last given a disk."""
+        """The key of the last write before a disk was most recently cloned to staging."""
 
     def run(self) -> None:
-        """Raise `Failed` if one of the two things does not hold."""
+        """Raise `Failed` if either invariant in the module docstring is violated."""
         try:
             self._run()
         except Exception as error:
@@ -81,7 +81,7 @@ class Accidents(Cluster):
                 self.check_apart()
             for name in self.rng.sample(MEMBERS, 3):
                 self[name].start()
-            for _ in range(3):  # As systemd restarts a raftnode that has ended.
+            for _ in range(3):  # Restart raftnodes that have exited, as systemd would.
                 self.pass_time(CALM_S / 3)
                 self.start(*MEMBERS, wait=False)
             self.pass_time(2)
@@ -135,7 +135,7 @@ class Accidents(Cluster):
         self[name].start()
 
     def lose_writes(self, name: str) -> None:
-        """The order of mistakes that leaves writes on one machine, which chance seldom finds."""
+        """Leave writes on only one machine, by a sequence that random steps rarely produce."""
         behind, put_back = self.rng.sample([each for each in MEMBERS if each != name], 2)
         self.restart(name)
         self.pass_time(2)
@@ -154,7 +154,7 @@ class Accidents(Cluster):
         self[name].start()
 
     def swap_id(self, name: str) -> None:
-        """The machine runs for a while with another member's node id."""
+        """Run the machine for a while with another member's node id."""
         machine, other = self[name], self.rng.choice([each for each in MEMBERS if each != name])
         self.kill(name)
         settings, machine.settings = machine.settings, replace(machine.settings, node_id=other)
@@ -181,7 +181,7 @@ class Accidents(Cluster):
         self.pass_time(2)
 
     def follow_advice(self) -> None:
-        """Resync the members that have lost writes, which must keep them."""
+        """Resync the members whose status recommends it. That must preserve their writes."""
         for name in MEMBERS:
             if "raftctl resync" in self.status(name).get("not_ready_reason", ""):
                 self.coverage["resyncs"] += 1
@@ -192,10 +192,10 @@ class Accidents(Cluster):
     def _forget_destroyed(self) -> None:
         self.owed &= set().union(*map(self.keys_on, MEMBERS), *self.in_log.values())
 
-    # -- what must hold
+    # -- invariants
 
     def keys_on(self, name: str) -> set[int]:
-        """Return the notes in a machine's database, and in those that its raftnode has kept."""
+        """Return the note keys in a machine's database and in its raftnode's saved files."""
         keys = set()
         for path in self[name].directory.glob("db.sqlite3*"):
             if not path.name.endswith(("-wal", "-shm")):

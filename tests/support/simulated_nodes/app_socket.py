@@ -1,4 +1,4 @@
-"""The way between a worker and its machine's raftnode, without a socket."""
+"""Simulates the application socket between an application process and its raftnode."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.simulated_nodes.clockwork import PROCESS, Event, the_loop
 
 
 class SimulatedAppSocket:
-    """In place of `AppSocketServer`: a group's sessions."""
+    """Replaces `AppSocketServer`, and holds a group's sessions."""
 
     def __init__(self, path, *, command_bytes_max, session) -> None:
         self._path = path
@@ -43,12 +43,12 @@ class SimulatedAppSocket:
         return self._session(stream)
 
     def call(self, function, *arguments) -> None:
-        """Have the raftnode do something, as when data came for it."""
+        """Schedule a call in the raftnode's process, as if data had arrived."""
         self._process.after(the_loop().rng.expovariate(20_000), function, *arguments)
 
 
 class SimulatedStream:
-    """In place of `Stream`; to the session it is the `Connection`, too."""
+    """Replaces the client's `Stream`, and also acts as the session's `Connection`."""
 
     is_ours = True
 
@@ -67,7 +67,7 @@ class SimulatedStream:
     def is_open(self) -> bool:
         return not self._closed and self._channel.is_served
 
-    # -- the worker's end
+    # -- the application process's end
 
     def ask(self, request, deadline: float):
         self._sequence += 1
@@ -79,11 +79,11 @@ class SimulatedStream:
         while (answer := self._answers.pop(self._sequence, None)) is None:
             left = deadline - the_loop().time()
             if not self.is_open:
-                raise ConnectionLost("the raftnode closed the connection")
+                raise ConnectionLost("The raftnode closed the connection.")
             if left <= 0:
-                raise ConnectionLost("the raftnode did not answer in time")
+                raise ConnectionLost("The raftnode did not respond in time.")
             self._news = Event()
-            # A raftnode that dies says nothing; its kernel does, soon after.
+            # Poll, because a killed raftnode does not notify its clients.
             self._news.wait(min(left, 0.01))
         return answer
 
@@ -100,7 +100,7 @@ class SimulatedStream:
             self._session.request(parse_frame(frame))
 
     def respond(self, answer) -> None:
-        # By its bytes: what the node changes later must not change here.
+        # Copy the response, so that the node's later changes to it have no effect.
         self._answers[answer.sequence] = application_pb2.Response.FromString(
             answer.SerializeToString()
         )

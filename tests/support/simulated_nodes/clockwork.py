@@ -1,7 +1,7 @@
-"""One event loop for many processes, on which time jumps from one event to the next.
+"""One event loop for many simulated processes, on which time jumps from event to event.
 
-A process' threads are greenlets: each runs until it waits. So everything happens in one thread of the
-operating system, in an order that the seed alone decides. When the test itself waits, it runs the loop.
+A process's threads are greenlets, each of which runs until it waits. Everything therefore runs in
+one OS thread, in an order that only the seed determines. The loop runs while the test waits.
 """
 
 from __future__ import annotations
@@ -21,34 +21,34 @@ from greenlet import getcurrent, greenlet
 
 START_S = 1000.0
 EVENTS_AT_ONCE_MAX = 200_000
-"""So much without time going on is a loop without end."""
+"""This many events without time advancing are treated as an infinite loop."""
 TEST_WAITS_S_MAX = 3600.0
 
 
 class Violation(Exception):
-    """Something happened that must not."""
+    """An invariant was violated."""
 
 
 class Process:
-    """What a machine runs from a start to its end. Nothing of it happens after the end."""
+    """A simulated process. None of its callbacks or threads run after it has ended."""
 
     def __init__(self, loop: Loop, name: str, rate: float = 1.0) -> None:
         self.name = name
         self.alive = True
         self.paused = False
         self.held: list[asyncio.Handle] = []
-        """What was due during a pause."""
+        """The callbacks that became due during a pause."""
         self.threads: dict[Thread, None] = {}
         self.connections: list = []
-        """Its connections to SQLite and to other machines, which the end of a real process would close."""
+        """Its SQLite and network connections, which are closed when the process ends."""
         self._loop = loop
         self._rate = rate
-        """Of its clock."""
+        """The speed of the process's clock."""
         self.context = contextvars.copy_context()
         self.context.run(PROCESS.set, self)
 
     def run(self, function, *arguments):
-        """Call as this process would."""
+        """Call a function in this process's context."""
         return self.context.copy().run(function, *arguments)
 
     def clock_s(self, now_s: float) -> float:
@@ -58,17 +58,17 @@ class Process:
         return clock_s / self._rate
 
     def after(self, delay_s: float, function, *arguments) -> None:
-        """Have this process do something later."""
+        """Schedule a call in this process."""
         self.run(self._loop.call_later, delay_s, function, *arguments)
 
     def go_on(self) -> None:
-        """After a pause."""
+        """Resume after a pause."""
         self.paused = False
         held, self.held = self.held, []
         self._loop.ready.extend(held)
 
     def end(self) -> None:
-        """At once, wherever it is."""
+        """End the process immediately, killing its threads and closing its connections."""
         self.alive = False
         self.held = []
         for thread in list(self.threads):
@@ -81,7 +81,7 @@ PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar("proces
 
 
 class Loop(asyncio.AbstractEventLoop):
-    """See above. `run` within `with` is the only way in."""
+    """The virtual-time event loop. Drive it with `run()` inside a `with` block."""
 
     def __init__(self, seed: object) -> None:
         self.rng = random.Random(f"loop {seed}")
@@ -89,14 +89,14 @@ class Loop(asyncio.AbstractEventLoop):
         self.ready: deque[asyncio.Handle] = deque()
         self.events = 0
         self.wakes_s = 0.001
-        """How long a thread takes to begin, on average."""
+        """The average delay before a thread starts or wakes."""
         self.error: BaseException | None = None
         self.hub = getcurrent()
         self.is_in_event = False
         self.threads: dict[Thread, None] = {}
-        """Those that belong to no process."""
+        """The threads that belong to no process."""
         self._tasks: list[asyncio.Task] = []
-        """All of them: one that is forgotten in the middle would go through its last clauses."""
+        """All tasks. Garbage-collecting an unfinished task would run its `finally` clauses."""
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._order = itertools.count()
 
@@ -111,7 +111,7 @@ class Loop(asyncio.AbstractEventLoop):
             asyncio._set_running_loop(None)
 
     def run(self, condition, timeout_s: float) -> bool:
-        """Until it holds, or until so much time has gone by."""
+        """Run until the condition holds or the timeout expires. Return whether it holds."""
         end_s, at_once = self.now_s + timeout_s, 0
         while not condition():
             if self.ready:
@@ -166,13 +166,13 @@ class Loop(asyncio.AbstractEventLoop):
         process = handle._context.get(PROCESS)
         due_s = when if process is None else process.world_s(when)
         if due_s <= self.now_s and when > self.time():
-            # After rounding, a process that sleeps until a full second would never get there.
+            # Rounding could otherwise keep the process's clock from ever reaching `when`.
             due_s = math.nextafter(self.now_s, math.inf)
         heapq.heappush(self._timers, (max(due_s, self.now_s), next(self._order), handle))
         return handle
 
     def in_the_world(self, delay_s: float, function, *arguments) -> None:
-        """Have something happen that is no process' doing."""
+        """Schedule a call outside any process."""
         contextvars.Context().run(self.call_at, self.now_s + delay_s, function, *arguments)
 
     def _timer_handle_cancelled(self, handle) -> None:
@@ -187,7 +187,7 @@ class Loop(asyncio.AbstractEventLoop):
         return task
 
     def _forget(self) -> None:
-        """End what was under way, so that nothing of it runs when the garbage is collected."""
+        """End all threads and tasks, so that none runs during garbage collection."""
         while self.threads:
             with suppress(Exception):
                 next(iter(self.threads)).kill()
@@ -247,7 +247,7 @@ def _is_event_loop() -> bool:
 
 
 def _waiter(timeout_s: float | None) -> Waiter:
-    """Return a waiter for the calling thread, which the end of the timeout wakes."""
+    """Return a waiter for the calling thread, which is woken when the timeout expires."""
     loop, current, process = the_loop(), getcurrent(), PROCESS.get()
     if _is_event_loop():
         raise Violation("the event loop would be held up")
@@ -276,7 +276,7 @@ class Waiter:
             raise Violation("the test waits for ever")
 
     def wake(self) -> None:
-        """Called on the loop."""
+        """Resume the waiting thread. This must be called on the loop."""
         if not self._is_over:
             self._is_over = True
             if self.timer is not None:
@@ -285,13 +285,13 @@ class Waiter:
                 self._thread.switch()
 
     def wake_later(self) -> None:
-        """As the scheduler or the disk likes."""
+        """Wake the thread after a random delay that models the scheduler and the disk."""
         loop = the_loop()
         loop.call_later(loop.rng.expovariate(1 / loop.wakes_s), self.wake)
 
 
 class Thread:
-    """In place of `threading.Thread`."""
+    """Replaces `threading.Thread`."""
 
     def __init__(self, group=None, target=None, name=None, args=(), kwargs=None, *, daemon=None):
         self.name = name
@@ -325,7 +325,7 @@ class Thread:
         self._ended.wait(timeout)
 
     def kill(self) -> None:
-        """Its process has ended, or the whole run."""
+        """Kill the thread, because its process or the whole run has ended."""
         if not self._greenlet.dead and self._greenlet is not getcurrent():
             self._greenlet.parent = getcurrent()
             self._greenlet.throw()
@@ -333,11 +333,11 @@ class Thread:
 
 
 class PowerOff(BaseException):
-    """The process was ended in the middle of what it did."""
+    """Unwinds code whose simulated process has been killed."""
 
 
 class Event:
-    """In place of `threading.Event`."""
+    """Replaces `threading.Event`."""
 
     def __init__(self) -> None:
         self._is_set = False
@@ -360,7 +360,7 @@ class Event:
 
 
 class SimpleQueue:
-    """In place of `queue.SimpleQueue`."""
+    """Replaces `queue.SimpleQueue`."""
 
     def __init__(self) -> None:
         self._items: deque = deque()
@@ -387,13 +387,13 @@ class SimpleQueue:
 
 
 def sleep(seconds: float) -> None:
-    """In place of `time.sleep`."""
+    """Replaces `time.sleep`."""
     if not _is_event_loop():
         _waiter(seconds).wait()
 
 
 class Call:
-    """A function that runs in a thread, as one that a `ThreadPoolExecutor` was given."""
+    """Runs a function in a simulated thread, like `ThreadPoolExecutor.submit`."""
 
     def __init__(self, function, *arguments, **options) -> None:
         self._error: Exception | None = None

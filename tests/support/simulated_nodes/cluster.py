@@ -41,12 +41,12 @@ from tests.support.simulated_nodes.stand_ins import installed
 from tests.support.waiting import wait_until, wait_while, why_unsettled
 
 SEED = int(os.environ.get("RAFTDJANGO_SEED", "0"))
-"""Decides who is elected and how long messages take. A test must pass with every seed."""
+"""Determines election results and message delays. A test must pass with every seed."""
 STATUS_TIMEOUT_S = 0.01
 
 
 def running_on() -> str:
-    """Return the machine whose raftnode runs the caller, so that a patch can act on one only."""
+    """Return the name of the machine that runs the caller, so a patch can target one machine."""
     process = PROCESS.get()
     return "" if process is None else process.name
 
@@ -66,7 +66,7 @@ class Cluster:
         self.loop.channels = {}
         self.network = self.loop.network = Network(self.rng_of("network"))
         self.coverage: Counter[str] = Counter()
-        """How often each remarkable thing has happened."""
+        """How often each notable event has occurred."""
         self._settings = {"election_timeout_ms": 300, "heartbeat_ms": 50, **settings}
         self._machines: dict[str, Machine] = {}
         self._logs = Logs()
@@ -90,7 +90,7 @@ class Cluster:
         self._close()
 
     def _remove_files(self) -> None:
-        """Close what the killed processes have left open, and delete the machines' folders."""
+        """Close what the killed processes have left open, and delete the machines' directories."""
         left = set(descriptors_in(self.directory))
         for file in [each for each in gc.get_objects() if type(each) is io.FileIO]:
             if not file.closed and file.fileno() in left:
@@ -114,7 +114,7 @@ class Cluster:
 
     @property
     def names(self) -> list[str]:
-        """The names of the machines that are no replicas."""
+        """The names of the machines that are not replicas."""
         return [name for name, machine in self._machines.items() if not machine.follows]
 
     @property
@@ -187,7 +187,7 @@ class Cluster:
         """Give a machine that is down an empty disk."""
         self[name].wipe()
 
-    # Starting and ending raftnodes
+    # Starting and stopping raftnodes
 
     def start(self, *names: str, wait: bool = True) -> Self:
         """Start raftnodes and wait until they answer, or raise the `StartupError` of one."""
@@ -201,7 +201,7 @@ class Cluster:
         return self
 
     def form(self) -> Self:
-        """Start all machines, and wait until they are a settled cluster of the newest level."""
+        """Start all machines, and wait for a settled cluster with the newest format version."""
         self.start()
         for group in self.groups:
             wait_until(
@@ -212,12 +212,12 @@ class Cluster:
         return self
 
     def stop(self, name: str) -> None:
-        """Stop a raftnode in good order, and wait until it has ended."""
+        """Stop a raftnode gracefully, and wait until it has exited."""
         self[name].stop()
         assert not (why := self.await_end(name)), why
 
     def kill(self, *names: str) -> None:
-        """End raftnodes at once. What they have written stays, unlike after `lose_power`."""
+        """Kill raftnodes. Unlike `lose_power`, this keeps their unsynced writes."""
         for name in names or self._machines:
             self[name].kill()
 
@@ -233,7 +233,7 @@ class Cluster:
         return self[name].failure
 
     def on_end(self, machine: Machine) -> None:
-        """A raftnode has ended without being killed."""
+        """Hook that is called when a raftnode exits without being killed."""
 
     # Time and threads
 
@@ -245,13 +245,13 @@ class Cluster:
         sleep(seconds)
 
     def begin(self, function, *arguments, **options) -> Call:
-        """Run a function beside the test, as a thread would. Give it a client of its own."""
+        """Run a function in a simulated thread. The function needs a client of its own."""
         return Call(function, *arguments, **options)
 
     # Requests and status
 
     def client(self, name: str, group: str = GROUP) -> SocketClient:
-        """Return a new client of a machine's raftnode, as a worker has one."""
+        """Return a new client of a machine's raftnode, like an application process's."""
         return SocketClient(
             group, settings=self.settings(name), database=self.database(name, group)
         )

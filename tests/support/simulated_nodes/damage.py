@@ -1,4 +1,4 @@
-"""Damages the files of one machine after the other, amid the other faults of a seed."""
+"""Corrupts the files of one machine at a time while a seed's other faults occur."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.simulated_nodes.machine import GROUP, Disk
 
 HEALING_S = 100.0
 COMPARE_S = 20.0
-"""Between two comparisons of the databases."""
+"""The interval between database comparisons."""
 
 
 def amid_faults(world) -> None:
@@ -27,7 +27,7 @@ def amid_faults(world) -> None:
 
 
 def _of_the_log(world, machine, rng) -> None:
-    """Often the machine has entries that another lacks, and the rest are away when it returns."""
+    """Corrupt the log, often while the only other nodes with its newest entries are down."""
     others = [each for each in world.machines if each is not machine]
     behind = rng.sample(others, len(world.machines) // 2) if rng.random() < 0.6 else []
     for each in behind:
@@ -41,14 +41,14 @@ def _of_the_log(world, machine, rng) -> None:
     log = machine.settings.group_dir(GROUP) / "log"
     try:
         if behind and rng.random() < 0.6:
-            # Only the marks show this loss, since no database knows of the entries.
+            # Only the watermarks reveal this loss, since the database is deleted too.
             path, offsets = damage.records(log)
             damage.truncate(path, offsets[max(0, len(offsets) - 1 - rng.randint(1, 30))])
             for end in ("", "-wal"):
                 damage.beside(machine.database, end).unlink(missing_ok=True)
         else:
             rng.choice(damage.OF_THE_LOG)(log)
-    except LookupError:  # A copy has just replaced the log, which has no records yet.
+    except LookupError:  # A snapshot has just replaced the log, which has no records yet.
         damage.remove_all_segments(log)
     for each in [machine, *behind]:
         each.start()
@@ -58,7 +58,7 @@ def _of_the_log(world, machine, rng) -> None:
 
 
 def _of_a_page(world, machine, rng) -> None:
-    """The applier, a worker or the next comparison meets it, unless a write replaces the page."""
+    """Corrupt a page. A read or the next comparison detects it, unless it is overwritten."""
     name = rng.choice(("sqlite_master", "note", "counter", "ticket"))
     page = 1 if name == "sqlite_master" else damage.root_page(machine.database, name)
     is_down = rng.random() < 0.5

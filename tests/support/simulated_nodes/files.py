@@ -1,4 +1,4 @@
-"""Faults of the database as a whole: another program writes to it, and a file takes its place."""
+"""Faults that affect a whole database: a write by another program, and a restore."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BY_HAND = "a program wrote to a database"
 
 
 def restore(world, machine) -> None:
-    """Every node makes a file the content of its database; one may have been away when the file came."""
+    """Propose a restore. One node may not have received the uploaded file."""
     if not machine.serves or machine.status()["level"] < FORMAT_VERSION:
         return
     names = [each.name for each in world.machines] if len(world.machines) > 2 else []
@@ -32,7 +32,7 @@ def restore(world, machine) -> None:
 
 
 def found(given: UploadedFiles, digest: bytes) -> Path | None:
-    """In place of `UploadedFiles.find`: what the database holds now, so that no promise is touched."""
+    """Replaces `UploadedFiles.find`. Returns the current data, so a restore loses no writes."""
     if digest.split(b" ")[0] == PROCESS.get().name.encode():
         return None
     path = given._directory / digest.hex()
@@ -49,9 +49,9 @@ def found(given: UploadedFiles, digest: bytes) -> Path | None:
 
 
 def write_by_hand(world, machine) -> None:
-    """The node notices, or the next comparison tells; then it takes another's copy.
+    """Write to a node's database directly, which must be detected and make the node resync.
 
-    Once, so that most nodes have what is right.
+    This happens at most once per run, so that a majority keeps the correct data.
     """
     staying = len(world.machines) - len(world.leaving)
     if staying > 2 and not world.coverage[BY_HAND] and machine.serves:
@@ -59,7 +59,7 @@ def write_by_hand(world, machine) -> None:
             return  # The applier is in a slow entry, and has SQLite's write lock.
         with closing(sqlite3.connect(machine.database)) as shell:
             if not shell.execute("PRAGMA table_info(note)").fetchall():
-                return  # A power cut took it, and the log has not brought it back yet.
+                return  # A power cut lost the table, and it has not been reapplied yet.
             world.coverage[BY_HAND] += 1
             shell.execute("INSERT INTO note VALUES (-1, 'by hand')")
             shell.commit()

@@ -1,4 +1,4 @@
-"""One machine: its disk, and the raftnode that runs on it from time to time."""
+"""A simulated machine, with its disk and its raftnode."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ GROUP = "default"
 NEVER = 1 << 60
 WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24
 CHECKPOINT_INFO = 96
-"""Where SQLite's shared memory says how many frames are in the database file."""
+"""The offset in SQLite's `-shm` file of the number of checkpointed frames."""
 
 
 def descriptors_in(directory: Path, end: str = "") -> Iterator[int]:
-    """Yield the real process' descriptors of the files in a folder whose names have this end."""
+    """Yield the real process's descriptors of files in `directory` whose names end with `end`."""
     for link in list(Path("/proc/self/fd").iterdir()):
-        with suppress(FileNotFoundError):  # That of the listing itself is closed by now.
+        with suppress(FileNotFoundError):  # The listing's own descriptor is closed by now.
             name = os.readlink(link)  # noqa: PTH115
             if name.startswith(f"{directory}/") and name.endswith(end):
                 yield int(link.name)
 
 
 class Disk(PowerCutDisk):
-    """The raft log's. Its power may go at any operation."""
+    """The disk of the Raft log, which can lose power at any operation."""
 
     def __init__(self, machine: Machine, rng: random.Random) -> None:
         super().__init__(NEVER)
@@ -72,7 +72,7 @@ class Disk(PowerCutDisk):
 
 
 class Machine:
-    """Survives its processes: name, address, files."""
+    """A machine, whose name, address and files outlive its processes."""
 
     def __init__(self, cluster, name: str, settings: Settings) -> None:
         self.cluster = cluster
@@ -90,14 +90,14 @@ class Machine:
         self.joins = self.observes = False
         """Whether its raftnode is started with `--join`, and with `--observer`."""
         self.follows: list[str] = []
-        """The URLs after `--follow`. With one, its raftnode is a replica."""
+        """The `--follow` URLs. If there are any, its raftnode is a replica."""
         self.is_stray = False
         """Whether it is outside the cluster, so that its log and its leader are not compared."""
         self.disk = Disk(self, self.rng)
         self.free_bytes = 100 << 30
-        """What its raftnode finds free on the disk. At 0, writing the log fails."""
+        """The free disk space that its raftnode sees. At 0, log writes fail."""
         self.clock_ahead_s = 0.0
-        """By how much its wall clock is wrong."""
+        """How far its wall clock is ahead."""
         self.before_applying: Callable[[], object] | None = None
         """Its applier calls this before each batch. It may wait, or raise a fault."""
         self.before_io: Callable[[Path], object] = lambda path: None
@@ -107,7 +107,7 @@ class Machine:
         self.process: Process | None = None
         self.node: RaftNode | ReplicaNode | None = None
         self._ended_nodes: list[RaftNode | ReplicaNode | None] = []
-        """The garbage collector would warn of their open files. The cluster closes those at its end."""
+        """Kept until the cluster closes their files, to avoid `ResourceWarning`s."""
         self.has_started = False
         """Whether its latest raftnode has opened its files and begun to serve."""
         self.is_announced = False
@@ -138,28 +138,28 @@ class Machine:
 
     @property
     def serves(self) -> bool:
-        """Whether its group is there to be asked."""
+        """Whether the default group is open."""
         return self.group() is not None
 
     def status(self):
-        """As its raftnode tells it."""
+        """Return the default group's status directly from the raftnode."""
         return self.process.run(self.node.groups[GROUP].status)
 
     def wipe(self) -> None:
-        """A new disk, with nothing on it."""
+        """Replace the disk with an empty one."""
         shutil.rmtree(self.directory)
         self.directory.mkdir()
         self.disk = Disk(self, self.rng)
         self._synced.clear()
 
     def take_image(self) -> Path:
-        """Return a snapshot of the disk as it is now, also while the raftnode runs."""
+        """Return an image of the disk. The raftnode may be running."""
         image = Path(tempfile.mkdtemp(prefix="image", dir=self.cluster.directory))
         ignore = shutil.ignore_patterns("*-shm")
         return shutil.copytree(self.directory, image, ignore=ignore, dirs_exist_ok=True)
 
     def put_image(self, image: Path) -> None:
-        """Give a machine that is down the disk of a snapshot, and boot it."""
+        """Replace the disk of a stopped machine with an image, and give it a new boot id."""
         self.wipe()
         self.power_cuts += 2  # Another boot. The parity decides what the next power cut loses.
         shutil.copytree(image, self.directory, dirs_exist_ok=True)
@@ -173,7 +173,7 @@ class Machine:
         self.settings = replace(settings, nodes={**settings.nodes, settings.node_id: url})
 
     def state(self) -> str:
-        """For people."""
+        """Return a summary of the node's state for failure messages."""
         if not (self.is_up and self.has_started):
             return f"up: {self.is_up}"
         status = self.status()
@@ -224,25 +224,25 @@ class Machine:
         self.is_announced = True
 
     def stop(self) -> None:
-        """In good order; a while later it has ended."""
+        """Request a graceful stop, without waiting for it."""
         if self.is_up:
             self.process.after(0, lambda: self.node.request_stop())
 
     def kill(self) -> None:
-        """End the raftnode as it stands; the operating system keeps what was written."""
+        """Kill the raftnode. The operating system keeps what was written."""
         if self.is_up:
             self._end()
 
     def die(self) -> None:
-        """Have the raftnode killed at this very point of its own code."""
+        """Kill the raftnode from within its own code, at the point of this call."""
         self.process.paused = True
         the_loop().in_the_world(0.0, self.kill)
-        with suppress(Violation):  # The event loop cannot wait for its end, as a thread does.
+        with suppress(Violation):  # Unlike a thread, the event loop cannot block here.
             Event().wait()
         raise PowerOff
 
     def fill_databases(self) -> None:
-        """Have SQLite find the disk full whenever a database that is open now has to grow."""
+        """Make the open databases fail with "disk full" as soon as they have to grow."""
         for connection in self.process.connections:
             with suppress(sqlite3.ProgrammingError):  # It is closed.
                 connection.execute("PRAGMA max_page_count = 1")
@@ -259,7 +259,7 @@ class Machine:
                 path.write_bytes(self._synced_marks.get(path, b""))
 
     def _end(self) -> None:
-        # Closing a database tidies up; a process that is killed closes nothing.
+        # Closing a database checkpoints it, which a kill would not, so save the files first.
         kept, databases = {}, [path.resolve() for path in self.databases.values()]
         for database in databases:
             log, shared = beside(database, "-wal"), beside(database, "-shm")
@@ -268,7 +268,7 @@ class Machine:
                 self._note_checkpoint(log, kept[log], shared.read_bytes())
         self._release()
         for path, content in kept.items():
-            # Another file: to what a worker has left open, SQLite would else add what comes next in this process.
+            # Use a new inode, or SQLite would share state with connections that are still open.
             path.unlink(missing_ok=True)
             path.write_bytes(content)
         for database in databases:
@@ -282,13 +282,13 @@ class Machine:
         for lock in map(lock_path, self.databases.values()):
             held += descriptors_in(lock.parent, f"/{lock.name}")
         for descriptor in held:
-            # The number stays taken, since the process' objects may yet close it.
+            # Keep the descriptor number in use, since the process's objects may still close it.
             os.dup2(self.cluster.closed_file, descriptor)
 
     # -- what of the database survives a power cut
 
     def on_sync(self, path: Path) -> None:
-        """A file was synced by the raftnode's own code."""
+        """Record what becomes durable when the raftnode syncs a file."""
         if path.name == layout.PROGRESS:
             self._synced_marks[path] = path.read_bytes()
         elif path.name in self.databases and not (path / layout.PROGRESS).exists():
@@ -298,7 +298,7 @@ class Machine:
             self._synced[path] = content[16:24], len(content)
 
     def _note_checkpoint(self, path: Path, log: bytes, shared: bytes) -> None:
-        """Frames that are in the database file were synced, also when SQLite forgets that at a restart."""
+        """Record checkpointed frames as synced, although SQLite forgets them on a restart."""
         salt = log[16:24]
         if len(shared) > CHECKPOINT_INFO and shared[32:40] == salt:
             frame = struct.unpack_from(">I", log, 8)[0] + FRAME_HEADER_BYTES
@@ -308,7 +308,7 @@ class Machine:
                 self._synced[path] = salt, size
 
     def _lose_frames(self, path: Path) -> None:
-        """SQLite syncs its log only before a checkpoint: what came later may be lost, in any order."""
+        """Lose random unsynced WAL frames. SQLite syncs its WAL only before a checkpoint."""
         if not path.exists() or path.stat().st_size <= WAL_HEADER_BYTES:
             return
         content = bytearray(path.read_bytes())

@@ -1,6 +1,6 @@
-"""The network between machines: late, lossy, cut in one direction or in both.
+"""The simulated network, with delays, losses, and one-way or two-way partitions.
 
-It carries what a node's `Transport` has judged, and hands it to the other's, which judges it again.
+It replaces only the links. The real `Transport` of both nodes still validates the traffic.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from raftdjango.wire.peer_pb2 import Batch
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, sleep, the_loop
 
 LOST_S = 1.0
-"""After so long without an answer a peer counts as gone."""
+"""A peer is considered gone after this long without a response."""
 LARGE_BYTES = 1000
-"""Longer batches travel in the form of large ones."""
+"""Batches larger than this are sent through the fragmentation code."""
 OTHER_CONNECTION = 0.05
-"""So many requests may overtake others."""
+"""The share of eligible requests that may overtake others."""
 
 
 def _unchanged(sender: str, to: str, item: object) -> object:
@@ -41,7 +41,7 @@ def _unchanged(sender: str, to: str, item: object) -> object:
 
 
 class Network:
-    """Machines by URL, and what lies between them."""
+    """The machines by URL, and the conditions of the links between them."""
 
     def __init__(self, rng) -> None:
         self._rng = rng
@@ -52,9 +52,9 @@ class Network:
         self.stall = 0.0
         """The share of requests that take up to twenty times as long."""
         self.machines: dict[str, object] = {}
-        """Who answers at an address."""
+        """The machine at each URL."""
         self.cut: set[tuple[str, str]] = set()
-        """(from, to): nothing gets through."""
+        """The (sender, receiver) pairs between which all traffic is dropped."""
         self.lossy = False
         """Whether requests are lost, stall, and overtake each other."""
         self.sent: Counter[str] = Counter()
@@ -64,33 +64,33 @@ class Network:
         self.carry_call: Callable[[str, str, object], object] = _unchanged
         """Returns the batch of a thread's call, such as a request to join, as it will arrive."""
         self.carry_answer: Callable[[str, str, object], object] = _unchanged
-        """Returns the answer to a thread's call, such as a piece of a copy, as it will arrive."""
+        """Returns the response to a thread's call, such as a snapshot chunk, as it will arrive."""
 
     def cut_between(self, one: str, other: str) -> None:
         self.cut |= {(one, other), (other, one)}
 
     def isolate(self, name: str) -> None:
-        """Cut a machine off from all others."""
+        """Partition a machine from all others."""
         for machine in self.machines.values():
             self.cut_between(name, machine.name)
 
     def lose(self, is_lost: Callable[[str, str, object], bool]) -> None:
-        """Lose, unnoticed by its sender, each item for which `is_lost(sender, to, item)` holds."""
+        """Silently drop each item for which `is_lost(sender, to, item)` is true."""
         self.carry = lambda sender, to, item: None if is_lost(sender, to, item) else item
 
     def send(self, sender: str, to: str, item: object) -> None:
-        """Put an item on its way from one machine to another, such as one that `carry` has kept."""
+        """Send an item between two machines, for example one that `carry` has held back."""
         machine = next(each for each in self.machines.values() if each.name == sender)
         transport = machine.group().state.transport
         machine.process.run(transport.send, transport.roster.members[to].node_id, item)
 
     def mend(self) -> None:
-        """End all cuts, and carry every item as it is."""
+        """Heal all partitions, and reset the `carry` hooks."""
         self.cut.clear()
         self.carry = self.carry_call = self.carry_answer = _unchanged
 
     def delay_s(self) -> float:
-        """From one machine to another."""
+        """Return a random one-way delay."""
         if self.lossy and self._rng.random() < self.stall:
             return self._rng.uniform(0, 20 * self.latency_s)
         return self._rng.uniform(0.2, 1.0) * self.latency_s
@@ -99,7 +99,7 @@ class Network:
         return (sender, to) in self.cut or (self.lossy and self._rng.random() < self.loss)
 
     def group_at(self, url: str, group: str):
-        """The machine there, and its group if it is served."""
+        """Return the machine at a URL and its open group. Either may be None."""
         machine = self.machines.get(url)
         if machine is None or not machine.is_up:
             return machine, None
@@ -107,7 +107,7 @@ class Network:
 
 
 class SimulatedLink:
-    """In place of `PeerLink`: carries a peer's items as they come."""
+    """Replaces `PeerLink`, and sends a peer's items over the simulated network."""
 
     def __init__(self, settings, peer, signer, owner, connection_limits) -> None:
         self.peer = peer
@@ -127,7 +127,7 @@ class SimulatedLink:
         self.peer.move(addresses)
 
     def reaches_other_process(self, boot: bytes) -> bool:
-        """A real link has a stream to whoever serves at the peer's address."""
+        """Return whether an admitted peer with another boot id is reachable at the address."""
         network, me = the_loop().network, PROCESS.get().name
         machine, group = network.group_at(self.peer.url, self.owner.group)
         if group is None or {(me, machine.name), (machine.name, me)} & network.cut:
@@ -159,7 +159,7 @@ class SimulatedLink:
         return "" if machine is None else machine.name
 
     def arrival_s(self, network: Network, items) -> float:
-        """Without faults only the control lane overtakes: the other items share one stream."""
+        """Return the arrival time. Without faults, only control items can overtake others."""
         loop = the_loop()
         due_s = loop.now_s + network.delay_s()
         may_overtake = network.lossy or all(map(is_control, items))
@@ -168,7 +168,7 @@ class SimulatedLink:
         return due_s
 
     def on_answer(self, answer) -> None:
-        """As when a stream is opened."""
+        """Handle the peer's response, as a real link does when it opens a stream."""
         if not self._runs:
             return
         if isinstance(answer, CallFailed):
@@ -181,12 +181,12 @@ class SimulatedLink:
                 self.owner.admit(answer)
 
     def on_disconnected(self) -> None:
-        """The stream ends; what was on its way is lost, and a new one opens."""
+        """Report that the stream broke and lost the items in flight."""
         if self._runs:
             self.owner.on_disconnected(self.peer.node_id)
 
     def on_undelivered(self, url: str, items) -> None:
-        """No stream opens."""
+        """Report that the peer could not be reached."""
         if self._runs:
             self.peer.try_next_address(url)
             self.peer.record_failure("stream", UNREACHABLE, "nothing is heard")
@@ -223,7 +223,7 @@ class Request:
             receiver.process.after(0, self._take_in, receiver, served)
 
     def _take_in(self, receiver, served) -> None:
-        """As the receiving server does."""
+        """Admit and deliver the batch, as the receiving server does."""
         transport, content = served.state.transport, Batch.FromString(self._batch)
         answer = transport.identity
         try:
@@ -247,7 +247,7 @@ class Request:
 
 
 class BlockingCalls:
-    """In place of `PostClient`: a thread asks another machine, and waits."""
+    """Replaces `PostClient`, with which a thread makes a blocking call to another machine."""
 
     def __init__(self, timeout_s: float, peer, signer) -> None:
         self._timeout_s = timeout_s
@@ -269,7 +269,7 @@ class BlockingCalls:
             and machine.has_started
             and not network.loses(me.name, machine.name)
         ):
-            _refuse_unless_served(machine.node, name)
+            _reject_unless_served(machine.node, name)
         else:
             sleep(self._timeout_s if group is not None else 0.001)
             raise requests.ConnectionError
@@ -277,14 +277,14 @@ class BlockingCalls:
         call = network.carry_call(me.name, machine.name, Batch.FromString(piece))
 
         async def serve():
-            """As the view does."""
+            """Handle the call as the real view does."""
             try:
                 return await state.transport.handle_request(
                     state.handlers, route[1:], identity, call
                 )
-            except (PeerRejected, Declined) as refusal:
+            except (PeerRejected, Declined) as error:
                 index = state.applied_index
-                return CallFailed(refusal.code, str(refusal), state.transport.identity, index)
+                return CallFailed(error.code, str(error), state.transport.identity, index)
             finally:
                 ended.set()
 
@@ -302,7 +302,7 @@ class BlockingCalls:
 
 
 def probe_address(url: str, process: str, ca_file: str) -> str | None:
-    """In place of a request to `health/live`."""
+    """Replaces a request to `health/live`."""
     network, me = the_loop().network, PROCESS.get().machine
     sleep(network.delay_s())
     machine = network.machines.get(url)
@@ -313,8 +313,8 @@ def probe_address(url: str, process: str, ca_file: str) -> str | None:
     return None if is_there else "A different process is listening at that address."
 
 
-def _refuse_unless_served(node, name: str) -> None:
+def _reject_unless_served(node, name: str) -> None:
     try:
         find_group(SimpleNamespace(META={REQUEST_KEY: SimpleNamespace(node=node)}), name)
-    except RequestRejected as refusal:
-        raise CallFailed(refusal.detail.code, str(refusal.detail)) from refusal
+    except RequestRejected as error:
+        raise CallFailed(error.detail.code, str(error.detail)) from error

@@ -1,4 +1,4 @@
-"""A seed in a process of its own."""
+"""Runs one seed in a process of the pool."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import Counter
 
 
 def run_one(seed: int, *, log: bool, accidents: bool = False) -> tuple[str, Counter[str]]:
-    """How the seed fails, if it does; and what happened."""
+    """Return the seed's failure message, or "", and its coverage counts."""
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
     import django
 

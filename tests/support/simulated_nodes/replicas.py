@@ -1,8 +1,8 @@
-"""Replicas that choose their sources with the product's `SourceSelector`, but have no database.
+"""Lightweight replicas that use the real `SourceSelector` but have no database.
 
-A replica's data is one number, its applied index. With each answer of its source it takes that
-source's index, or begins a copy if the source no longer has the entries that it needs. They
-are for trees of dozens and hundreds; `Cluster.add_replica` adds a whole one.
+A replica's only data is its applied index. On each response it adopts its source's index, or starts
+a simulated snapshot download if the source no longer has the entries that it needs. Use these
+replicas for large trees. `Cluster.add_replica` adds a complete replica.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ LATENCY_S = (0.001, 0.04)
 
 
 class Member:
-    """A machine of the cluster, as replicas meet it."""
+    """A cluster member, as seen by the replicas."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine, self.name = machine, machine.name
@@ -53,12 +53,12 @@ class Fleet:
         self.loop, self.rng = cluster.loop, cluster.rng_of("replicas")
         self.members = [Member(cluster[name]) for name in cluster.names]
         self.nodes: dict[str, Node] = {f"http://{each.name}": each for each in self.members}
-        """Who answers at a URL."""
+        """The node at each URL."""
         self.replicas: list[Replica] = []
         self.cut_off: set[str] = set()
         """The names of nodes that reach only each other."""
         self.broken_feeds: set[str] = set()
-        """The names of nodes that answer reports, but give no entries."""
+        """The names of nodes that respond to reports but send no entries."""
         self.counts: Counter[str] = Counter()
 
     def add(self, name: str, *follow: str, feeds: bool = True) -> Replica:
@@ -106,14 +106,14 @@ class Replica:
             self._first_index = self.applied_index + 1
             self._copied_at = self._wakes_at = math.inf
             self._followed: SourceSelector | None = None
-            """The choice of the process that it follows, if that is a replica."""
+            """The selector of the process that it follows, if the source is a replica."""
             self._step(self.choice)
 
     def kill(self) -> None:
         self.is_up = False
 
     def lose_feed(self) -> None:
-        """Its stream of entries ends."""
+        """Simulate the end of its entry stream."""
         self.choice.on_failed(self.choice.source, self.now)
         self._step(self.choice)
 
@@ -132,7 +132,7 @@ class Replica:
         node: Node | None = self
         while isinstance(node, Replica) and node.is_up and (source := node.source):
             if isinstance(source, Replica) and source.choice is not node._followed:
-                break  # The process that it followed has ended, and it will hear of that.
+                break  # The source has restarted, which this replica has yet to notice.
             if source is self or source in way:
                 raise Violation(f"a cycle: {[each.name for each in (self, *way, source)]}")
             way.append(node := source)
@@ -181,7 +181,7 @@ class Replica:
             delay_s = RESPONSE_TIMEOUT_S
         elif node.is_up:
             data = node.answer(report)
-            if fleet.rng.random() < 0.002:  # Then the answer tells of a tree that is long gone.
+            if fleet.rng.random() < 0.002:  # Delay the response, so that it is outdated on arrival.
                 delay_s = fleet.rng.uniform(0, RESPONSE_TIMEOUT_S)
         answerer = getattr(node, "choice", None)
         fleet.loop.in_the_world(delay_s, self._hear, choice, url, data, answerer)

@@ -17,7 +17,7 @@ _apply = StateMachine.apply
 
 
 def apply_slowly(machine: StateMachine, entry, command, *arguments, **options):
-    """In place of `StateMachine.apply`. Each node needs its own time for the slow statement."""
+    """Replaces `StateMachine.apply`. The slow statement takes a different time on each node."""
     body = command.body if command is not None else None
     is_slow = isinstance(body, WriteSet) and body.operations == (SLOW,)
     if is_slow and machine.earlier_result(entry, command) is None:
@@ -42,7 +42,7 @@ def amid_faults(world) -> None:
 
 
 def without_faults(world) -> None:
-    """Its proposer gets the verdict, and no write of any machine fails or is uncertain."""
+    """Check that a slow entry is applied, and that no concurrent write fails or is uncertain."""
     is_done = False
 
     def write(worker: Worker) -> None:
@@ -56,9 +56,9 @@ def without_faults(world) -> None:
     for thread in threads:
         thread.start()
     worker = Worker(world, world.machines[-1], 0)
-    verdict = worker.propose(WriteSet(0, (SLOW,))).apply_result
-    if verdict.kind is not ApplyResultKind.APPLIED:
-        raise Violation(f"a slow entry came to {verdict}")
+    result = worker.propose(WriteSet(0, (SLOW,))).apply_result
+    if result.kind is not ApplyResultKind.APPLIED:
+        raise Violation(f"a slow entry came to {result}")
     worker.client.close()
     is_done = True
     for thread in threads:

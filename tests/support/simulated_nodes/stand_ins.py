@@ -1,4 +1,4 @@
-"""What the nodes' modules are given in place of clocks, threads, randomness and sockets."""
+"""Replaces the clocks, threads, randomness and sockets in raftdjango's modules."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ DISK_BYTES = 200 << 30
 
 
 class Module(ModuleType):
-    """A module of which some names mean something else, but only in the simulator's real thread.
+    """A proxy for a module that overrides some names, but only in the simulator's OS thread.
 
     Threads of earlier tests may still run, such as the backend's watchdog.
     """
@@ -56,7 +56,7 @@ class Module(ModuleType):
 
 
 class NoHttpServer:
-    """In place of `HttpServer`: `network.py` calls what its views would."""
+    """Replaces `HttpServer`. `network.py` calls the handlers directly instead."""
 
     certificate = None
 
@@ -83,7 +83,7 @@ class Connection(sqlite3.Connection):
 
 
 def _modules(rng: random.Random) -> dict[str, ModuleType]:
-    """The stand-ins by the name of what they stand for."""
+    """Return the replacement modules by name."""
 
     def now() -> float:
         return the_loop().time()
@@ -100,7 +100,8 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
             running.machine.on_sync(path)
 
     def connect(path, **options) -> sqlite3.Connection:
-        if (running := PROCESS.get()) is None or path == ":memory:":  # A module keeps one of these.
+        # A module may keep an in-memory connection beyond the end of a process.
+        if (running := PROCESS.get()) is None or path == ":memory:":
             return sqlite3.connect(path, **options)
         running.machine.before_io(Path(path))
         connection = sqlite3.connect(path, **{"factory": Connection} | options)
@@ -159,7 +160,7 @@ def _import_all() -> None:
 
 @contextlib.contextmanager
 def installed(rng: random.Random):
-    """Within it the nodes' modules use the stand-ins."""
+    """Make raftdjango's modules use the replacements during the `with` block."""
     _import_all()
     stand_ins = _modules(rng)
     undo: list[tuple[object, str, object]] = []
@@ -175,7 +176,7 @@ def installed(rng: random.Random):
         if module.__dict__.get("SimpleQueue") is queue.SimpleQueue:
             put(module, "SimpleQueue", clockwork.SimpleQueue)
     put(waiting, "time", stand_ins["time"])
-    # A look at the status costs more processor time than 50 ms of an idle cluster.
+    # A status request costs more CPU time than simulating 50 ms of an idle cluster.
     put(waiting, "PAUSE_S_MIN", 0.05)
     put(waiting, "PAUSE_S_MAX", 1.0)
     # Otherwise a run would depend on the seeds that its process has run before.

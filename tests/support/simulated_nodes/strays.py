@@ -1,6 +1,7 @@
-"""Starts two machines by mistake, amid the other faults of a seed.
+"""Starts two misconfigured machines while a seed's other faults occur.
 
-One has a copy of a member's settings. The other has run alone, and then gets the cluster's `NODES`.
+One has a copy of a member's settings. The other forms its own cluster, and then gets the main
+cluster's `NODES`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from tests.support.simulated_nodes.machine import Machine
 from tests.support.simulated_nodes.workers import Worker
 
 MEETING_S = 100.0
-"""A node that was killed thrice at one entry rests for a minute."""
+"""Long enough for the one-minute pause of a node that was killed three times at one entry."""
 
 
 def amid_faults(world) -> None:
@@ -68,8 +69,8 @@ def _write(world, machine: Machine, table: str) -> bool:
     version = machine.group().state.opened.applier.state.schema_version
     try:
         worker.propose(WriteSet(version, (statement,)))
-    except ClusterUnavailable as refusal:
-        if "two clusters" not in str(refusal):
+    except ClusterUnavailable as error:
+        if "two clusters" not in str(error):
             raise
         return False
     finally:
@@ -84,7 +85,7 @@ def _yields(machine: Machine) -> bool:
 def _watch(world, copy: Machine) -> None:
     if copy.serves and copy.status()["cluster_id"]:
         raise Violation(f"a copy of its settings has taken the place of {copy.settings.node_id}")
-    # A node that is behind may doubt until it has caught up, and says so.
+    # A lagging node may yield until it has caught up, and its status says so.
     for machine in world.machines:
         if _yields(machine) and "may be behind" not in machine.status()["not_ready_reason"]:
             raise Violation(f"{machine.name} yields to a lone machine: {machine.state()}")

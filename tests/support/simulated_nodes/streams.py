@@ -24,7 +24,7 @@ from raftdjango.node.link.http.server import REQUEST_KEY, Switching
 from tests.support.simulated_nodes.clockwork import PROCESS, Process, the_loop
 
 BUFFER_BYTES = 256 * 1024
-"""A writer has to pause while the other end has not read so many bytes."""
+"""A writer is paused while more than this many bytes are unread."""
 RESEND_S = 0.2
 
 
@@ -40,7 +40,7 @@ class End:
         self.other: End
         self.is_closed = self._is_full = False
         self.early = b""
-        """What has come before there was a protocol."""
+        """Data that arrived before a protocol was set."""
         self._protocol: asyncio.Protocol | None = None
         self._on_the_way: deque[tuple] = deque()
         self._arrived: deque[tuple] = deque()
@@ -115,7 +115,7 @@ class End:
 
 
 async def open_stream(peer, lane: str, signer, identity, batch: bytes) -> OpenedStream:
-    """In place of the product's `open_stream`."""
+    """Replaces the product's `open_stream`."""
     loop, path = the_loop(), f"{peer.path}/{lane}"
     machine = loop.network.machines.get(peer.url)
     if machine is None or not machine.is_up or machine.node is None:

@@ -1,7 +1,7 @@
-"""Entries that fail or take long on some nodes or on all, and an operator who checks nothing.
+"""Entries that fail or are slow on some or all nodes, and an operator who rejects at random.
 
-The operator also asks to reject entries that a member is about to apply, or has applied. All nodes
-must still reach one verdict, and a write that was confirmed must last.
+The operator also tries to reject entries that a member is about to apply, or has applied. All nodes
+must still get the same apply result, and no acknowledged write may be lost.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _execute = statements.execute_pinned
 
 
 def execute(connection, pinning, statement):
-    """In place of `execute_pinned`."""
+    """Replaces `execute_pinned`."""
     machine = PROCESS.get().machine
     if statement.sql == INSERT and not machine.cluster.is_quiet:
         text = statement.parameters[1]
@@ -58,15 +58,13 @@ def amid_faults(world) -> None:
 def _propose(world, machine, key: int, kind: str) -> None:
     promises, text, worker = world.promises, f"{kind} {key}", Worker(world, machine, 0)
     try:
-        verdict = worker.propose(WriteSet(0, (Statement(INSERT, (key, text), PINS),))).apply_result
+        result = worker.propose(WriteSet(0, (Statement(INSERT, (key, text), PINS),))).apply_result
     except CommitUncertain as doubt:
         promises.doubtful[text] = doubt
     except ClusterUnavailable:
         promises.refused.add(text)
     else:
-        (promises.written if verdict.kind is ApplyResultKind.APPLIED else promises.refused).add(
-            text
-        )
+        (promises.written if result.kind is ApplyResultKind.APPLIED else promises.refused).add(text)
     worker.client.close()
 
 

@@ -1,7 +1,7 @@
-"""A transaction under the write lock, whose worker may yield, stall or die, and may lock rows.
+"""A transaction under the write lock, which may yield, stall, die or lock rows.
 
-It numbers a ticket by counting the others, and sets a counter without a before-image. So only the snapshot that
-its entry names protects it from write skew and from a lost update.
+It numbers a ticket by counting the existing tickets, and sets a counter without a before-image. So
+only the snapshot index in its entry protects it from write skew and lost updates.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SELECT applied_index, schema_version, (SELECT value FROM counter), (SELECT count
 
 
 class Transaction:
-    """One transaction of a worker, with all its attempts."""
+    """One transaction of an application process, with all its attempts."""
 
     def __init__(self, world, machine, worker, rng) -> None:
         self._world, self._machine, self._worker, self._rng = world, machine, worker, rng
@@ -82,7 +82,7 @@ class Transaction:
         return fate != "yields" and (fate in {"dies", "rolls back"} or self._commit(*snapshot))
 
     def _lock(self) -> tuple[int, ...] | None:
-        """Wait for the write lock, and read. A power cut ends the worker, too."""
+        """Take the write lock and read. Return None if a power cut interfered."""
         world, machine = self._world, self._machine
         before, cuts = world.promises.counted, machine.power_cuts
         # A leader that is deposed without knowing it may lack acknowledged writes.

@@ -1,4 +1,6 @@
-"""A thousand replicas on whole raftnodes: `python -m tests.support.simulated_nodes.with_replicas SEEDS`.
+"""Simulates a thousand replicas.
+
+Usage: `python -m tests.support.simulated_nodes.with_replicas SEEDS`
 
 Each seed runs twice, with the replicas and without them. The members must send each other the same
 messages at the same times in both runs.
@@ -34,16 +36,16 @@ from tests.support.simulated_nodes.world import CALM_S, Failed, World, quiet
 STARTING_S = 2.0
 """The replicas start within this time, as the faults begin."""
 FAULT_S = 0.5
-"""Between two faults of replicas, on average."""
+"""The average time between replica faults."""
 QUIET_S = 3.0
-"""For so long in the end, the leader must hear from no replica."""
+"""At the end, no replica may contact the leader for this long."""
 REPORT_BYTES_MAX = 4096
 DEPTH_MAX = 7
 HUBS = 3
 
 
 class WorldWithReplicas(World):
-    """A run in which replicas come, go and fail, too. They draw on random numbers of their own."""
+    """A run in which replicas also join, leave and fail. They use a separate random stream."""
 
     def __init__(self, seed: int, replicas: int, seconds: float, ends_s: float = 0.0) -> None:
         super().__init__(seed)
@@ -67,7 +69,7 @@ class WorldWithReplicas(World):
             super().run()
 
     def _note(self, to: str, items: list) -> None:
-        # A report has the sizes of real files, and the one field that tells of replicas.
+        # Only count the reports, since they contain real file sizes and replica data.
         reports = [item for item in items if type(item) is MemberReport]
         if any(len(report.replicas) > REPORT_BYTES_MAX for report in reports):
             raise Violation("a member's report grows with the number of replicas")
@@ -87,7 +89,7 @@ class WorldWithReplicas(World):
         super()._disturb()
 
     def _add_replica(self) -> None:
-        """Most follow the same member, as an autoscaler's would. Some follow one of a few hubs."""
+        """Add a replica. Most follow the same member, as with an autoscaler; some follow a hub."""
         rng, number = self.fleet.rng, len(self.fleet.replicas)
         is_hub = number < HUBS
         follow = self._entrance if is_hub or rng.random() < 0.8 else f"r{rng.randrange(HUBS)}"
@@ -103,8 +105,8 @@ class WorldWithReplicas(World):
         replica = rng.choice([replica, *(n for n in replica.way_up() if isinstance(n, Replica))])
         fault = rng.choice(REPLICA_FAULTS)
         self.coverage[fault.__name__.strip("_").replace("_", " ")] += 1
-        if mend := fault(self, replica):
-            self.loop.in_the_world(rng.choice((0.1, 2.0, 15.0)) * rng.random(), mend)
+        if repair := fault(self, replica):
+            self.loop.in_the_world(rng.choice((0.1, 2.0, 15.0)) * rng.random(), repair)
 
     def _restart_a_replica(self, replica: Replica):
         replica.kill()
@@ -147,10 +149,10 @@ class WorldWithReplicas(World):
         self.fleet.cut_off |= names
         return partial(self.fleet.cut_off.difference_update, names)
 
-    # -- what has to be true
+    # -- invariants
 
-    def _take_turns(self) -> None:
-        super()._take_turns()
+    def _contend_for_lock(self) -> None:
+        super()._contend_for_lock()
         if not self._count:
             sleep(self._ends_s - self.loop.now_s)
             return
@@ -200,7 +202,7 @@ class WorldWithReplicas(World):
         if replica.applied_index != applied_index:
             return f"is at index {replica.applied_index}"
         if isinstance(told, Replica) and told not in way:
-            # It cannot go beneath a hub that is beneath it, or beneath one that it relies on.
+            # It cannot follow a hub that is below it, or below a replica that it depends on.
             above = [node for node in told.way_up()[:-1] if node.follow == replica.follow]
             return "" if above else f"has not returned to {told.name}"
         return ""

@@ -1,4 +1,4 @@
-"""Workers that write by the product's own client, and what they were told."""
+"""Simulated application processes that use the real client and record their outcomes."""
 
 from __future__ import annotations
 
@@ -30,24 +30,24 @@ KEYS_APART = 1_000_000
 
 
 class Promises:
-    """What all workers together were told; the databases have to agree in the end."""
+    """The outcomes reported to all application processes, which the databases must match."""
 
     def __init__(self) -> None:
         self.version = 0
-        """Of the schema."""
+        """The current schema version."""
         self.written: set[str] = set()
         self.doubtful: dict[str, CommitUncertain] = {}
         self.refused: set[str] = set()
         self.counted = 0
         """Increments that were acknowledged."""
         self.may_count = 0
-        """Others that may have been made."""
+        """Increments whose outcome is uncertain."""
         self.locked: dict[int, Transaction] = {}
-        """Who was told that it has a counter's row; under 0, that it has the write lock."""
+        """The holder of each counter row's lock. Key 0 stands for the write lock."""
 
 
 class Worker:
-    """One process that writes on one machine."""
+    """A simulated application process on one machine."""
 
     def __init__(self, world, machine, number: int) -> None:
         self._world = world
@@ -64,14 +64,14 @@ class Worker:
         self.client.close()
 
     def work(self) -> None:
-        """Do one thing."""
+        """Perform one random operation."""
         plain = self._insert, self._insert, self._count, self._read
         try:
             self._rng.choice(plain + (self.transact,) * 3)()
         except LockedOut:
             self._world.coverage["a write without the lock was sent back"] += 1
-        except ClusterUnavailable as refusal:
-            self._world.on_failed_write(self._machine, refusal)
+        except ClusterUnavailable as error:
+            self._world.on_failed_write(self._machine, error)
             self._world.coverage["a worker was refused"] += 1
         except sqlite3.OperationalError:
             # Its machine has a new disk, and no database yet.
@@ -83,7 +83,7 @@ class Worker:
             report_corruption(self._machine.settings.group_dir("default"))
 
     def write_blindly(self) -> None:
-        """Insert a row, unless the write is sent back."""
+        """Insert a row, and ignore `LockedOut`."""
         with suppress(LockedOut):
             self._insert(may_stage=False)
 
@@ -151,7 +151,7 @@ class Worker:
         return rows[0][0] if rows else 0
 
     def _count(self) -> None:
-        """Add one to what is read: of two that read the same, one must fail."""
+        """Read and increment the counter. If two writers read the same value, one must fail."""
         promises = self._world.promises
         value = self._value()
         sleep(self._rng.choice((0, 0.001, 0.05)))
@@ -172,12 +172,12 @@ class Worker:
             self._world.coverage["a conflict"] += 1
 
     def _read(self) -> None:
-        """What is read after a refresh shows all that was acknowledged before."""
+        """Check that a consistent read sees all previously acknowledged increments."""
         before = self._world.promises.counted
         cuts = self._machine.power_cuts
         self.client.refresh(timeout_s=PATIENCE_S)
         value = self._value()
-        # A power cut ends workers, too.
+        # A power cut also kills application processes.
         if value < before and cuts == self._machine.power_cuts:
             raise Violation(f"a fresh read gives {value}, {before} were acknowledged before")
         self._world.coverage["a fresh read"] += 1

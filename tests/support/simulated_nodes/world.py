@@ -1,4 +1,4 @@
-"""A cluster, its workers and its faults, from one seed; and what has to be true of it."""
+"""A cluster with a random workload and random faults from one seed, and its invariants."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ from tests.support.simulated_nodes.workers import Promises, Worker
 FORMING_S = 60.0
 NODES_MAX = 9
 GENTLE = 0.1
-"""Of the seeds."""
+"""The share of seeds whose only faults are membership changes."""
 CALM_S = 120.0
-"""So long after the last fault all must be well."""
+"""The time that the cluster has to recover after the last fault."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What a seed draws."""
+    """The parameters of one run."""
 
     nodes: int
     workers: int
@@ -54,9 +54,9 @@ class Plan:
     loss: float
     stall: float
     rate: float
-    """Writes a second of each worker."""
+    """Operations per second of each application process."""
     fault_s: float
-    """Between two faults, on average."""
+    """The average time between faults."""
     duration_s: float
     wakes_s: float
     """How long a thread takes to begin, on average: the scheduler's and the disk's time."""
@@ -80,11 +80,11 @@ class Plan:
 
 
 class Failed(AssertionError):
-    """A seed under which a promise is broken."""
+    """A seed violated an invariant."""
 
 
 class World(Cluster):
-    """A cluster whose script a seed draws."""
+    """A cluster whose workload and faults are generated from a seed."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(0, seed=seed, verify_hours=COMPARE_S / 3600, auto_resync=True)
@@ -93,15 +93,15 @@ class World(Cluster):
         self.network.latency_s, self.network.lossy = plan.latency_s, True
         self.network.loss, self.network.stall = plan.loss, plan.stall
         self.rng = self.rng_of("faults")
-        # A seed with few kinds gets deeper into each than one with all.
+        # A few kinds of fault per seed exercise each kind more deeply than all at once.
         self.faults = self.rng.sample(FAULTS, self.rng.randint(1, len(FAULTS)))
         self.is_gentle = self.rng.random() < GENTLE
-        """Machines come and go, and nothing else happens: no write may fail."""
+        """Whether machines only join and leave, so that no write may fail."""
         if self.is_gentle:
             self.faults = [World._add_a_machine, World._remove_a_machine]
             self.network.lossy = False
         self.is_undisturbed = self.is_gentle
-        """While this holds, no write may fail, no lock may be lost, and no holder may meet a conflict."""
+        """While true, no write may fail, and no lock holder may lose the lock or conflict."""
         self.has_slow_entries = seed % 8 == 3 and not self.is_gentle
         self.has_stuck_entries = seed % 7 in {0, 5} and not (
             self.is_gentle or self.has_slow_entries
@@ -119,12 +119,12 @@ class World(Cluster):
         self.promises = None
         self.is_quiet = False
         self.applied: dict[int, tuple] = {}
-        """What the first node to apply an entry made of it, by index."""
+        """The first proposal id and apply result seen for each index."""
 
     # -- a run
 
     def run(self) -> None:
-        """Raises `Failed`."""
+        """Run the simulation, and raise `Failed` if an invariant is violated."""
         watched = {
             (compaction, "LOG_COMPACT_BYTES"): 100_000,
             (compaction, "LOG_HELD_UP_BYTES"): 200_000,
@@ -158,7 +158,7 @@ class World(Cluster):
         self.machines = [self.add(name, nodes=nodes) for name in nodes]
         self.next_number = plan.nodes + 1
         self.leaving: set[str] = set()
-        """Machines that were told to, and may not know."""
+        """Machines whose removal has been proposed, but which have not exited yet."""
         self.ended = 0
         self._in_a_thread(self._form, FORMING_S)
         threads = [Thread(target=self._work, args=(number,)) for number in range(plan.workers)]
@@ -173,7 +173,7 @@ class World(Cluster):
         self._started = threads
         self._in_a_thread(self._disturb, plan.duration_s + 60)
         self._in_a_thread(self._calm_down, 2 * CALM_S)
-        self._in_a_thread(self._take_turns, CALM_S)
+        self._in_a_thread(self._contend_for_lock, CALM_S)
         self._check()
 
     def _in_a_thread(self, work, timeout_s: float) -> None:
@@ -193,7 +193,7 @@ class World(Cluster):
     def _form(self) -> None:
         for machine in self.machines:
             machine.start()
-        # It waits for its raftnode as any worker does.
+        # It waits for its raftnode like any application process.
         worker = Worker(self, self.machines[0], 0)
         pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
         for sql in (
@@ -286,7 +286,7 @@ class World(Cluster):
         self._cut({(machine.name, self.rng.choice(self.machines).name)})
 
     def _lose_the_disk(self, machine: Machine) -> None:
-        """Its raftnode joins anew, under the same name."""
+        """Wipe the disk, so that the raftnode joins again under the same name."""
         if len(self.machines) > 2 and self.are_settled():
             self.coverage["a machine lost its disk"] += 1
             machine.kill()
@@ -308,7 +308,7 @@ class World(Cluster):
             self.machines[-1].start()
 
     def _remove_a_machine(self, machine: Machine) -> None:
-        # Of two that differ, only an operator can tell which is right.
+        # If two nodes have diverged, only an operator can decide which is correct.
         fewest = 3 if self.coverage[files.BY_HAND] else 1
         if len(self.machines) <= fewest or not self.are_settled():
             return
@@ -323,8 +323,8 @@ class World(Cluster):
         worker.client.close()
 
     def are_settled(self) -> bool:
-        """Whether every machine is a member like any other: another change can be made."""
-        if not self._is_level() or self.leaving or self.is_damaged:
+        """Return whether all machines are healthy voters in sync, so another change can start."""
+        if not self._is_in_sync() or self.leaving or self.is_damaged:
             return False
         status = self.machines[0].status()
         names = sorted(row["id"] for row in status["members"])
@@ -343,7 +343,7 @@ class World(Cluster):
         self.loop.in_the_world(self.rng.choice((0.01, 0.3, 1.0, 4.0)) * self.rng.random(), what)
 
     def on_end(self, machine: Machine) -> None:
-        """A raftnode has ended by itself or in good order; its supervisor starts it again."""
+        """Check why a raftnode has exited, and restart it unless it was removed."""
         why = machine.failure
         if machine.is_stray:
             self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
@@ -361,10 +361,10 @@ class World(Cluster):
         self.machines.remove(machine)
         self.leaving.discard(machine.name)
 
-    # -- what has to be true
+    # -- invariants
 
     def on_applied(self, group, batch) -> None:
-        """Every node makes the same of every entry."""
+        """Check that every node gets the same apply result for every entry."""
         self.promises.version = max(self.promises.version, batch.schema_version)
         for other in (each.group().state for each in self.machines if each.serves):
             if other.node_id == group.state.leader and other.commit_index < batch.last_index:
@@ -380,13 +380,13 @@ class World(Cluster):
                 )
 
     def on_leader(self, group) -> None:
-        """One leader a term."""
+        """Check that each term has at most one leader."""
         leader, term = group.state.leader, group.state.term
         if leader and self.leaders.setdefault(term, leader) != leader:
             raise Violation(f"{leader} leads in term {term}, and {self.leaders}")
 
     def on_failed_write(self, machine: Machine, error: Exception) -> None:
-        """Only a machine that is no member any more may fail its workers, or one that is disturbed."""
+        """Allow a write to fail only during faults, or on a machine that is being removed."""
         if self.must_serve(machine):
             raise Violation(f"a write failed on {machine.name}: {error}")
 
@@ -396,7 +396,7 @@ class World(Cluster):
     def _calm_down(self) -> None:
         self.is_quiet = True
         self.network.lossy = False
-        sleep(5)  # All that was to be mended is.
+        sleep(5)  # Wait for the scheduled repairs.
         self.network.cut.clear()
         for machine in self.machines:
             machine.disk.operations = 1 << 60
@@ -408,13 +408,13 @@ class World(Cluster):
             if made is not None:
                 (self.promises.written if made else self.promises.refused).add(text)
         if self.coverage[files.BY_HAND]:
-            # The node may have been stopped before it noticed: then the next comparison tells.
+            # If the node stopped before detecting the write, the next comparison detects it.
             sleep(COMPARE_S)
-        while not self._is_level():
+        while not self._is_in_sync():
             sleep(0.1)
 
-    def _take_turns(self) -> None:
-        """After the faults a worker of every machine gets the lock again, while the others ask for it too."""
+    def _contend_for_lock(self) -> None:
+        """Check that after the faults, every machine gets the write lock under contention."""
 
         def work(worker: Worker) -> None:
             for _ in range(3):
@@ -422,7 +422,7 @@ class World(Cluster):
                 worker.work()
             worker.client.close()
 
-        sleep(SILENCE_TIMEOUT_S + 1)  # The locks of dead processes end.
+        sleep(SILENCE_TIMEOUT_S + 1)  # Let the locks of dead processes expire.
         self.is_undisturbed = True
         workers = [Worker(self, machine, 100 + at) for at, machine in enumerate(self.machines)]
         threads = [Thread(target=work, args=(worker,)) for worker in workers]
@@ -432,10 +432,10 @@ class World(Cluster):
             thread.join()
         if self.has_slow_entries:
             slow_entries.without_faults(self)
-        while not self._is_level() or any(m.status()["turns"]["waiting"] for m in self.machines):
+        while not self._is_in_sync() or any(m.status()["turns"]["waiting"] for m in self.machines):
             sleep(0.1)
 
-    def _is_level(self) -> bool:
+    def _is_in_sync(self) -> bool:
         statuses = [machine.status() for machine in self.machines if machine.serves]
         indexes = {s["applied_index"] for s in statuses} | {s["last_index"] for s in statuses}
         ready = all(status["ready"] and not status["suspect"] for status in statuses)
@@ -493,7 +493,7 @@ FAULTS = (
 
 
 def _watching(watch, name: str):
-    """A method of a group that tells `watch` first."""
+    """Wrap a `Group` method so that it calls `watch` first."""
     method = getattr(Group, name)
 
     def called(self, *arguments) -> None:
@@ -505,5 +505,5 @@ def _watching(watch, name: str):
 
 
 def quiet() -> None:
-    """Nodes say much while they are disturbed."""
+    """Silence the nodes' logging, which is verbose during faults."""
     logging.getLogger("raftdjango").setLevel(logging.CRITICAL + 1)

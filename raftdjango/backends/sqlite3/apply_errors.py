@@ -38,7 +38,8 @@ _ERROR_NAME_SUFFIXES = {
 def raise_apply_error(outcome: Outcome, *, no_intervening_writes: bool = False) -> None:
     """Raise the exception that corresponds to the apply result, unless the entry succeeded.
 
-    Set `no_intervening_writes` if the entry is only valid on the snapshot that it was created from.
+    Set `no_intervening_writes` if the entry is only valid on the snapshot that the transaction
+    read.
     """
     result = outcome.apply_result
     kind = result.kind
@@ -70,8 +71,8 @@ def raise_apply_error(outcome: Outcome, *, no_intervening_writes: bool = False) 
 def integrity_error(message: str) -> IntegrityError:
     """Return an `IntegrityError` whose `__cause__` is a `sqlite3` exception, as Django documents.
 
-    The message does not distinguish a primary key from other unique columns, so both are reported
-    as SQLITE_CONSTRAINT_UNIQUE.
+    SQLite's error message does not distinguish a primary key from other unique columns, so both are
+    reported as SQLITE_CONSTRAINT_UNIQUE.
     """
     error = IntegrityError(message)
     cause = sqlite3.IntegrityError(message)

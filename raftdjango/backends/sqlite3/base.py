@@ -121,7 +121,7 @@ class ReplicatedDatabaseWrapperMixin:
             raise
 
     def _connect(self, conn_params: dict[str, Any]) -> LockedConnection:
-        """Connect, skipping the PRAGMAs in `init_command` because the guard must check them."""
+        """Connect without running the `init_command` PRAGMAs, which the guard must check first."""
         forking.check_can_open(conn_params["database"])
         commands = self.init_commands
         pragmas = self._init_pragmas()
@@ -164,7 +164,7 @@ class ReplicatedDatabaseWrapperMixin:
             self.database_file.raise_if_lost()
             connection = self._connect(self.get_connection_params())
             connection.execute("PRAGMA query_only = ON")
-            # No transaction is ever opened on this guard, so it rejects every write.
+            # This connection never opens a transaction, so the guard rejects every write.
             connection.install_guard(Guard({}, connection.lock))
             for pragma in self._init_pragmas():
                 connection.execute(pragma)
@@ -214,13 +214,13 @@ class ReplicatedDatabaseWrapperMixin:
         if not self._may_reuse or reusable is None:
             super()._close()  # type: ignore[misc]
             return
-        # This frees the connection proxy, unless the application or a cursor still refers to it.
+        # Drop the reference so that the proxy is freed, unless other objects still refer to it.
         self.connection = None
         with self.wrap_database_errors:
             idle_connections.checkin(self.alias, reusable)  # type: ignore[attr-defined]
 
     def after_fork(self: Any) -> None:
-        """Close inherited connections in a forked child, which discards any open transaction."""
+        """In a forked child, close the inherited connections and discard any open transaction."""
         connection = self.connection
         self.connection = None
         self._reusable = None
@@ -258,7 +258,7 @@ class ReplicatedDatabaseWrapperMixin:
     def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:  # noqa: FBT001
         """Allow the BEGIN statement that Django executes from this method for `atomic()`.
 
-        The backend intercepts the statement instead of overriding the method that executes it,
+        The backend intercepts BEGIN instead of overriding `_start_transaction_under_autocommit()`,
         because some projects monkey-patch that method.
         """
         django = self.replication.django
@@ -286,7 +286,7 @@ class ReplicatedDatabaseWrapperMixin:
         This is False for an aborted transaction, unless the application has called
         `set_rollback(True)`. Django then tries to commit the block, which raises the error again.
         If the block were rolled back silently, code that had caught the conflict would wrongly
-        assume that it had been committed.
+        assume that the transaction had been committed.
         """
         return self._needs_rollback and (
             self._rollback_requested or not self.replication.is_aborted

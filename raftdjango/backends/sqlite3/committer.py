@@ -43,7 +43,7 @@ ATTEMPTS_MAX = 50
 """Maximum number of commit attempts for a transaction that keeps losing the write lock."""
 _FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
 _REJECTED_PREFIX = "Nothing was written"
-"""Prefix of the apply result of an entry that all nodes rejected. The write must not be retried.
+"""Message prefix for an entry that all nodes rejected. Such a write must not be retried.
 
 Do not reword this prefix: it is stored in the log, and older releases also match on it.
 """
@@ -121,7 +121,7 @@ class Committer:
         return True
 
     def schema_version(self) -> int:
-        """Refresh the cached table specs, and return the schema version that they describe."""
+        """Refresh the cached table specs, and return the corresponding schema version."""
         return self.local.capture.sync_schema_version(self.local.snapshot().schema_version)
 
     def _propose_blind(self, write_set: WriteSet, operation: Operation) -> Outcome | None:
@@ -149,13 +149,14 @@ class Committer:
     # -- Transactions -----------------------------------------------------------------------------
 
     def begins_implicit_block(self) -> bool:
-        """Return whether the next statement is the first of a `delete()` or `bulk_create()`."""
+        """Return whether the next statement starts a `delete()` or `bulk_create()` transaction."""
         return self.django.in_implicit_block() and not self.executor.progress.history.count
 
     def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
         """Execute a statement in a transaction.
 
-        A large `delete()` becomes a blind write, so its rows are only counted at this point.
+        A large `delete()` is deferred as a blind write, and this method only counts the matching
+        rows.
         """
         executor = self.executor
         parsed = statement.parsed

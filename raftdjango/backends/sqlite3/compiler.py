@@ -83,7 +83,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
     connection: Any
     query: Any
     _key_field: Any = None
-    """The auto field whose values SQLite generates. It is appended to the query's fields."""
+    """The auto field that is appended to the query's fields. SQLite generates its values."""
     _precompiled_sql: Any = None
     key_positions: Sequence[int] = ()
     """The positions of the primary key parameters in the most recently compiled statement."""

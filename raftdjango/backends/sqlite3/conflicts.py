@@ -41,7 +41,7 @@ OUTAGE_ADVICE = (
 def add_advice(
     conflict: TransactionConflict, mode: Mode, log_index: int, *, had_outage: bool
 ) -> None:
-    """Extend a replay conflict with the reason why the transaction did not hold the write lock."""
+    """Append to the conflict's message why the transaction did not hold the write lock."""
     if had_outage:
         advice = OUTAGE_ADVICE
     elif mode.name == IMMEDIATE:
@@ -104,18 +104,18 @@ def write_changed(original: StatementResult, replayed: StatementResult) -> Trans
 def key_taken(table: str) -> TransactionConflict:
     """Return the conflict for an auto-increment primary key that two transactions have used."""
     return TransactionConflict(
-        f"Another transaction used a primary key of {row_name(table, ())} that had already been "
-        "assigned to a new row in this transaction.",
+        f"A primary key that was assigned to a new {row_name(table, ())} row in this transaction "
+        "has since been used by another transaction.",
         table=table,
     )
 
 
 def held_too_long(limit_s: float) -> TransactionConflict:
-    """Return the conflict for a transaction that cannot make progress before it has to yield."""
+    """Return the conflict for a statement that cannot finish within the lock's time limit."""
     return TransactionConflict(
         f"This transaction needs to hold the write lock for more than {limit_s:g} s while other "
-        "transactions are waiting. Nothing was written. Split it into smaller transactions, or run "
-        'it inside raftdjango.transaction.transaction_mode("IMMEDIATE").'
+        "transactions are waiting. Nothing was written. Split the work into smaller "
+        'transactions, or use raftdjango.transaction.transaction_mode("IMMEDIATE").'
     )
 
 
@@ -131,14 +131,14 @@ def packing_failed(error: BaseException) -> TransactionConflict:
     """Return the conflict for a transaction that failed while its journal was being packed."""
     conflict = TransactionConflict(
         f"The entire transaction was rolled back after an error in a large write ({error!r}). "
-        "It cannot execute any more statements. Nothing was written."
+        "The transaction cannot execute any more statements. Nothing was written."
     )
     conflict.__cause__ = error
     return conflict
 
 
 def rolled_back(error: sqlite3.Error | MemoryError) -> TransactionConflict:
-    """Return the conflict for a rollback by SQLite itself, such as for ON CONFLICT ROLLBACK."""
+    """Return the conflict for an automatic rollback, such as that of ON CONFLICT ROLLBACK."""
     reason = str(error) or "out of memory"
     conflict = TransactionConflict(
         f"SQLite rolled back the entire transaction after an error ({reason}). "

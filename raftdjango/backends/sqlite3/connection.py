@@ -42,7 +42,8 @@ STEPS_BETWEEN_CHECKS = 100_000
 """Number of SQLite instructions between calls to the `abort_if` callback, which needs the GIL."""
 
 _USE_DJANGO_TRANSACTIONS = (
-    "The sqlite3 module's transaction control is not supported. Use django.db.transaction instead."
+    "The sqlite3 module's transaction control is not supported on a replicated database. Use "
+    "django.db.transaction instead."
 )
 
 
@@ -79,7 +80,7 @@ class LockedConnection(sqlite3.Connection):
         self.registered_names: set[str] = set()
         """The lowercase names of all functions and collations registered from Python."""
         self._application_names: set[str] = set()
-        """The names registered by the application itself, which the applier does not have."""
+        """The functions and collations that the application defines. The applier lacks these."""
         self.may_have_spilled = False
         """Whether the open transaction may have written pages to SQLite's write-ahead log."""
         self._extensions_enabled = False
@@ -87,7 +88,7 @@ class LockedConnection(sqlite3.Connection):
         self._progress_handler: tuple[Callable[[], Any], int] | None = None
         self._should_abort: Callable[[], Any] | None = None
         self._plain_depth = 0
-        # This option could make `rollback()` do nothing, or make it begin a new transaction.
+        # With `autocommit` set, `rollback()` could do nothing or begin a new transaction.
         kwargs.pop("autocommit", None)
         super().__init__(*args, **kwargs)
 
@@ -194,7 +195,10 @@ class LockedConnection(sqlite3.Connection):
                 continue
             reason = self.local_function_reason(schema_object.sql or "")
             if reason is not None:
-                _reject(f'The definition of "{schema_object.name}" is not supported. {reason}')
+                raise NotReplicable(
+                    f'The {schema_object.type} "{schema_object.name}" cannot be replicated. '
+                    f"{reason}"
+                )
 
     def overrides(self, names: frozenset[str]) -> bool:
         """Return whether any of these built-in functions or collations may have been overridden."""
@@ -246,21 +250,21 @@ class LockedConnection(sqlite3.Connection):
         super().set_authorizer(guard)
 
     def reject_write(self, sql: Any) -> None:
-        """Reject a write on a raw `sqlite3` cursor, since it would be missing from a replay."""
+        """Reject writes on raw `sqlite3` cursors, because such writes cannot be replayed."""
         guard = self.guard
         if guard is None or guard.expects_changes or not isinstance(sql, str):
             return
         if classify(sql) is Kind.WRITE:
-            _reject(
-                "Rows cannot be modified through a raw sqlite3 cursor. "
+            raise NotReplicable(
+                "A replicated database cannot be modified through a raw sqlite3 cursor. "
                 "Use django.db.connection.cursor() instead."
             )
 
     def set_authorizer(self, *args: Any, **kwargs: Any) -> Never:
         """Raise `NotReplicable`, because SQLite's only authorizer is reserved for the guard."""
-        _reject(
-            "Calling set_authorizer() would replace the authorizer that prevents writes from "
-            "bypassing replication."
+        raise NotReplicable(
+            "set_authorizer() is not supported on a replicated database, because raftdjango needs "
+            "its own authorizer to prevent writes from bypassing replication."
         )
 
     def blobopen(
@@ -273,10 +277,10 @@ class LockedConnection(sqlite3.Connection):
         readonly: bool = False,
         name: str = "main",
     ) -> sqlite3.Blob:
-        """Open a blob, which must be read-only because blob writes skip triggers and the guard."""
+        """Open a read-only blob. Blob writes would bypass both the triggers and the guard."""
         if not readonly:
-            _reject(
-                f'Writing through blobopen() would change "{table}" on this machine only. '
+            raise NotReplicable(
+                f'Writes to the table "{table}" through blobopen() cannot be replicated. '
                 "Use UPDATE to write the value, or pass readonly=True to read it."
             )
         with self.lock:
@@ -284,12 +288,15 @@ class LockedConnection(sqlite3.Connection):
 
     def deserialize(self, *args: Any, **kwargs: Any) -> Never:
         """Raise `NotReplicable`, because the connection would switch to an in-memory database."""
-        _reject("Calling deserialize() would detach this connection from the replicated database.")
+        raise NotReplicable(
+            "deserialize() is not supported, because it would detach this connection from the "
+            "replicated database."
+        )
 
     def setlimit(self, category: int, limit: int, /) -> int:
         """Set any SQLite limit except the trigger depth, which change capture controls."""
         if category == sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH:
-            _reject(
+            raise NotReplicable(
                 "The trigger depth limit cannot be changed, because raftdjango uses it to prevent "
                 "writes outside of transactions."
             )
@@ -298,7 +305,7 @@ class LockedConnection(sqlite3.Connection):
     def setconfig(self, op: int, enable: bool = True, /) -> None:  # noqa: FBT001, FBT002
         """Set an option that does not affect triggers, keys or the schema (Python 3.12+)."""
         if op not in _SAFE_CONFIG_OPTIONS:
-            _reject(
+            raise NotReplicable(
                 "Options that replication depends on cannot be changed with setconfig(). To "
                 "disable foreign key checks, use connection.disable_constraint_checking()."
             )
@@ -312,7 +319,7 @@ class LockedConnection(sqlite3.Connection):
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
         if level is not None:
-            _reject(_USE_DJANGO_TRANSACTIONS)
+            raise NotReplicable(_USE_DJANGO_TRANSACTIONS)
         if not self.in_transaction:  # Setting the attribute would commit an open transaction.
             _ISOLATION_LEVEL.__set__(self, None)
 
@@ -324,11 +331,7 @@ class LockedConnection(sqlite3.Connection):
     @autocommit.setter
     def autocommit(self, value: int) -> None:
         if value != _LEGACY_TRANSACTION_CONTROL:
-            _reject(_USE_DJANGO_TRANSACTIONS)
-
-
-def _reject(reason: str) -> Never:
-    raise NotReplicable(f"Not replicable: {reason}")
+            raise NotReplicable(_USE_DJANGO_TRANSACTIONS)
 
 
 class LockedCursor(sqlite3.Cursor):

@@ -31,11 +31,12 @@ PAUSE_S_MIN = 0.002
 PAUSE_S_MAX = 0.1
 
 _sync_points: dict[str, tuple[float, int]] = {}
-"""The latest sync point of each database file: a time, and an index that covers all prior commits.
+"""The latest sync point of each database file, as a (time, log index) pair.
 
-All connections in the process share these values, so `bounded()` contacts the leader only once per
-staleness period. The file may have been lost and rebuilt since the sync point, so a reader must
-still check that the file has reached the index.
+The log up to that index contains everything committed before that time. All connections in the
+process share these values, so `bounded()` contacts the leader only once per staleness period. The
+file may have been lost and rebuilt since the sync point, so a reader must still check that the file
+has reached the index.
 """
 _NEVER_SYNCED = -math.inf, 0
 
@@ -180,7 +181,7 @@ class ConsistencyTracker:
             self._raise_file_replaced(nothing_written=True)
 
     def _raise_file_replaced(self, *, nothing_written: bool = False) -> Never:
-        """Raise an error for an open transaction or cursor, which cannot switch to the new file."""
+        """Raise an error, because an open transaction or cursor cannot switch to the new file."""
         self._django.wrapper.close_at = 0.0  # Make Django close the connection after the request.
         alias = self._django.alias
         sentences = [

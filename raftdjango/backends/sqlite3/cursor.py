@@ -29,7 +29,7 @@ BATCH_ROWS = 10_000
 
 
 class BlindResult(NamedTuple):
-    """The values that a cursor reports for a blind write, which it has not executed itself."""
+    """The values that a cursor reports for a blind write in place of a local result."""
 
     changed_rows: int
     key: int | None = None
@@ -113,7 +113,7 @@ class ReplicatedCursor(SQLiteCursorWrapper):
 
     @property
     def rowcount(self) -> int:
-        """The number of changed rows. Once it has been read, a replay must reproduce it."""
+        """The changed row count. If the application reads this value, a replay must match it."""
         result = self.recorded_result
         if result is None or result.error:
             return self._count_and_key()[0]
@@ -122,7 +122,7 @@ class ReplicatedCursor(SQLiteCursorWrapper):
 
     @property
     def lastrowid(self) -> int | None:
-        """The last inserted rowid. Once it has been read, a replay must reproduce it."""
+        """The last inserted rowid. If the application reads this value, a replay must match it."""
         result = self.recorded_result
         if result is None or result.error:
             return self._count_and_key()[1]
@@ -131,7 +131,7 @@ class ReplicatedCursor(SQLiteCursorWrapper):
 
     @property
     def description(self) -> Any:
-        """The DB-API description of the result columns, which is emulated for blind writes."""
+        """The DB-API description of the result columns. For blind writes, it is emulated."""
         if self._blind_result is None:
             return super().description
         names = self._blind_result.names
@@ -152,8 +152,8 @@ class ReplicatedCursor(SQLiteCursorWrapper):
     def executescript(self, *args: Any) -> Any:
         """Raise `NotReplicable`, because `sqlite3` commits before it runs a script."""
         raise NotReplicable(
-            "Not replicable: Calling executescript() would commit on this machine only. "
-            "Execute the statements one at a time."
+            "executescript() is not supported on a replicated database, because it would commit "
+            "on this machine only. Execute the statements one at a time."
         )
 
     def run(self, query: str, params: Any, *, many: bool) -> None:

@@ -42,7 +42,7 @@ INDEX_MISMATCH = (
 
 
 class DatabaseFile:
-    """Tracks which file a connection has open. It must be created before the connection."""
+    """Tracks which file a connection has open. Create this object before connecting."""
 
     def __init__(self, path: str) -> None:
         """Raise `ClusterUnavailable` if the file has been lost and not yet replaced."""
@@ -59,9 +59,9 @@ class DatabaseFile:
         if is_nearly_empty(self._path) and has_lost_data(get_settings().data_dir, Path(self._path)):
             if is_replica(get_settings().data_dir):
                 raise ClusterUnavailable(
-                    f"The database file {self._path} has no data until this replica has downloaded "
-                    "a snapshot from its source. To check the progress, run manage.py raftctl "
-                    "status."
+                    f"The database file {self._path} is empty because this replica has not yet "
+                    "downloaded a snapshot from its source. To check the progress, run manage.py "
+                    "raftctl status."
                 )
             raise ClusterUnavailable(
                 f"The database file {self._path} was lost or corrupted, and the raftnode on this "
@@ -72,7 +72,7 @@ class DatabaseFile:
     def pin(self, connection: sqlite3.Connection) -> None:
         """Force a new connection to open the `-wal` file immediately.
 
-        If SQLite opened it lazily, the path might by then belong to a replacement database.
+        If SQLite opened the file lazily, the database might have been replaced in the meantime.
         """
         if not self.is_current():
             self.raise_if_lost()

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class DjangoState:
-    """The backend's view of a Django `DatabaseWrapper`. It persists across reconnections."""
+    """The backend's view of a Django `DatabaseWrapper`. This object survives reconnections."""
 
     def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
         # A weak reference avoids a cycle, so the wrapper is freed as soon as its thread exits.
@@ -43,7 +43,7 @@ class DjangoState:
         return str(self.wrapper.settings_dict["NAME"])
 
     def in_implicit_block(self) -> bool:
-        """Return whether the only open block is of the kind `delete()` and `bulk_create()` use."""
+        """Return whether the only open block is an `atomic(savepoint=False)`, as in `delete()`."""
         blocks = self.wrapper.atomic_blocks
         return len(blocks) == 1 and self.wrapper.commit_on_exit and not blocks[0].savepoint
 

@@ -60,13 +60,13 @@ class Progress:
     is_caught_up: bool = False
     """Whether the local transaction has executed the whole history. See `Executor.catch_up`."""
     blind_plan: BlindPlan | None = None
-    """The plan of a blind write that is the transaction's only statement. A replay clears it."""
+    """The pending blind write, if it is the transaction's only statement. Cleared on replay."""
     autocommit_statement: UserStatement | None = None
-    """The only statement of an autocommit transaction. Its result is returned after the commit."""
+    """The single statement of an autocommit transaction, whose result is returned after commit."""
     error_after_commit: sqlite3.Error | None = None
-    """An error from the autocommit statement, to raise after committing its partial changes."""
+    """The autocommit statement's error, which is raised after any partial changes are committed."""
     is_ending: bool = False
-    """Whether a commit or rollback has begun. If it is interrupted, no commit may follow."""
+    """Whether a commit or rollback has begun. Once set, no new commit may be started."""
     had_outage: bool = False
     """Whether the transaction ran without the write lock because of a leader or raftnode outage."""
     was_sent_in_chunks: bool = False
@@ -85,7 +85,7 @@ class Executor:
         self.planner = Planner(local, proposer)
         self.packer = Packer(local.capture, lambda: proposer.client)
         self.aborted: ReplicationError | None = None
-        """The error that aborted the transaction. Every statement raises it until the rollback."""
+        """The error that aborted the transaction. Statements re-raise this error until rollback."""
         self.rejects_writes = False
         """True while locking, replaying or committing, to stop signal handlers from writing."""
         self.start(Mode())
@@ -112,16 +112,16 @@ class Executor:
             journal_start = self.local.capture.length() if locked_tables else 0
             if not self._try_perform(statement):
                 continue
-            # If the statement changed rows that another transaction has locked, wait for them and
-            # execute it again before the application sees the row count. To avoid starvation, a
-            # statement waits only once.
+            # If the statement changed rows that another transaction has locked, wait for those
+            # locks and re-execute the statement before the application sees the row count. To avoid
+            # starvation, a statement waits only once.
             if self._lock_changed_rows(journal_start, locked_tables):
                 break
             has_waited = True
         self.record(statement)
 
     def _defer_savepoint(self, statement: UserStatement) -> bool:
-        """Leave a savepoint statement to the pending replay, which avoids acquiring a lock now.
+        """Defer a savepoint statement until the pending replay, to avoid acquiring a lock now.
 
         Return False if no replay is pending or if the savepoint is unknown.
         """
@@ -154,7 +154,7 @@ class Executor:
         return True
 
     def _lock_changed_rows(self, journal_start: int, tables: frozenset[str]) -> bool:
-        """Lock the rows that a statement changed. Return False if it must be executed again."""
+        """Lock the changed rows. Return False if the statement must be executed again."""
         if not tables:
             return True
         rows = changed_rows(self.local.capture, journal_start, tables)
@@ -276,7 +276,7 @@ class Executor:
         hold = self.lock.hold
         if hold and not hold.has_progressed:
             limit_s = hold.limits.total_s
-            # If one full turn was not enough to finish a statement, retrying would not help.
+            # The statement did not finish within the full time limit, so a retry would not help.
             if time.monotonic() - hold.granted_at >= limit_s:
                 self.lock.report_event(LockEvent.CONFLICT_TOO_LONG)
                 self._abort(conflicts.held_too_long(limit_s))
@@ -308,7 +308,7 @@ class Executor:
     # -- The local transaction and replay ---------------------------------------------------------
 
     def close_local(self) -> None:
-        """Roll back the local transaction. A replay can restore its state later."""
+        """Roll back the local transaction. A later replay can restore the transaction's state."""
         progress = self.progress
         history = progress.history
         state = self.local.state

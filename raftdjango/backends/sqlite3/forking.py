@@ -1,12 +1,12 @@
 """Ensures that a forked child, such as a gunicorn or Celery worker, opens its own connections.
 
 The child inherits the parent's socket to the raftnode, as well as SQLite's in-memory record of the
-parent's file locks. It therefore closes every inherited connection, which makes SQLite start a new
-record and does not affect the parent's locks. This is safe even during a transaction, because
+parent's file locks. The child therefore closes every inherited connection, so that SQLite discards
+that record. The parent's locks are not affected. This is safe even during a transaction, because
 uncommitted pages stay in memory (see `PRAGMA cache_spill`).
 
-A connection cannot be closed if another thread was using it at the time of the fork, or if it is
-running a migration that may have spilled pages to disk. In those cases, the child cannot open that
+A connection cannot be closed if another thread was using it at the time of the fork, or if a
+running migration may have spilled dirty pages to disk. In those cases, the child cannot open that
 database file at all.
 """
 
@@ -43,9 +43,9 @@ def register(owner: ConnectionOwner) -> None:
 
 def close_inherited(connection: LockedConnection, path: str, *cursors: sqlite3.Cursor) -> None:
     """Close the child's copy of a connection that the parent is still using, if that is safe."""
-    # Rolling back spilled pages would remove them from the WAL index, which the parent shares. And
-    # if a thread held the lock at the time of the fork, the lock will never be released, because
-    # that thread does not exist in the child.
+    # Rolling back spilled pages would remove them from the WAL index, which the parent shares.
+    # Also, if a thread held the lock at the time of the fork, the lock will never be released,
+    # because that thread does not exist in the child.
     if connection.may_have_spilled or not connection.lock.acquire(blocking=False):
         _unclosed_connections.setdefault(path, []).append(connection)
         return

@@ -1,4 +1,4 @@
-"""Records a transaction's statements and results, so that it can be replayed without its code."""
+"""Records a transaction's statements and results, for replay without rerunning application code."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 STEPS_MAX = 200_000
 """Maximum number of statements that a history stores."""
 BYTES_MAX = 256 * 1024 * 1024
-"""Approximate memory limit of a history, raised to 4 * `TRANSACTION_BYTES_MAX` if that is more."""
+"""Approximate memory limit of a history. 4 * `TRANSACTION_BYTES_MAX` is used instead if larger."""
 STEP_BYTES = 600
 """Approximate memory usage of one step, excluding its SQL and parameters."""
 UNCOMPACTED_STEPS = 16
@@ -28,7 +28,7 @@ UNCOMPACTED_STEPS = 16
 SHARED_BYTES_MIN = 1_000
 """Minimum size of a parameter to deduplicate. This helps when a row is saved repeatedly."""
 STEPS_WITH_ROWS_MAX = 10_000
-"""Maximum number of steps that keep their result rows. Later conflicts cannot identify a row."""
+"""Maximum number of steps that keep their result rows for use in conflict messages."""
 WRAPPER_STEPS_MAX = 16
 """Number of recent steps to search, since cursor wrappers may execute extra statements."""
 KEPT_BYTES_MAX = 1_000
@@ -36,7 +36,7 @@ KEPT_BYTES_MAX = 1_000
 
 
 class ResultDigest:
-    """A fingerprint of the rows that a query returned, which uses a bounded amount of memory."""
+    """A fingerprint of a query's result. Its memory usage is bounded."""
 
     __slots__ = ("hash", "rows")
 
@@ -52,7 +52,7 @@ class ResultDigest:
                 kept_rows.append(row)
         self.hash = digest.digest()
         self.rows = kept_rows if size <= KEPT_BYTES_MAX else None
-        """The rows of a small result, which allow a conflict to identify the changed row."""
+        """The rows, if the result is small. They are used to name the changed row in a conflict."""
 
 
 @dataclass(slots=True, eq=False)
@@ -69,7 +69,7 @@ class StatementResult:
     """Whether the application has read `lastrowid`."""
 
     def matches(self, replayed: StatementResult) -> bool:
-        """Return whether `replayed` is identical in everything that the application has seen."""
+        """Return whether `replayed` matches all the values that the application has seen."""
         original_hash = None if self.digest is None else self.digest.hash
         replayed_hash = None if replayed.digest is None else replayed.digest.hash
         return (
@@ -114,11 +114,11 @@ class History:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all steps are still stored, which is required to replay them."""
+        """Whether all steps are still stored. A replay requires a complete history."""
         return self.count == len(self.steps)
 
     def add(self, step: HistoryStep) -> None:
-        """Append a step. If the history has become too large, discard all steps and only count."""
+        """Append a step. If the history is too large, discard all steps and keep only the count."""
         should_store = self.is_complete and self.count < STEPS_MAX
         if should_store and self.count >= UNCOMPACTED_STEPS:
             step = self._compact(step)
@@ -145,7 +145,7 @@ class History:
         return HistoryStep(sql, params, step.many, step.as_statement, step.result)
 
     def _intern(self, value: Any, length_min: int = 0) -> Any:
-        """Return an equal string or blob from an earlier step, or else track the value's size."""
+        """Deduplicate a string or blob. If the value is new, add its length to the total size."""
         if type(value) is not str and type(value) is not bytes:
             return value
         if len(value) < length_min:

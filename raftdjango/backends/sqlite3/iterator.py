@@ -2,9 +2,9 @@
 
 Outside a transaction, each iterator streams rows from a dedicated read-only connection, because a
 partially read SELECT keeps its connection on an old snapshot. Inside a transaction, the rows must
-come from that transaction, so the cursor reads all of them and spills them to a temporary file. It
-also does this if the application has registered functions or collations, which a separate
-connection would not have.
+come from that transaction, so the cursor reads all of them and spills them to a temporary file. The
+same approach is used if the application has registered functions or collations, because a separate
+connection would not have them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Preserves the auto-increment primary keys of a transaction that yields the write lock.
 
-SQLite assigns these keys by counting up from the largest key that the table has ever had. After a
+SQLite assigns these keys by counting up from the largest key ever used in the table. After a
 yield, the next lock holder would be assigned the same keys that the yielding transaction has
 already returned to the application. To prevent this, a transaction reserves its keys with a
 `KeyLease` before it yields, and every lock holder skips past all leased keys. A replay then passes
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Operation
 
 LEASE_TIMEOUT_S = 5.0
-"""Timeout for obtaining a key lease. A transaction without a lease only risks a conflict."""
+"""Timeout for a key lease request. Proceeding without a lease is safe but may cause a conflict."""
 _COUNTERS_SQL = "SELECT name, CAST(ifnull(seq, 0) AS INTEGER) FROM main.sqlite_sequence"
 _LEASES_SQL = "SELECT table_name, next_key - 1 FROM main.raftdjango_key"
 
@@ -50,7 +50,7 @@ class Keys:
         self._max_key_at_begin: dict[str, int] = {}
         """The largest key that had been used or leased when the local transaction began."""
         self._counter_at_end: dict[str, int] = {}
-        """The value of SQLite's counter when the local transaction ended, if it used new keys."""
+        """The value of SQLite's counter at the end of the local transaction, if keys were used."""
         self._max_own_key: dict[str, int] = {}
         """The largest key that this transaction has used."""
         self._first_unreserved: dict[str, int] = {}
@@ -112,7 +112,7 @@ class Keys:
     def reserve_ignored(
         self, proposer: Proposer, token: bytes, operations: Sequence[Operation]
     ) -> None:
-        """Before a commit, lease the keys that SQLite consumed for rows that it then ignored.
+        """Before a commit, lease the keys that SQLite allocated to rows that were not inserted.
 
         The entry does not contain those rows, so without a lease the counters on the nodes would be
         lower than with stock SQLite.

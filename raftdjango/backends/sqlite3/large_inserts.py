@@ -50,11 +50,11 @@ if TYPE_CHECKING:
     from raftdjango.entries import Operation, Row
 
 CHUNK_BYTES = 2 * 1024 * 1024
-"""Target size of a chunk. The row that reaches this size is the last row of the chunk."""
+"""Target size of a chunk. A chunk may exceed this size by up to one row."""
 CHUNK_ROWS = 10_000
 """Maximum number of rows in a chunk."""
 CHUNKS_MIN = 3
-"""Minimum number of chunks for staging to be worthwhile, since it writes each row twice."""
+"""Minimum number of chunks that makes staging worthwhile. Staging writes each row twice."""
 UNSTAGE_BATCH_CHUNKS = 3
 """Number of chunks to delete per log entry. Deleting a chunk is faster than storing it."""
 UNSTAGE_TIMEOUT_S = 5.0
@@ -117,7 +117,7 @@ def _measure_inserts(
 
 
 class InsertChunk(NamedTuple):
-    """The rows of one `Stage` command, kept encoded until they are sent to save memory."""
+    """The rows of one `Stage` command. To save memory, they stay encoded until they are sent."""
 
     first: int
     """The id under which the first row is staged. The other rows have consecutive ids."""
@@ -128,8 +128,8 @@ class InsertChunk(NamedTuple):
 @contextmanager
 def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequence[Operation]]:
     """Stage the rows on every node, yield the operations that insert them, and then clean up."""
-    # TRANSACTION_BYTES_MAX applies to the whole transaction. Encoding it enforces that limit before
-    # any chunk is sent.
+    # TRANSACTION_BYTES_MAX applies to the whole transaction. Encode all rows to enforce that limit
+    # before any chunk is sent.
     proposer.encode(WriteSet(0, inserts), proposal_ids.next())
     chunks: list[InsertChunk] = []
     operations = collect_operations(

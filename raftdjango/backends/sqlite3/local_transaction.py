@@ -1,4 +1,4 @@
-"""Manages the SQLite transaction on the local file, which is always rolled back in the end."""
+"""Manages the local SQLite transaction, which is always rolled back and never committed."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ NOT_SET_UP = (
     "manage.py raftnode."
 )
 SPILL = f"PRAGMA main.cache_spill = -{8 * 1024}"
-"""Lets a migration spill changed pages beyond 8 MiB to disk, starting with its first DDL."""
+"""Allows dirty pages beyond 8 MiB to spill to disk. Used from a migration's first DDL statement."""
 NEVER_SPILL = f"PRAGMA main.cache_spill = -{2**31 - 1}"
-"""Keeps all of a migration's changed pages in memory until its first DDL statement."""
+"""Keeps all dirty pages in memory. Used until a migration's first DDL statement."""
 
 
 class LocalState(Enum):
@@ -52,14 +52,14 @@ class Snapshot(NamedTuple):
 
 
 class Interrupted(Exception):
-    """Raised when a transaction must yield during a statement, which is then executed again."""
+    """Raised to yield the write lock during a statement. The statement is then retried."""
 
 
 class LocalTransaction:
     """Begins and rolls back SQLite transactions on one connection, and runs statements in them."""
 
     def __init__(self, capture: Capture, set_up: Callable[[], None]) -> None:
-        """The `set_up` callback is called for an uninitialized database to start a raftnode."""
+        """`set_up` is called to start a raftnode if the database has not been initialized."""
         self._set_up = set_up
         self.capture = capture
         self.connection = capture.connection
@@ -154,7 +154,7 @@ class LocalTransaction:
         return True
 
     def close(self) -> None:
-        """Roll back. Writes are disabled first, so that none can be committed afterward."""
+        """Disable writes and then roll back, so that no write can be committed afterward."""
         connection = self.connection
         capture = self.capture
         with connection.lock:
@@ -208,7 +208,7 @@ class LocalTransaction:
 
     @contextmanager
     def ignore_probe_errors(self) -> Iterator[None]:
-        """Ignore errors from a query that previews a write, since the write will raise them too.
+        """Ignore errors from a query that previews a write. The write will raise the same errors.
 
         The error is not ignored if SQLite has rolled back the transaction, as it may after a disk
         error. The write would otherwise be committed directly to the local file.
@@ -245,8 +245,8 @@ class LocalTransaction:
                 raise
             if self.state is not LocalState.WRITING:
                 raise NotReplicable(
-                    f'Not replicable: The statement modifies "{guard.missing_table}" but was not '
-                    "recognized as a write."
+                    "This statement cannot be replicated, because it modifies the table "
+                    f'"{guard.missing_table}" but was not recognized as a write.'
                 ) from error
             return guard.missing_table
         finally:

@@ -17,7 +17,7 @@ NAMES = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
 LIMIT_S = 30.0
 """Maximum time that a busy transaction may hold the write lock while others are waiting."""
 READER_LIMIT_S = 1.0
-"""Maximum time that a transaction that has only read may block other transactions.
+"""Maximum time that a transaction may block other transactions before its first write.
 
 The limit is short because a reader never blocks writers on stock SQLite.
 """
@@ -40,7 +40,7 @@ class Mode(NamedTuple):
 
 
 _DEFAULT_MODES = {Mode(), Mode(DEFERRED)}
-"""Modes that come from the settings. `transaction_mode()` always sets a different `limit_s`."""
+"""The modes that have reader limits. `transaction_mode()` sets `limit_s`, so it never matches."""
 _overrides: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar("raft_modes", default=())
 
 

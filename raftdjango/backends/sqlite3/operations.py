@@ -31,7 +31,7 @@ For fewer objects, compiling is faster than waiting to reacquire the lock.
 
 
 class BulkCreate:
-    """Compiles all batches of a `bulk_create()` call before the first one acquires the write lock.
+    """Compiles all batches of a `bulk_create()` call before the write lock is acquired.
 
     This way, other transactions do not have to wait for the compilation, and a call that is too
     large for a log entry is rejected before it locks anything.
@@ -49,7 +49,7 @@ class BulkCreate:
         """
         batch = compiler.query.objs
         if len(batch) < 2:
-            # A single object may be a later `save()`, and may have changed since `bulk_create()`.
+            # This may be a later `save()` of an object that has changed since `bulk_create()`.
             return compile_sql()
         if self._objs and batch[0] is self._objs[0]:
             objs = self._objs
@@ -131,7 +131,7 @@ class DatabaseOperations(sqlite3.DatabaseOperations):
         return size
 
     def sequence_reset_by_name_sql(self, style: Any, sequences: Any) -> list[str]:
-        """Return the SQL to reset sequences. On a shard, they restart at the shard's key range."""
+        """Return SQL that resets sequences. On a shard, they restart within its key range."""
         alias = self.connection.alias
         if not (sequences and is_shard(alias)):
             return super().sequence_reset_by_name_sql(style, sequences)

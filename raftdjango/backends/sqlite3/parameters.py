@@ -96,7 +96,7 @@ class SpillBuffer:
         try:
             data = pickle.dumps(batch)
             if self._file is None:
-                # The file is unbuffered, so that a forked child flushes nothing when it closes it.
+                # Disable buffering, so that closing the file in a forked child writes nothing.
                 self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
                 weakref.finalize(self, self._file.close)
             start = self._file.seek(0, os.SEEK_END)

@@ -49,7 +49,7 @@ class WriteContext(Enum):
     """The context in which a write is executed, which determines the available plans."""
 
     AUTOCOMMIT = "outside a transaction, without the write lock"
-    FIRST_IN_DELETE = "first statement in the transaction of a `delete()`, under the write lock"
+    FIRST_IN_DELETE = "first statement of a `delete()` call, under the write lock"
     TRANSACTION = "in a local write transaction"
 
 
@@ -145,7 +145,7 @@ class Planner:
             return True  # The schema was changed concurrently.
 
     def _plan_large_delete(self, spec: TableSpec, sql: str, values: Row) -> BlindPlan | None:
-        """Count the rows of a DELETE and plan it as a blind write.
+        """Count the rows that a DELETE matches, and plan the statement as a blind write.
 
         Return None if the statement matches too few rows or if deleting them could fail.
         """
@@ -203,9 +203,9 @@ class Planner:
     def _may_call_python(self, keyword: str, name: str, spec: TableSpec) -> bool:
         """Return whether writing to the table may call an SQL function implemented in Python.
 
-        If such a function hangs or fails, it must affect only one application process rather than
-        every node. Column defaults need not be checked, because `blind/by_key.py` allows only
-        constant defaults.
+        If such a function hangs or fails, the failure must affect only one application process
+        rather than every node. Column defaults need not be checked, because `blind/by_key.py`
+        allows only constant defaults.
         """
         columns = list(spec.positions)
         sample_sql = {

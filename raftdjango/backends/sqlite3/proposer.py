@@ -26,7 +26,7 @@ FORMAT_VERSION_POLL_S = 0.25
 
 
 class Proposer:
-    """Proposes the commands of one connection. It persists across reconnections."""
+    """Proposes the commands of one connection. This object survives reconnections."""
 
     def __init__(self, django: DjangoState, new_client: Callable[[], NodeClient]) -> None:
         self._django = django
@@ -123,9 +123,9 @@ class Proposer:
         )
         if len(command) > client.transaction_bytes_max:
             raise TransactionTooLarge(
-                f"The transaction is {len(command):,} bytes, but "
-                f"RAFTDJANGO['TRANSACTION_BYTES_MAX'] is {client.transaction_bytes_max:,}. "
-                "Nothing was written. Split it into smaller transactions."
+                f"The transaction ({len(command):,} bytes) exceeds "
+                f"RAFTDJANGO['TRANSACTION_BYTES_MAX'] ({client.transaction_bytes_max:,} bytes). "
+                "Nothing was written. Split the work into smaller transactions."
             )
         return command
 

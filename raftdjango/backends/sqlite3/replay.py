@@ -69,7 +69,7 @@ def replay(
 def _resume_without_steps(
     history: History, local: LocalTransaction, *, has_new_writes: bool
 ) -> TransactionConflict | None:
-    """Resume a transaction whose history was discarded, provided that nothing has been written."""
+    """Resume a transaction whose history was discarded, unless any writes have occurred."""
     if has_new_writes or history.has_writes:
         return TransactionConflict(
             "This transaction cannot be replayed because its statements are too numerous or too "
@@ -228,7 +228,7 @@ def _common_key(table: Table, columns: Sequence[str], rows: Sequence[Any]) -> Ro
 
 
 class ComparingCursor(ReplicatedCursor):
-    """The cursor for a replayed statement, which stores a digest of the result instead of rows."""
+    """A cursor for replays that stores a digest of the result instead of the rows."""
 
     _result_digest: ResultDigest | None = None
 

@@ -164,8 +164,8 @@ def catch_up(alias: str) -> None:
 def check_installed(alias: str) -> None:
     """Raise `ImproperlyConfigured` if raftdjango is not in `INSTALLED_APPS`.
 
-    The management commands, system checks and admin page would be missing. A system check cannot
-    detect this, because Django only runs the checks of installed applications.
+    Without the app, the management commands, system checks and admin page are missing. A system
+    check cannot detect this, because Django only runs the checks of installed applications.
     """
     if not part_overrides and apps.apps_ready and not apps.is_installed("raftdjango"):
         raise ImproperlyConfigured(

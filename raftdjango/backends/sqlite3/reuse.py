@@ -6,9 +6,9 @@ and triggers while holding the write lock. This doubles the response time of a p
 
 A reused connection sees data and schema changes just as a persistent connection does. A connection
 is only reused if it is indistinguishable from a new connection, and if no object from the previous
-request still refers to it. To check this, each request receives a `ConnectionProxy`, which its
-cursors also refer to. The connection is reused only if the proxy has been freed and has never
-exposed the underlying connection.
+request still refers to it. To check this, each request receives a `ConnectionProxy`, and every
+cursor holds a reference to that proxy. The connection is reused only if the proxy has been freed
+and has never exposed the underlying connection.
 
 C extensions do not accept the proxy, so a process that does not serve requests, such as a
 management command or a script, receives the real connection.
@@ -37,7 +37,7 @@ IDLE_MAX = 8
 SAFE_ATTRIBUTES = frozenset(
     {"fetch", "getlimit", "in_transaction", "is_customized", "lock", "rows", "text_factory"}
 )
-"""Attributes used by Django and the backend that neither change state nor leave a cursor open."""
+"""Attributes that Django and the backend use without changing state or leaving a cursor open."""
 
 
 class ConnectionProxy:
@@ -137,7 +137,7 @@ class IdleConnections:
         self.serves_requests = True
 
     def checkin(self, alias: str, reusable: ReusableConnection) -> None:
-        """Add a connection to the pool, or close it if the pool is full or it cannot be reset."""
+        """Return a connection to the pool. Close it if the pool is full or the reset fails."""
         # Task workers close their connections between tasks, but never send `request_started`.
         self.serves_requests = True
         idle = self._idle.setdefault(alias, deque())
@@ -166,7 +166,7 @@ class IdleConnections:
                     idle.pop().local.connection.close()
 
     def after_fork(self) -> None:
-        """Close the inherited idle connections, which is safe because no thread was using them."""
+        """Close the inherited idle connections. This is safe because no thread was using them."""
         self.close()
 
 

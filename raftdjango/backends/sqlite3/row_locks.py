@@ -93,14 +93,15 @@ class SQLCompiler(compiler.SQLCompiler):
         """Yield the SELECT list items for the primary key of a table."""
         for position in spec.table.key:
             column = spec.table.columns[position]
-            # A unary plus hides the declared type, so `sqlite3` returns the value as stored. It can
-            # prevent SQLite from using an index, so only add it to columns that have a converter.
+            # A unary plus hides the declared type, so `sqlite3` returns the value as stored. The
+            # operator can prevent SQLite from using an index, so only apply it to columns that have
+            # a converter.
             plus = "+" if converter(spec.types[column]) else ""
             sql = f"{plus}{self._quote_alias(alias)}.{self.connection.ops.quote_name(column)}"
             yield RawSQL(sql, ()), (sql, ()), None  # noqa: S611 - the names are quoted
 
     def _tables_to_lock(self) -> dict[str, str]:
-        """Map aliases to table names for the FROM clause, restricted to `of` if it is given."""
+        """Return the names of the tables to lock, keyed by alias. Honor the `of` argument."""
         query = self.query
         tables = {
             alias: query.alias_map[alias].table_name
@@ -156,7 +157,7 @@ class SQLCompiler(compiler.SQLCompiler):
     def _fetch_locked_rows(
         self, transaction: Transaction, wanted: Wanted, result_type: Any
     ) -> list[Any]:
-        """Execute the query repeatedly until the transaction has locked every row it returns."""
+        """Execute the query repeatedly until every row in the result has been locked."""
         started_at = time.monotonic()
         for attempt in itertools.count(1):
             transaction.follow_schema()
@@ -177,7 +178,7 @@ class SQLCompiler(compiler.SQLCompiler):
                 transaction.acquire_write_lock()
         if not rows:
             # Acquiring the write lock later would trigger a replay, and a newly inserted row would
-            # then cause a conflict in a transaction that has only read.
+            # then cause a conflict in a read-only transaction.
             transaction.progress.lock_at_next_query = False
         elif wanted is Wanted.SKIP and len(rows) <= KEY_PARAMETERS_MAX:
             self._restrict_replay(transaction, source_rows)

@@ -26,7 +26,7 @@ class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
     """Django's SQLite schema editor, adapted for a replicated connection."""
 
     def create_model(self, model: Any) -> None:
-        """Create a table. On a shard, start its sequence at the shard's key range.
+        """Create a table. On a shard, start the table's sequence in the shard's key range.
 
         Django also calls this method when it rebuilds a table.
         """

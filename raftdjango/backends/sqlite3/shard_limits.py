@@ -37,7 +37,7 @@ def auto_increment_range(alias: str) -> range:
 
 
 def shards_of_objects(values: Iterable[Any]) -> dict[str, str]:
-    """Map the shard of each model instance in `values` to a model label for error messages."""
+    """Return the model labels of the instances in `values`, keyed by shard alias."""
     labels = {value._state.db: value._meta.label for value in values if isinstance(value, Model)}
     return {alias: label for alias, label in labels.items() if alias and is_shard(alias)}
 

@@ -53,7 +53,8 @@ def check_value_sizes(statement: UserStatement, local: LocalTransaction, bytes_m
 def _has_value_of_length(local: LocalTransaction, table: str, length: int) -> bool:
     """Return whether the table already contains a value of at least this length.
 
-    If it does, `save()` may be writing that value back unchanged, which adds nothing to the entry.
+    In that case, `save()` may be writing that value back unchanged, which adds nothing to the
+    entry.
     """
     spec = local.spec(table)
     if spec is None:
@@ -66,7 +67,7 @@ def _has_value_of_length(local: LocalTransaction, table: str, length: int) -> bo
 
 
 class _InsertSelect(NamedTuple):
-    """The parts of an INSERT ... SELECT that inserts every row returned by its query."""
+    """A parsed INSERT ... SELECT that inserts every row returned by the query."""
 
     prefix: str
     """The WITH clause that precedes INSERT, if any."""

@@ -249,7 +249,7 @@ class Transaction:
         return time.monotonic() - self._idle_since
 
     def yield_lock(self, hold: LockHold | None = None, *, idle_s: float | None = None) -> None:
-        """Yield the write lock if the transaction has been idle for `idle_s`, or always if None.
+        """Yield the write lock if idle for `idle_s` seconds, or regardless if `idle_s` is None.
 
         Any thread may call this method. If `idle_s` is None and the connection's own thread is
         busy, that thread yields the lock at its next opportunity.
@@ -307,7 +307,7 @@ class Transaction:
     ) -> R:
         """Call `insert`, and record the assigned primary keys so that a replay reuses them.
 
-        SQLite would assign different keys once another transaction had used larger keys.
+        Otherwise, a replay would get different keys if another transaction had inserted rows.
         """
         result = insert()
         if self.lock.hold is not None:

@@ -34,8 +34,8 @@ def check_replicable(
         raise NotReplicable(message)
     if kind is Kind.TRANSACTION:
         raise NotReplicable(
-            f"Executing {keyword} as raw SQL would bypass replication. Use atomic(), commit() or "
-            "rollback() from django.db.transaction instead."
+            f"{keyword} cannot be executed as raw SQL, because it would bypass replication. Use "
+            "atomic(), commit() or rollback() from django.db.transaction instead."
         )
     if kind in SAVEPOINTS and django.wrapper.autocommit:
         raise NotReplicable(

@@ -1,4 +1,4 @@
-"""A background thread that makes idle or slow transactions yield the write lock to waiters.
+"""A background thread that makes idle or slow transactions yield a contended write lock.
 
 The thread polls the raftnode to find out whether other transactions are waiting. These requests
 also serve as a heartbeat, so a paused process loses the lock. Each database has its own thread,
@@ -115,7 +115,7 @@ def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s:
 
 
 def _release_reader(hold: LockHold, client: NodeClient, idle_s: float) -> bool:
-    """Release the lock of a transaction that has only read, if it has exceeded its limits.
+    """Release the write lock if its holder has not written and has exceeded the reader limits.
 
     The watchdog does this itself because the transaction's thread may be busy with a long query.
     Return whether the lock was released.

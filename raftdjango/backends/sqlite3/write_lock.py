@@ -1,8 +1,8 @@
 """Acquires and releases the cluster's write lock and row locks through the local raftnode.
 
-The time limits mimic stock SQLite. If a transaction would hold SQLite's write lock, it may keep the
-cluster's write lock for as long as another connection would wait for SQLite. Such a hold is called
-"firm". Any other transaction would block no one on stock SQLite, so it yields quickly.
+The time limits mimic stock SQLite. A transaction that would hold the write lock on stock SQLite may
+keep the cluster's write lock for the length of the busy timeout. Such a lock is called "firm". Any
+other transaction would not block writers on stock SQLite, so it must yield quickly.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ QUEUE_TIMEOUT_S_MIN = 0.75
 """Minimum stall timeout for a queued request, long enough for three responses from the leader."""
 
 _unreachable_aliases: set[str] = set()
-"""Databases whose raftnode did not respond last time. Optional lock requests do not wait for it."""
+"""Databases whose last lock request got no response. Optional requests for them do not wait."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -57,9 +57,10 @@ class HoldLimits:
     reader_idle_s: float | None
     """Maximum idle time before the first write, or None if no reader limits apply."""
     reader_deadline: float | None = None
-    """The time at which a transaction that has only read must yield.
+    """The time at which the transaction must yield the lock, unless it has written by then.
 
-    If the lock was required, this is None until the replay and the first query have finished.
+    If the lock request was not optional, this is None until the replay and the first query have
+    finished.
     """
 
 
@@ -74,7 +75,7 @@ class LockHold:
     """A weak proxy to the `WriteLock`, so that a thread's locks are released when it exits."""
     thread_id: int
     caller: str
-    """The view, task or command that holds the lock, for events reported by other threads."""
+    """The view, task or command that holds the lock. Other threads need this to report events."""
     granted_at: float
     """The monotonic time at which the lock was granted."""
     limits: HoldLimits
@@ -110,7 +111,7 @@ class LockHold:
         return LockEvent.LOST_WAITING
 
     def reader_time_expired(self, now: float) -> bool:
-        """Return whether the transaction has only read and has exceeded the limit for readers."""
+        """Return whether the transaction has not written and has exceeded the limit for readers."""
         limits = self.limits
         if limits.reader_idle_s is None:
             return False
@@ -124,7 +125,7 @@ class WriteLock:
 
     # `Transaction` sets both of these callbacks.
     ask_to_yield: Callable[[LockHold, float | None], None]
-    """Yields the lock if the transaction has been idle for the given time, or always if None."""
+    """Yields the lock if the transaction has been idle for the given time. None forces a yield."""
     idle_s: Callable[[], float]
     """Returns the time since the transaction last executed a statement."""
 
@@ -242,10 +243,10 @@ class WriteLock:
     ) -> LockState:
         """Wait in the leader's queue, taking care to avoid deadlocks between databases.
 
-        A deadlock is only possible if some thread acquires locks in a different order than that of
-        `DATABASES`. A thread that does so therefore yields its locks on later databases. It yields
-        a firm lock only if a waiter also holds another lock, and any other lock as soon as it has
-        to wait.
+        A deadlock is only possible if a thread acquires locks out of `DATABASES` order. Such a
+        thread therefore yields the locks that it holds on databases later in that order. A firm
+        lock is yielded only if one of its waiters also holds another lock. Any other lock is
+        yielded as soon as the thread has to wait.
 
         A query would not wait at all on stock SQLite, so it stops waiting as soon as another
         transaction is waiting for one of this thread's firm locks.
@@ -288,7 +289,7 @@ class WriteLock:
         holds_to_yield: list[LockHold],
         holds_to_monitor: list[LockHold],
     ) -> LockState:
-        """Repeat a lock request until it leaves the queue or the deadline passes.
+        """Repeat a lock request until it is granted or rejected, or until the deadline passes.
 
         If the first request is not granted, yield `holds_to_yield`. Stop early if another
         transaction is waiting for a firm lock in `holds_to_monitor`.
@@ -360,7 +361,7 @@ class WriteLock:
         """Release the write lock, but keep the row locks."""
         hold = self.hold
         if hold is not None:
-            # Wait for any release by the watchdog, which could otherwise cancel the next request.
+            # If the watchdog is releasing the lock, wait so that it cannot cancel the next request.
             with hold.mutex:
                 hold.must_yield = True
             self._client().note(LockEvent(caller=hold.caller, event=hold.yield_reason))
@@ -393,7 +394,7 @@ class WriteLock:
 
 
 def _keeps_a_lock(holds: list[LockHold], holds_to_yield: list[LockHold]) -> bool:
-    """Return whether the thread keeps any of its locks, other than a reader's, while it waits."""
+    """Return whether the thread keeps a lock while it waits, ignoring locks with reader limits."""
     return any(hold.limits.reader_idle_s is None and hold not in holds_to_yield for hold in holds)
 
 

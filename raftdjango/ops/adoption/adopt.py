@@ -13,7 +13,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from django.db import connections
-from django.utils.text import capfirst
 from django.utils.translation import gettext, ngettext
 
 from raftdjango.applier import copy_database, open_for_editing, remove_database
@@ -221,7 +220,10 @@ def _find_problems(copy: sqlite3.Connection, app_connection: LockedConnection) -
     )
     for item in schema_objects:
         if reason := app_connection.local_function_reason(item.sql):
-            yield f"{item.name}: {reason}"
+            yield gettext('The definition of "%(name)s" cannot be replicated. %(reason)s') % {
+                "name": item.name,
+                "reason": reason,
+            }
     for item in schema_objects:
         if item.type == "table":
             yield from _table_problems(copy, item, virtual, shadows)
@@ -250,7 +252,7 @@ def _primary_key_problems(copy: sqlite3.Connection, name: str) -> Iterator[str]:
     try:
         spec = read_spec(copy, name)
     except NotReplicable as error:
-        yield _without_prefix(error)
+        yield str(error)
         return
     columns = [quote(spec.table.columns[position]) for position in spec.table.key]
     if spec.rowid_key is not None:
@@ -279,13 +281,8 @@ def _adapt_triggers(
         try:
             return make_replicable(app_connection, sql, virtual)
         except NotReplicable as error:
-            problems.append(_without_prefix(error))
+            problems.append(str(error))
             return sql
 
     rewrite_triggers(copy, rewrite)
     yield from problems
-
-
-def _without_prefix(error: NotReplicable) -> str:
-    """Return the error message without its standard prefix, for use as a list item."""
-    return capfirst(str(error).removeprefix("Not replicable: "))

@@ -175,7 +175,7 @@ def test_workers_may_start_before_the_first_copy(shared: Cluster) -> None:
     try:
         shared.start("r3")
         assert not shared.await_status("r3")["may_serve_reads"]
-        with pytest.raises(WorkerError, match="until this replica has downloaded a snapshot"):
+        with pytest.raises(WorkerError, match="this replica has not yet downloaded a snapshot"):
             shared.worker("r3").call("items")
     finally:
         shared.signal(signal.SIGCONT, "n1", "r1")

@@ -1,8 +1,8 @@
 """Convert an UPDATE or DELETE to a single operation whose WHERE clause each node evaluates.
 
 Such a statement never blocks other writers and never conflicts, no matter how many rows it changes.
-To qualify, its effect must depend only on the table's contents, and not on the order in which a
-node visits the rows.
+A statement qualifies if its effect depends only on the table's contents, and not on the order in
+which a node visits the rows.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _assigned_positions(spec: TableSpec, clauses: tuple[_Clause, ...]) -> tuple[
 
 @lru_cache(maxsize=256)
 def _parse(sql: str) -> tuple[str, tuple[_Clause, ...]] | None:
-    """Parse the SQL after the table name. Return it rewritten for the applier, with its clauses."""
+    """Parse the SQL after the table name, and return the rewritten SQL and its clauses."""
     sql = base.FORMAT_QMARK_REGEX.sub("?", sql).replace("%%", "%")
     if len(sql) > SQL_LENGTH_MAX:
         return None
@@ -113,8 +113,8 @@ def _parse(sql: str) -> tuple[str, tuple[_Clause, ...]] | None:
 def _can_drop_casts(column: str, expression: RowExpression, plain_sql: str) -> bool:
     """Return whether removing the casts from an expression preserves its meaning.
 
-    This is only true of arithmetic in an assignment. In a comparison, a cast also makes SQLite
-    convert the other operand to a number.
+    Casts can only be removed from arithmetic in an assignment. In a comparison, a cast also makes
+    SQLite convert the other operand to a number.
     """
     copies_column = expression.names and not expression.has_arithmetic
     if not column or copies_column:

@@ -1,4 +1,4 @@
-"""Convert an INSERT of plain values, or an UPDATE or DELETE by primary key, to blind operations.
+"""Build blind writes for simple INSERTs and for UPDATEs and DELETEs that filter by primary key.
 
 A statement qualifies only if its text exactly matches the SQL that Django generates for plain
 columns and placeholders. This ensures that no expression, field-specific placeholder or join is
@@ -112,7 +112,7 @@ def _has_constant_defaults(spec: TableSpec, inserted: tuple[str, ...]) -> bool:
 def _returned_columns(
     spec: TableSpec, returning: tuple[str, ...]
 ) -> tuple[tuple[int, ...], tuple[str, ...]]:
-    """Return the stored columns (by position) and generated columns (by name) to report back."""
+    """Return the stored columns' positions and generated columns' names for the apply result."""
     stored = spec.table.columns
     names = dict.fromkeys(filter(None, (*returning, spec.rowid_key)))
     positions = tuple(stored.index(name) for name in names if name in stored)
@@ -176,7 +176,7 @@ def set_insert_result(
 
 
 class _ChangeByKey(NamedTuple):
-    """A parsed UPDATE or DELETE by primary key."""
+    """A parsed UPDATE or DELETE that filters by primary key."""
 
     positions: tuple[int, ...]
     """The positions of the columns that an UPDATE assigns."""
@@ -187,7 +187,7 @@ class _ChangeByKey(NamedTuple):
 
 
 def change_by_key(spec: TableSpec, sql: str, parameters: Row) -> BlindUpdate | BlindDelete | None:
-    """Convert an UPDATE or DELETE by primary key to a blind operation, or return None.
+    """Return the blind operation for an UPDATE or DELETE that filters by primary key, or None.
 
     Examples of qualifying SQL are `UPDATE t SET a = %s, b = NULL WHERE t.key = %s` and
     `DELETE FROM t WHERE t.key IN (%s, %s)`.

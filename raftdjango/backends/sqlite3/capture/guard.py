@@ -1,8 +1,9 @@
 """The SQLite authorizer for an application process's connection.
 
 SQLite calls the authorizer, or guard, while it compiles a statement. The guard rejects SQL that
-would bypass replication. It also reports any table without capture triggers that the statement
-would write to, even through a cascade, so that the caller can install the triggers and retry.
+would bypass replication. If the statement would write to a table that has no capture triggers, even
+through a cascade, the guard reports that table so that the caller can install the triggers and
+retry.
 
 Statements in the driver's cache are not recompiled, so they bypass the guard.
 `Capture.forbid_changes()` and `Capture.invalidate_statement_cache()` close that gap.
@@ -79,7 +80,7 @@ class WritesVirtualTable(NotReplicable):
 
 
 class Guard:
-    """The authorizer callback, its state, and its findings about the last statement."""
+    """The authorizer callback, which also records information about the last statement."""
 
     def __init__(self, captured: Mapping[str, Table], lock: AbstractContextManager[Any]) -> None:
         self._captured = captured
@@ -93,7 +94,7 @@ class Guard:
         self.replicable_tables: set[str] = set()
         """The tables that were verified to be replicable while `skips_capture` was set."""
         self.transaction_open = False
-        """Whether the backend has an open transaction, which savepoints and writes require."""
+        """Whether the backend has an open transaction. Savepoints and writes need a transaction."""
         self.compiled_uncaptured_write = False
         """Whether the statement cache may contain a write that fires no capture trigger."""
         self.missing_table: str | None = None
@@ -115,7 +116,7 @@ class Guard:
         self.is_recursive = True
         """Whether `PRAGMA recursive_triggers` is currently enabled."""
         self.replace_clause: str | None = None
-        """The current write's conflict clause, if capture triggers cannot see the rows it replaces.
+        """The conflict clause of the current write, if replaced rows cannot be captured.
 
         The value is " OR REPLACE" if the statement specifies REPLACE, "" if only a table definition
         does, and None for all other writes.
@@ -125,7 +126,7 @@ class Guard:
 
     @property
     def expects_changes(self) -> bool:
-        """Whether row changes are currently either expected or certain to be rejected."""
+        """Whether a write may be passed to SQLite, because it is expected or will fail anyway."""
         return self.is_executing or self._unlocked_depth > 0 or not self.transaction_open
 
     def unlocked(self) -> Self:
@@ -155,7 +156,7 @@ class Guard:
 
     @contextmanager
     def uncaptured(self) -> Iterator[None]:
-        """Allow writes without capture triggers, for rows that stay in the local transaction."""
+        """Allow writes without capture triggers, for changes that will never be replicated."""
         self.compiled_uncaptured_write = True
         self.skips_capture = True
         try:
@@ -199,7 +200,7 @@ class Guard:
             return self._authorize_schema_change(action, first, second or "")
         if action in {sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_SAVEPOINT}:
             return self._deny(
-                f"Executing {first} as raw SQL would bypass replication. "
+                f"{first} cannot be executed as raw SQL, because it would bypass replication. "
                 "Use django.db.transaction instead."
             )
         return self._deny(_UNSUPPORTED_ACTION_MESSAGES.get(action, _UNSUPPORTED_DEFAULT_MESSAGE))
@@ -240,7 +241,7 @@ class Guard:
             # require PRAGMA writable_schema.
             return sqlite3.SQLITE_OK
         if database == "temp":
-            # The only permitted temporary writes are those of the capture triggers to the journal.
+            # The journal is the only writable temporary table, and only triggers may write to it.
             if table == JOURNAL and trigger is not None:
                 return sqlite3.SQLITE_OK
             return self._deny("Writes to temporary tables cannot be replicated.")

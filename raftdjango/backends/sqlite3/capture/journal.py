@@ -107,7 +107,7 @@ def _as_sql_if_needed(
 
 
 def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[LockedRow]:
-    """Return the rows of `tables` that were updated or deleted after journal row number `after`.
+    """Return the rows of `tables` that were updated or deleted after journal position `after`.
 
     If a large statement caused the journal to be packed, the result may also include rows that
     were changed shortly before that statement.
@@ -147,8 +147,8 @@ def _build_update(spec: TableSpec, old: Row, new: Row, assigned: Row) -> Update:
     if spec.update_of is not None:
         positions = {position for position, _ in changes} | spec.update_of.intersection(assigned)
         if not positions:
-            # Assign one column that no `UPDATE OF` trigger lists, so that only the triggers
-            # without a column list fire.
+            # Assign a column that appears in no `UPDATE OF` clause, so that only triggers without a
+            # column list fire.
             candidates = (*table.key, *range(len(new)))
             unlisted = [position for position in candidates if position not in spec.update_of]
             positions = set(unlisted[:1])

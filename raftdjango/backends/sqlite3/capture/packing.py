@@ -36,7 +36,7 @@ A quarter of `TRANSACTION_BYTES_MAX` is used instead if that is smaller.
 
 
 class PackingFailed(Exception):
-    """The transaction must be aborted because it is too large or its journal may be incomplete."""
+    """Raised to abort a transaction that is too large or whose journal may be incomplete."""
 
     def __init__(self, cause: BaseException) -> None:
         self.cause = cause
@@ -46,7 +46,7 @@ def too_large(bytes_max: int) -> TransactionTooLarge:
     """Return the error for a transaction that exceeds the size limit before it is committed."""
     return TransactionTooLarge(
         f"The transaction exceeds RAFTDJANGO['TRANSACTION_BYTES_MAX'] ({bytes_max:,} bytes). "
-        "Nothing was written. Split it into several smaller transactions."
+        "Nothing was written. Split the work into smaller transactions."
     )
 
 
@@ -64,7 +64,7 @@ class Packer:
         self._earlier_rows = 0
         """Number of journal rows from previous statements. Tracked only in large transactions."""
         self._measured: tuple[int, int] | None = None
-        """The last journal row that was measured but not packed, and the entry size up to it."""
+        """The position of the last measured but unpacked row, and the entry size up to that row."""
         # Use a weak reference so that SQLite's callback does not keep the connection alive.
         checks = _growth_checks(weakref.proxy(self))
         next(checks)
@@ -105,7 +105,7 @@ class Packer:
         return PackedOperations([*[rows.part for rows in journal.packed], last_part], positions)
 
     def check_growth(self) -> None:
-        """Pack the journal if it has grown enough since the last time.
+        """Pack the journal if its growth since the last packing exceeds the threshold.
 
         This is called from the capture triggers. SQLite restores `last_insert_rowid()` and
         `changes()` when a trigger ends, so packing is invisible to the project's SQL.
@@ -121,7 +121,7 @@ class Packer:
             self._is_packing = False
 
     def _pack_or_measure(self) -> None:
-        """Pack the new rows, or only check their size if the statement may still affect them."""
+        """Pack the new rows. If the statement may still affect the rows, only check their size."""
         capture = self._capture
         if self._earlier_rows and self._measured is None:
             self._pack(capture.read(until=self._earlier_rows))

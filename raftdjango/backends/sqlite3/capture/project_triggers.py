@@ -1,8 +1,8 @@
 """Ensure that user-defined triggers take effect exactly once in each node's database.
 
 A trigger that writes to ordinary tables fires only in the application process. Its changes are
-captured and replicated as rows, so it must not fire again in the applier. To prevent that, a WHEN
-condition is added to the trigger that is true only while a marker row exists. The application
+captured and replicated as rows, so the trigger must not fire again in the applier. The trigger is
+therefore given a WHEN condition that is true only while a marker row exists. The application
 process inserts the marker row before it writes, and the row is rolled back with the transaction.
 
 A trigger that writes only to full-text tables fires on every node, because such writes cannot be
@@ -68,7 +68,7 @@ class ProjectTriggers:
     def may_fire(self, sql: str) -> bool:
         """Return whether the statement may write to a table that has triggers."""
         text = sql.lower()
-        # Quote characters in a name may be escaped in SQL, so match only the text before them.
+        # Quotes within a name may be escaped in SQL, so match the name only up to the first quote.
         return any(self.has_actions or _QUOTE.split(name)[0] in text for name in self.tables)
 
 
@@ -154,7 +154,7 @@ def _check_virtual_table_trigger(
     ordinary_tables: Sequence[str],
     nondeterminism: str | None,
 ) -> None:
-    """Raise `NotReplicable` unless a trigger that writes to a virtual table can fire everywhere."""
+    """Reject a trigger that writes to a virtual table, unless it can safely fire on every node."""
     if ordinary_tables:
         raise NotReplicable(
             f'The trigger "{trigger.name}" cannot be replicated, because it writes to both the '
@@ -170,8 +170,8 @@ def _check_virtual_table_trigger(
     if trigger.is_instead_of:
         raise NotReplicable(
             f'The INSTEAD OF trigger "{trigger.name}" cannot be replicated, because it writes to '
-            f'the virtual table "{virtual_table}" and no replicated row would fire it on the '
-            "nodes. Define the trigger on the view's underlying table instead."
+            f'the virtual table "{virtual_table}" but would never fire when the changes are '
+            "applied. Define the trigger on the view's underlying table instead."
         )
 
 

@@ -108,7 +108,7 @@ class _Merger:
         self._images[_identity(update.table, update.new)] = update.new
 
     def _repair(self, update: _Update, source: Identity, image: Row | None) -> None:
-        """Correct the old row of an update, and merge in the earlier steps that it caused."""
+        """Correct an update's before-image, and merge the update with any steps that it caused."""
         start = self._first_consequence(update)
         first = None if start is None else self._steps[start]
         if isinstance(first, _Update) and _identity(update.table, first.captured_old) == source:
@@ -120,7 +120,7 @@ class _Merger:
             self._merge(update, start)
 
     def _first_consequence(self, update: _Update) -> int | None:
-        """Return the index of the earliest recorded step that this update caused, if any."""
+        """Return the index of the first step that was caused by this update, or None."""
         first_index = None
         first_old = update.new
         for index in range(len(self._steps) - 1, -1, -1):

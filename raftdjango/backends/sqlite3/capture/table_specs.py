@@ -26,7 +26,7 @@ class TableSpec:
     """The position of each column, keyed by its quoted name."""
     autoincrement: bool
     rowid_key: str | None
-    """The name of the INTEGER PRIMARY KEY column, whose values SQLite can generate."""
+    """The name of the INTEGER PRIMARY KEY column (the alias for the rowid), if there is one."""
     types: Mapping[str, str]
     """The declared type of each column in uppercase, including generated columns."""
     defaults: Mapping[str, str]
@@ -36,7 +36,7 @@ class TableSpec:
     unique_columns: frozenset[int]
     """The columns whose values can cause a unique constraint violation."""
     resolves_conflicts: bool
-    """Whether a constraint may have its own ON CONFLICT clause, which the applier overrides."""
+    """Whether the table may declare an ON CONFLICT clause. The applier overrides such clauses."""
     numeric: frozenset[int]
     """The columns with numeric affinity, in which SQLite converts numeric text to a number."""
     real: frozenset[int]
@@ -63,8 +63,8 @@ def read_spec(connection: sqlite3.Connection, name: str) -> TableSpec:
     table = schema.describe(connection, declaration)
     if not table.key:
         raise NotReplicable(
-            f'The table "{name}" has no primary key, which replication requires to identify the '
-            "same row on every node. Add a primary key to the table."
+            f'The table "{name}" has no primary key, so its rows cannot be replicated. Add a '
+            "primary key so that every node can identify each row."
         )
     columns = table.column_names
     triggers = schema.objects(connection, "trigger")

@@ -54,7 +54,7 @@ JOURNAL_PARENT = "raftdjango_journal_parent"
 TRIGGER_PREFIX = "raftdjango_capture_"
 _RELOAD = "raftdjango_reload"
 _SCHEMA_COOKIE_SQL = "PRAGMA main.schema_version"
-"""The query for SQLite's schema cookie, which is not comparable between machines."""
+"""The query that reads SQLite's schema cookie. The value is specific to each machine."""
 WIDTH_MIN = 32
 """Initial number of value columns in the journal. More are added for wider tables."""
 _METADATA_COLUMNS = 4
@@ -85,14 +85,15 @@ MOVES_TO = "E"
 REPLACING = "R"
 """Records the conflict clause of the next change, which may have replaced uncaptured rows."""
 ORPHAN = "K"
-"""Records that an update assigned a foreign key its current value, which appears to be dangling.
+"""Records that an update rewrote an apparently dangling foreign key without changing its value.
 
-The rowid is appended to this letter so that `PackedRows.origins` preserves it after packing.
+The rowid is appended to this letter so that it is still available in `PackedRows.origins` after
+packing.
 """
 RAW_TEXT = "T"
 """A pseudo-kind that `Journal.origins()` reports if the journal contains invalid UTF-8 text."""
 PACKED = "P"
-"""A placeholder for packed rows, which stores the number of valid items in `Capture._packed`.
+"""Stands in for the packed rows, and stores the number of valid items in `Capture._packed`.
 
 Only the first row of the journal can be of this kind.
 """
@@ -104,8 +105,8 @@ _GROWTH_FUNCTION = "raftdjango_grown"
 GROWTH_CHECK_ROWS = 509
 """Number of journal rows between calls to `Capture.on_growth`.
 
-The number is prime so that changes that write two or three journal rows each cannot skip all of
-its multiples.
+A change can write two or three journal rows at once. The interval is prime so that a series of such
+changes cannot skip every check.
 """
 GROWTH_CHECK_BYTES = 8 * 1024
 """Capturing a value larger than this many bytes causes an immediate call to `Capture.on_growth`."""
@@ -163,7 +164,7 @@ class Journal(NamedTuple):
 
     @property
     def needs_no_foreign_keys(self) -> bool:
-        """Whether foreign keys were checked locally and all their actions were captured."""
+        """Whether foreign keys were checked locally and all cascading changes were captured."""
         return bool(self.foreign_keys_hold) and all(op != STATEMENT for _, op in self.origins())
 
 
@@ -173,7 +174,7 @@ class Capture:
     def __init__(self, connection: LockedConnection) -> None:
         self.connection = connection
         self.installed: dict[str, Table] = {}
-        """The tables that currently have capture triggers, which the guard requires for writes."""
+        """The tables that have capture triggers. The guard denies writes to other tables."""
         self.guard = Guard(self.installed, connection.lock)
         self.specs: dict[int, TableSpec] = {}
         """Table specs keyed by spec number. A table can have several specs during a migration."""
@@ -294,7 +295,7 @@ class Capture:
     def prepare_journal(self) -> None:
         """Create the journal and the capture triggers for recently written tables.
 
-        Call this outside a transaction, so that the next rollback does not remove them.
+        Call this outside a transaction, so that the journal and triggers survive the next rollback.
         """
         if self._has_journal and not self._recently_written:
             return
@@ -400,7 +401,7 @@ class Capture:
         self.installed[spec.name] = spec.table
 
     def drop_triggers(self) -> None:
-        """Drop the capture triggers before DDL, which could rewrite, orphan or fail on them."""
+        """Drop the capture triggers, because DDL could break them or fail because of them."""
         self.schema_changed()
         if self.installed:
             names = schema.names(self.connection, "trigger", database="temp")
@@ -512,7 +513,7 @@ class Capture:
         return self.connection.rows(f"SELECT max(seq) FROM temp.{JOURNAL}")[0][0] or 0
 
     def has_grown_by(self, size: int) -> bool:
-        """Return whether the journal has grown by `size` bytes since this last returned True."""
+        """Return whether the journal has grown by `size` bytes since growth was last reported."""
         pages, free_pages, page_size = (
             self.connection.rows(f"PRAGMA temp.{name}")[0][0]
             for name in ("page_count", "freelist_count", "page_size")
@@ -547,7 +548,7 @@ class Capture:
         return journal._replace(foreign_keys_hold=self._foreign_keys_hold(written_tables))
 
     def _foreign_keys_hold(self, written_tables: set[str]) -> bool | None:
-        """Check the foreign keys from and to the given tables. Return None if the applier will.
+        """Check foreign keys involving these tables, or return None if the applier checks them.
 
         For SQL statements, the applier relies on SQLite's own foreign key checks. However, if any
         foreign key has an ON UPDATE action, the applier defers those checks and then discards them.
@@ -581,7 +582,7 @@ class Capture:
     def read(self, after: int = 0, until: int = INTEGER_MAX) -> Journal:
         """Return a copy of the journal rows numbered from `after + 1` through `until`.
 
-        Packed parts cannot be split, so they may include earlier rows.
+        Packed rows cannot be split, so the result may also include earlier rows.
         """
         if not self._has_journal:
             return Journal([], {})

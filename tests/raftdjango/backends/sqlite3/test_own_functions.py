@@ -61,7 +61,7 @@ class TestOwnFunctions(TransactionTestCase):
             connection.connection.create_function("lower", 1, str.lower, deterministic=True)
             Tag.objects.create(slug="fine")
             with pytest.raises(
-                NotReplicable, match=r'"lowered" is not supported\. The function lower\(\)'
+                NotReplicable, match=r'"lowered" cannot be replicated\. The function lower\(\)'
             ):
                 Account.objects.create(name="É")
 

@@ -42,7 +42,7 @@ def worker(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
             self.connection = self
 
         def local_function_reason(self, sql: str) -> str | None:
-            return "the function shout() is the project's" if "shout(" in sql else None
+            return "The function shout() is not available." if "shout(" in sql else None
 
     monkeypatch.setattr(type(connections), "__getitem__", lambda self, alias: Worker())
     yield
@@ -82,7 +82,7 @@ def test_all_reasons_are_told_at_once(tmp_path: Path) -> None:
         "2 rows of the table loose have NULL",
         "place uses the module rtree",
         'The trigger "now" cannot be replicated, because it uses REPLACE',
-        "loud: the function shout()",
+        '"loud" cannot be replicated. The function shout()',
     ]:
         assert reason in message
     assert source.read_bytes() == before

@@ -44,14 +44,17 @@ R = TypeVar("R")
 logger = logging.getLogger("raftdjango.locks")
 
 LEASE_S = 15.0
-"""Default lease duration, which is how long other processes wait if the lock holder dies."""
+"""Default lease duration. If the lock holder dies, other processes wait up to this long."""
 RENEWALS_PER_LEASE = 3
 """Number of renewals per lease period. Renewing early means that one slow renewal is harmless."""
 POLL_S = 0.05
 
 
 class HeldLock:
-    """A process's slot in a lock's queue. `with lock(...)` returns it once the lock is acquired."""
+    """A process's slot in the queue for a lock.
+
+    `with lock(...)` returns an instance of this class once the lock has been acquired.
+    """
 
     def __init__(self, name: str, *, using: str, lease_s: float) -> None:
         self.name = name
@@ -67,7 +70,7 @@ class HeldLock:
         """Whether this process has released the lock or has detected that it lost the lock."""
         self._slot_id = 0
         self._grace_deadlines: dict[tuple[int, int], float] = {}
-        """End of the grace period of other processes' slots, by primary key and renewal time."""
+        """Grace period deadlines for other processes' slots, keyed by (pk, renewed_ms)."""
 
     # -- Methods for the lock holder -----------------------------------------------------------
 
@@ -80,9 +83,10 @@ class HeldLock:
         if not connection.in_atomic_block:
             raise transaction.TransactionManagementError(
                 f"confirm() was called on the lock {self.name!r} outside an atomic() block for the "
-                f"database {self.using!r}. Call it inside the block whose writes require the lock. "
-                "It cannot protect writes to another database, such as a shard. To protect such "
-                "writes, store the lock's token with the data and reject writes with a lower token."
+                f"database {self.using!r}. Call confirm() inside the block whose writes require "
+                "the lock. It cannot protect writes to another database, such as a shard. To "
+                "protect such writes, store the lock's token with the data and reject writes with "
+                "a lower token."
             )
         self._renew()
 
@@ -169,12 +173,12 @@ class HeldLock:
         return deleted > 0
 
     def _grant_grace_period(self, slots: Iterable[LockPlace], requested_at: float) -> None:
-        """Give other processes extra time to renew if this process waited long for the write lock.
+        """After a long wait for the write lock, give other processes extra time to renew leases.
 
         Whatever delayed this process has also delayed their renewals, and a slower machine may
         still be applying the migration that caused the delay. The grace period is as long as the
-        wait, up to one lease. It is granted only once per renewal, so that the slot of a dead
-        process still expires.
+        wait, but no longer than the lease duration. It is granted only once per renewal, so that
+        the slot of a dead process still expires.
         """
         now = time.monotonic()
         waited_s = now - requested_at
@@ -314,7 +318,7 @@ class _LeaseRenewer:
         self._held = held
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
-        # Don't start the thread inside a transaction, which would block the thread's renewals.
+        # Don't start the thread if a transaction is open, as that would block the renewals.
         if not connections[held.using].in_atomic_block:
             self._thread = threading.Thread(target=self._run, name="raftdjango-lock", daemon=True)
             self._thread.start()
@@ -372,7 +376,8 @@ def is_leader(using: str | None = None) -> bool:
     client = replication_of(connections[lock_database_alias(using)]).client
     timeout_s = get_settings().commit_timeout_s
     before = client.status(timeout_s=timeout_s)
-    # Check the role too, since a replica can share its name with a member missing from its `NODES`.
+    # Check the role too, because a replica can have the same name as a member that isn't listed in
+    # the replica's `NODES` setting.
     if before["leader"] != before["node"] or before.get("role") == "replica":
         return False
     client.refresh(timeout_s=timeout_s)

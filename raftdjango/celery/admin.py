@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 CANCEL_TIMEOUT_S = 10.0
-"""Maximum time a request spends cancelling tasks. It must be below the web server's timeout."""
+"""Time limit for cancelling tasks in one request. Must be less than the web server's timeout."""
 
 
 class ReadOnlyAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
@@ -64,13 +64,13 @@ class LockPlaceAdmin(ReadOnlyAdmin):
         return self._lowest_tokens.get(slot.lock_id) == slot.token
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Deny deletion. It is unnecessary because a dead process's lock expires automatically."""
+        """Deny deletion, since a lock expires automatically when its holder dies."""
         return False
 
 
 @admin.register(Message)
 class MessageAdmin(ReadOnlyAdmin):
-    """Lists the tasks that are committed but not yet sent. Deleting a row cancels its task."""
+    """Lists the unsent tasks in the outbox. Deleting a row cancels the task."""
 
     list_display = ("task", "task_id", "written_at", "error")
     list_filter = ("task",)
@@ -125,7 +125,7 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
         return broker_alias() is not None and super().has_module_permission(request)
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Deny deletion of a task that has started, because deleting it would not stop it."""
+        """Deny deletion of a started task, because deleting the row would not stop the task."""
         has_started = obj is not None and obj.state in cancelling.STARTED_STATES
         return not has_started and super().has_delete_permission(request, obj)
 

@@ -3,7 +3,7 @@
 Each decorated task has a subscription to the model's table, which records the position of the next
 change to send. The active scheduler reads the changes directly from the system table in which the
 applier records them, so they don't need rows in the outbox. A scheduler sends changes only for the
-tasks that are defined in the code it is running.
+tasks that are defined in its own version of the project's code.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _SERIALIZABLE = (int, float, str, bytes, UUID, Decimal, date, datetime, time_of_
 
 
 class Listener(NamedTuple):
-    """A task paired with one of the models whose changes it receives."""
+    """Associates an `@on_change` task with one of the models that the task listens to."""
 
     task: Any
     source: Source
@@ -91,7 +91,7 @@ def _expand_shards(source: Source) -> list[Source]:
 
 
 def listeners(aliases: Collection[str]) -> list[Listener]:
-    """Return the listeners for the given databases, keeping the first for each subscription."""
+    """Return the listeners for the given databases, omitting duplicate subscriptions."""
     listeners_by_key = {
         listener.key: listener
         for listener in reversed(declared_listeners)
@@ -134,12 +134,12 @@ def _serializable(pk: Any) -> Any:
 
 
 class ChangeQueue:
-    """Provides the unsent changes to `outbox.Delivery`, and records its progress."""
+    """Supplies `outbox.Delivery` with unsent changes, and records which changes have been sent."""
 
     def __init__(self, aliases: Collection[str]) -> None:
         self._aliases = aliases
         self._paused_until: dict[str, float] = {}
-        """Monotonic time of the next attempt for each task name whose change failed to send."""
+        """Maps the name of each paused task to the monotonic time of its next send attempt."""
 
     def next_batch(self, count: int) -> list[ChangeTask]:
         """Return up to `count` of the oldest unsent changes for each task in each database."""
@@ -157,11 +157,11 @@ class ChangeQueue:
         return time.monotonic() < self._paused_until.get(listener.name, 0.0)
 
     def pause(self, task: ChangeTask, seconds: float, reason: str) -> None:
-        """Postpone a change and, to preserve their order, all later changes for the same task."""
+        """Postpone a change. Later changes for the same task also wait, to preserve ordering."""
         if task.listener.name not in self._paused_until:
             logger.warning(
                 "The task %s could not be sent and will be retried. Later changes for this task "
-                "are delayed until it has been sent. The error was: %s",
+                "will be held back until the retry succeeds. The error was: %s",
                 task,
                 reason,
             )

@@ -20,7 +20,7 @@ LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
 
 @register("raftdjango")
 def check_broker(**kwargs: Any) -> list[CheckMessage]:
-    """Check that the broker's database is replicated (E082) and that it can't lose tasks (W081).
+    """Report a broker database that isn't replicated (E082) or a lossy broker transport (W081).
 
     W081 is not reported when `DEBUG` is enabled.
     """
@@ -46,7 +46,7 @@ def check_broker(**kwargs: Any) -> list[CheckMessage]:
 
 @register("raftdjango")
 def check_broker_options(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about other brokers' options that have the opposite effect (W083) or none (W084)."""
+    """Warn about options that this broker interprets in reverse (W083) or ignores (W084)."""
     if broker_alias() is None:
         return []
     warnings = []
@@ -76,7 +76,7 @@ def check_broker_options(**kwargs: Any) -> list[CheckMessage]:
 
 @register(Tags.compatibility)
 def check_celery(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about features the installed Celery can't support (W085) and untested versions (W086).
+    """Warn if the installed Celery is missing required internals (W085) or is untested (W086).
 
     These are warnings because an error would also prevent the raftnode from starting.
     """

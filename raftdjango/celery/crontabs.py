@@ -1,7 +1,7 @@
 """Calculates when a crontab schedule is next due, in the schedule's own time zone.
 
-Celery is used only to parse the crontab fields, because its own calculation is unreliable. Before
-5.7, it ignores the crontab's time zone unless it is given a time in that zone, and all versions
+Celery is used only to parse the crontab fields, because its own calculation is unreliable. Versions
+before 5.7 ignore the crontab's time zone unless the input time is in that zone, and all versions
 skip an hour when daylight saving time ends.
 """
 
@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     from celery.schedules import crontab
 
 SEARCHED_DAYS = 41 * 366
-"""Number of days to search. Even February 29 falls on any given weekday within 40 years."""
+"""Number of days to search for a match.
+
+The rarest possible match, February 29 on a specific weekday, occurs at least once every 40 years.
+"""
 
 
 def next_match(schedule: crontab, after: datetime) -> datetime:

@@ -35,7 +35,7 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
     def __init__(self, model: PeriodicTask, app: Any = None) -> None:
         last_run_at = model.last_run_at
         super().__init__(model, app=app)
-        # Restore the stored value, because the base class makes one up if the task has never run.
+        # Restore the stored value, which the base class overwrites if the task has never run.
         self.last_run_at = last_run_at
         model.last_run_at = last_run_at
 
@@ -101,11 +101,11 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
 
     @property
     def _step(self) -> timedelta:
-        """The schedule's interval, or one second if the interval is shorter or there is none."""
+        """The schedule's interval, with a default and minimum of one second."""
         return max(getattr(self.schedule, "run_every", SECOND), SECOND)
 
     def _due_after(self, last: datetime) -> datetime | None:
-        """Return the first due time after `last`, or None if there is none before expiry."""
+        """Return the first due time after `last`, or None if the task will not be due again."""
         try:
             due = self._scheduled_after(last.astimezone(UTC))
         except Exception as error:
@@ -144,9 +144,9 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
 
     @classmethod
     def to_model_schedule(cls, schedule: Any) -> tuple[Any, str]:
-        """Return the row for a schedule, and the name of the `PeriodicTask` field for that row.
+        """Return a schedule's model instance and the name of the matching `PeriodicTask` field.
 
-        The row is saved only if it is new.
+        The instance is saved only if it is new.
         """
         schedule = schedules.maybe_schedule(schedule)
         for schedule_class, model, field in cls.model_schedules:

@@ -22,7 +22,7 @@ def maintenance(*, backups: str = "", keep: int = 14) -> dict[str, dict[str, Any
     archive. If `backups` is a directory path, an additional task writes backups to that directory
     and retains the newest `keep` backups of each database.
     """
-    # The keys are stored as the names of `PeriodicTask` rows. Renaming one would duplicate its row.
+    # The keys are stored as the names of `PeriodicTask` rows. A renamed key adds a duplicate row.
     nightly: dict[str, tuple[str, crontab, dict[str, Any]]] = {
         "raftdjango: expired sessions": ("clear_sessions", crontab(hour="3", minute="10"), {}),
         "raftdjango: compare the nodes": ("verify", crontab(hour="3", minute="20"), {}),

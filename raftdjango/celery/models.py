@@ -36,7 +36,7 @@ class Message(InternalModel, ReplicatedModel):
 
 
 class QueuedTask(InternalModel, ReplicatedModel):
-    """A message in one of the broker's queues. The row exists until a worker acknowledges it."""
+    """A message in a broker queue. The row is deleted when a worker acknowledges the message."""
 
     class State(models.IntegerChoices):
         SCHEDULED = 0, _("scheduled")
@@ -57,13 +57,16 @@ class QueuedTask(InternalModel, ReplicatedModel):
     tag = models.TextField(_("tag"))
     """Random identifier of the message. Unlike primary keys, tags aren't reused after a restore."""
     holder = models.TextField(_("worker"), blank=True)
-    """Primary key of the `WorkerLease` of the worker that has fetched the message."""
+    """Name of the worker that has fetched the message. This matches `WorkerLease.holder`."""
     deaths = models.SmallIntegerField(_("workers lost"), default=0)
     """Number of times a worker process has died while running the task."""
     redelivered = models.BooleanField(default=False)
     """Whether the message was delivered before. Tasks can read this from `delivery_info`."""
     error = models.TextField(_("error"), blank=True)
-    """Reason the task was dead-lettered, or `queues.PREFETCHED_AT_DEATH` if it is on probation."""
+    """Reason the task was dead-lettered.
+
+    For a suspected poison message that is still queued, this is `queues.PREFETCHED_AT_DEATH`.
+    """
     expires_ms = models.BigIntegerField(_("expires"), null=True, blank=True)
     """Cluster time at which an unread `rpc://` result is deleted. Always null for tasks."""
     payload = models.TextField(_("message"))

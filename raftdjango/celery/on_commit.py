@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def open_transactions() -> list[str]:
-    """Return the aliases that have an open `atomic()` block, ignoring blocks of a `TestCase`."""
+    """Return the aliases that are in an `atomic()` block, ignoring blocks opened by `TestCase`."""
     return [
         connection.alias
         for connection in connections.all(initialized_only=True)

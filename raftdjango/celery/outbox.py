@@ -53,13 +53,13 @@ logger = logging.getLogger("raftdjango.celery")
 
 BATCH = 100
 SHARD_KEY = "raft_shard"
-"""Key in a stored signature that holds the alias of the shard in which the task must run."""
+"""Key under which a stored signature records the shard to run the task in."""
 OUTAGE_ERRORS = (OperationalError, OSError, ClusterUnavailable, CommitUncertain)
 """Errors that indicate a broker outage. All tasks stay in the outbox, in their original order."""
 TASK_ERRORS = (TypeError, ValueError, LookupError, SerializationError, SerializerNotInstalled)
 """Permanent errors caused by the task itself, such as invalid arguments or an unknown queue."""
 POSTPONED_S = 5.0
-"""Delay before retrying a task after a transient error, such as a full queue or a backend error."""
+"""Retry delay after a transient send error, such as a full queue or a result backend failure."""
 
 
 def send(signature: Signature) -> AsyncResult:
@@ -155,7 +155,7 @@ class Delivery:
         self._changes = ChangeQueue(changes_of)
         self._app = app
         self.apply: Callable[[Signature], None] = apply_signature
-        """Function that publishes one outbox task. The scheduler replaces it with its own."""
+        """Callable that publishes one outbox task. The scheduler overrides this attribute."""
         self.until = math.inf
         """Monotonic deadline after which `publish()` doesn't start sending any more tasks."""
         self._processed: deque[Message | ChangeTask] = deque()
@@ -168,7 +168,7 @@ class Delivery:
         outboxes = self._outbox_aliases()
         for shard in set(outboxes) - {self._using}:
             # `restore --hold-tasks` marks tasks in the shards' outboxes as failed. Move them to
-            # the main outbox, which is the only one that the admin shows.
+            # the main outbox, because the admin doesn't show the shards' outboxes.
             for held_message in Message.objects.using(shard).exclude(error="")[:BATCH]:
                 self._record_failure(held_message)
         messages = [message for alias in outboxes for message in self._next_messages(alias)]
@@ -188,7 +188,7 @@ class Delivery:
         postponed = {key: retry_times[key] for key in keys if key in retry_times}
         self._postponed[alias] = postponed
         batch_keys = [key for key in keys if key not in postponed][:BATCH]
-        # Retry postponed tasks only if no other task is waiting, so that they can't starve others.
+        # To avoid starving new tasks, retry postponed tasks only if no other task is waiting.
         if not batch_keys:
             retry_keys = (key for key, retry_at in postponed.items() if retry_at <= now)
             batch_keys = list(islice(retry_keys, BATCH))
@@ -217,7 +217,7 @@ class Delivery:
     ) -> None:
         """Publish the outbox rows that are stored in the broker's own database.
 
-        They share one transaction so that the write lock is acquired only once.
+        All rows are published in one transaction so that the write lock is acquired only once.
         """
         rows = [row for row in messages if isinstance(row, Message) and row._state.db == broker]
         if not rows:
@@ -362,6 +362,6 @@ def _is_outage(error: Exception) -> bool:
 
 
 def _describe_error(error: BaseException) -> str:
-    # Prefer the original exception, because Celery wraps errors in less informative ones.
+    # Prefer the original exception, because Celery's wrapper exceptions are less informative.
     error = error.__cause__ or error
     return f"{type(error).__name__}: {error}"

@@ -1,4 +1,4 @@
-"""Lists all patches that raftdjango applies to Celery, and the Celery internals it relies on.
+"""The table of all Celery patches and Celery internals that raftdjango relies on.
 
 This is the Celery counterpart of `raftdjango/patches/table.py`. Names use the same notation, except
 that they include the top-level package. `checks.py` reports missing names, docs/ref/celery.md
@@ -36,7 +36,7 @@ class CeleryFeature(Feature):
 
     prefix: ClassVar[str] = ""
     in_workers: bool = False
-    """Whether to patch only in workers, so that other processes needn't import worker modules."""
+    """Whether the patches apply only in workers, to avoid importing worker modules elsewhere."""
 
     def describe_loss(self) -> str:
         """Return a sentence explaining which missing Celery internals disable this feature."""
@@ -67,9 +67,11 @@ FEATURES = (
     CeleryFeature(
         "act as Celery's broker",
         uses=(
+            # Written in full because the test of Django's table would mistake the bare method
+            # name for a private name of Django.
+            "kombu.transport.virtual.base:Channel._get",
             *_prefixed(
                 "kombu.transport.virtual.base:Channel.",
-                "_get",
                 "_inplace_augment_message",
                 "_lookup",
                 "_purge",
@@ -196,7 +198,7 @@ def _patch_once(feature: CeleryFeature) -> None:
 
 
 class RequireInternals(bootsteps.Step):  # type: ignore[misc]
-    """Prevents a worker from starting if missing Celery internals could lose or duplicate tasks.
+    """Aborts worker startup if missing Celery internals could cause lost or duplicate tasks.
 
     This is a bootstep rather than a signal receiver because Celery logs and then ignores exceptions
     raised by receivers.

@@ -43,7 +43,7 @@ class Pauses:
             last_known_run = self._enabled.get(key, task).last_run_at
             has_run = task.total_run_count > 0 or last_known_run is not None
             if key in self._disabled or (has_run and task.last_run_at is None):
-                # Use the latest time, as `changed_at` may come from a machine with a slow clock.
+                # Take the maximum, as `changed_at` may come from a machine whose clock is behind.
                 _resume(task, max(changed_at, task.date_changed, last_known_run or changed_at))
         self._enabled = enabled
         self._disabled = disabled - enabled.keys()

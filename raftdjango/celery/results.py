@@ -63,7 +63,7 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         return bool(super().exception_safe_to_retry(exc))
 
     def chord_error_from_stack(self, *args: Any, **kwargs: Any) -> Any:
-        """Mark a chord as failed, unless the current error is a replication error in a transaction.
+        """Mark a chord as failed, unless a replication error has occurred inside a transaction.
 
         Such an error is re-raised so that the transaction that sends the callback can be retried.
         """
@@ -75,7 +75,7 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
     def apply_chord(self, header: Any, body: Any, **kwargs: Any) -> None:
         """Record a chord, unless it has already been recorded.
 
-        The chord may exist if an earlier attempt was interrupted by a crash or a broker outage.
+        The chord may already exist if a crash or broker outage interrupted an earlier attempt.
         """
         if not isinstance(header, GroupResult):
             header = self.app.GroupResult(*header)
@@ -137,7 +137,7 @@ class ChordProgress:
     def __init__(self, task_ids: list[str]) -> None:
         self._task_ids = task_ids
         self._search_end = len(task_ids)
-        """Position from which all tasks had finished when last checked. This is only a hint."""
+        """Tasks at or after this position had finished at the last check. This is only a hint."""
 
     def is_complete(self) -> bool:
         """Return whether every task has a final result."""

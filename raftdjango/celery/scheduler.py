@@ -48,26 +48,26 @@ logger = logging.getLogger("raftdjango.celery")
 
 LOCK_NAME = "celery beat"
 LEASE_S = 6.0
-"""Lease duration of the scheduler lock, and thus the failover time if the active scheduler dies."""
+"""Lease duration of the scheduler lock. Failover takes this long if the active scheduler dies."""
 RENEW_S = 2.0
 TICK_S = 0.25
-"""Interval at which the outbox, the schedule and the lock are polled in the local database."""
+"""Interval for polling the local database for changes to the outbox, schedule and lock."""
 ERROR_PAUSE_S = 2.0
 """Delay before the next tick after a database error or the loss of the lock."""
 BROKER_WAIT_S = 1.0
 """Maximum time the broker may delay a lease renewal. Also the retry delay after a broker error."""
 HAND_OVER_S = 30.0
-"""After sending has failed for this long, the scheduler steps down so that another can try."""
+"""If sending keeps failing for this long, the scheduler steps down to let a standby take over."""
 SUBSCRIPTION_CHECK_S = 30.0
 """Interval at which `@on_change` subscriptions are checked and, if necessary, renewed."""
 CATCH_UP = timedelta(minutes=10)
 BATCH = 200
 APPLIED_SIGNATURES_MAX = 1000
-"""Maximum number of signatures cached after they have passed through `apply_entry()`."""
+"""Maximum size of the cache of signatures that have been processed by `apply_entry()`."""
 
 
 class Scheduler(DatabaseScheduler):  # type: ignore[misc]
-    """A django-celery-beat scheduler that sends each run once, even when machines fail."""
+    """A highly available django-celery-beat scheduler that triggers each scheduled run once."""
 
     Entry = DueEntry
     _last_timestamp: datetime | None = None
@@ -90,7 +90,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._applied_signatures: dict[str, Signature] = {}
         """Recent signatures by task ID, including any changes made during `apply_entry()`."""
         self._send_errors: dict[str, Exception] = {}
-        """Errors caught by `apply_async()`, by task ID, for `_publish()` to re-raise."""
+        """Errors caught by `apply_async()`, keyed by task ID. `_publish()` re-raises them."""
         super().__init__(*args, **kwargs)
         set_transport_defaults(self.app)
         self._sender = Sender(self._using, self.app, self._publish)
@@ -176,15 +176,15 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     def schedule_changed(self) -> bool:
         """Return whether the schedule was edited since it was loaded.
 
-        Compare the timestamps for inequality, because an edit made on a machine with a slow clock
-        can have an earlier timestamp.
+        Any difference between the timestamps counts as a change, because an edit can have an
+        earlier timestamp if it was made on a machine whose clock is behind.
         """
         return bool(self.Changes.last_change() != self._last_timestamp)
 
     def all_as_schedule(self) -> dict[str, DueEntry]:
-        """Load all enabled tasks, including the crontabs that the base class filters by hour."""
+        """Load all enabled tasks. Unlike the base class, don't filter crontabs by hour."""
         timestamp = self.Changes.last_change()
-        # `QuerySet.update()` doesn't update the timestamp, so assume that such a change is new.
+        # `QuerySet.update()` doesn't set the timestamp, so default to the current time.
         changed_at = self.now()
         if timestamp not in (None, self._last_timestamp):
             changed_at = min(changed_at, timestamp)
@@ -223,7 +223,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             self._lock = lock
             self._renewed_at = started_at
         finally:
-            # Leave the lock's queue unless activation succeeded, even if a signal interrupted it.
+            # If activation failed or was interrupted by a signal, leave the lock's queue.
             if self._lock is None:
                 lock.leave()
         logger.info("This scheduler is now active, with fencing token %d.", lock.token)
@@ -405,8 +405,8 @@ def _scheduler_alias() -> str:
     """
     if not settings.USE_TZ:
         raise ImproperlyConfigured(
-            "raftdjango.celery.Scheduler requires USE_TZ = True. Without it, due times are "
-            "ambiguous between machines in different time zones and when daylight saving time ends."
+            "raftdjango.celery.Scheduler requires USE_TZ = True. Naive due times are ambiguous if "
+            "machines are in different time zones, and also when daylight saving time ends."
         )
     aliases = {router.db_for_write(model) for model in (PeriodicTask, Message, LockPlace)}
     if len(aliases) > 1 or not aliases <= set(replicated_aliases()):

@@ -80,7 +80,7 @@ class Sender:
     def deliver(self, *, until: float, wait_until: float) -> int:
         """Continue the current batch or start the next, and return the number of tasks sent.
 
-        No task starts being sent after `until`, and this method stops waiting for the broker at
+        Don't start sending any task after `until`, and stop waiting for the broker at
         `wait_until`. Both deadlines are `time.monotonic()` values.
         """
         sent = 0
@@ -111,13 +111,13 @@ class Sender:
             self._is_blocked = True
             self._warn_once(
                 f"The Celery broker or result backend has not responded for {BLOCKED_S:g} seconds. "
-                "If you use RabbitMQ, check its log: it blocks publishers when it is low on disk "
-                "space or memory."
+                "RabbitMQ blocks publishers when it is low on disk space or memory, so check the "
+                "RabbitMQ log if that is your broker."
             )
         return sent
 
     def record(self) -> int:
-        """Remove the tasks sent since the last call from the outbox, and return their number."""
+        """Delete the outbox rows of newly sent tasks, and return the number of tasks sent."""
         return self._delivery.record()
 
     def failing_s(self) -> float:
@@ -143,8 +143,8 @@ class Sender:
     def _start_batch(self, messages: Batch) -> Future[None]:
         if self._batches is None:
             self._batches = SimpleQueue()
-            # Use one long-lived thread, because Celery creates a result backend per thread. It is a
-            # daemon because an executor's thread would prevent exit while the broker is blocked.
+            # Use one long-lived thread, because Celery creates a result backend per thread. Use a
+            # daemon thread, as an executor would prevent process exit while the broker is blocked.
             threading.Thread(
                 target=self._run, args=[self._batches], name="raftdjango-outbox", daemon=True
             ).start()

@@ -1,4 +1,4 @@
-"""Maintains the subscriptions of `@on_change` tasks, even while processes run different code.
+"""Maintains the subscriptions of `@on_change` tasks, including during a rolling deployment.
 
 A task is subscribed by `migrate`, and by every active or standby scheduler whose code defines the
 task. Tasks are never explicitly unsubscribed, because a process that doesn't define a task may just
@@ -39,7 +39,7 @@ LEASE_DAYS = LEASE_MS // 86_400_000
 UNKNOWN_TASK_ERROR = (
     "A worker did not know this task. A scheduler that knows it will send it again."
 )
-"""Value of `Message.error` for a task that a worker returned to the outbox as unregistered.
+"""Value of `Message.error` for a task that was sent to a worker on which it isn't registered.
 
 Do not reword this text. It is stored in the outbox, and schedulers compare it for equality.
 """
@@ -48,7 +48,7 @@ RETURN_PAUSE_S = 1.0
 
 
 def subscribe_after_migrate(using: str, **kwargs: Any) -> None:
-    """Subscribe the `@on_change` tasks in each app's `tasks` module on `post_migrate`."""
+    """Handle `post_migrate` by subscribing the `@on_change` tasks in each app's `tasks` module."""
     if not hasattr(connections[using], "replication"):
         return
     try:
@@ -97,7 +97,7 @@ def _ensure_subscribed(listener: Listener, warn: Callable[[str], object]) -> boo
         warn(
             f"The task {name} has missed the changes to {source} since log index "
             f"{subscription.log_index}, because no scheduler renewed its subscription for "
-            f"{LEASE_DAYS} days. It will receive a 'reset' action instead."
+            f"{LEASE_DAYS} days. The task will receive a 'reset' action instead."
         )
     return True
 
@@ -141,9 +141,9 @@ class SubscriptionMaintainer:
                 ):
                     self._warn_once(
                         f"Changes to the table {subscription.table} are waiting for the task "
-                        f"{subscription.reader}, which is not registered with this scheduler. They "
-                        "will be discarded if no scheduler renews the task's subscription for "
-                        f"{LEASE_DAYS} days."
+                        f"{subscription.reader}, which is not registered with this scheduler. The "
+                        "changes will be discarded if no scheduler renews the task's subscription "
+                        f"for {LEASE_DAYS} days."
                     )
 
     def _warn_once(self, text: str) -> None:

@@ -60,7 +60,7 @@ def rehearse() -> dict[str, int]:
 
 @shared_task
 def verify() -> dict[str, int]:
-    """Compare the members' databases, and return the log index compared for each alias.
+    """Compare the members' databases, and return the log index of each comparison, by alias.
 
     Raise `DatabasesDiffer` unless all databases are confirmed to be identical. On a replica, only
     start the comparison, because a replica can't request the members' results. A replica that has
@@ -79,6 +79,7 @@ def verify() -> dict[str, int]:
                     f"{', '.join(differing_tables)}."
                 )
             elif error:
+                # The text may come from the OS or a 0.4 node, so it may not end with a period.
                 problems.append(
                     f"The database {alias!r} could not be compared on node {node}: "
                     f"{error.removesuffix('.')}."

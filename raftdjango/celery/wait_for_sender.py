@@ -1,4 +1,4 @@
-"""Ensures that a task sees all data that its sender saw, even if it runs on another machine.
+"""Ensures that a task sees all the data that its sender saw, even across machines.
 
 Each message carries the applied log indexes of the sender's databases. Before running the task, the
 Celery worker waits until its local databases have applied those entries. In a healthy cluster, this
@@ -7,7 +7,8 @@ takes a few milliseconds at most.
 A message can outlive the log that its indexes refer to, for example when a new cluster is created
 from a backup, or when a cluster is recovered while its tasks are queued in an external broker. Such
 an index may never be reached. A worker that is behind therefore asks the leader for the current
-commit index and waits only for that, since it covers everything a sender has seen in this cluster.
+commit index and waits only until it reaches that index, which covers everything that any sender
+has seen in this cluster.
 """
 
 from __future__ import annotations
@@ -73,9 +74,9 @@ def wait_for_applied_indexes(task: Any = None, **kwargs: Any) -> None:
     for alias, index in sender_indexes.items():
         if alias in replicated_aliases() and not _catch_up(alias, index, deadline):
             logger.warning(
-                "The task %s may read stale data. Its sender had seen log index %d of the database "
-                "%r, but this machine did not catch up in time. To find the cause, run: manage.py "
-                "raftctl status",
+                "The task %s may read stale data because this machine did not catch up in time "
+                "with the task's sender (log index %d of the database %r). To find the cause, run: "
+                "manage.py raftctl status",
                 task.name,
                 index,
                 alias,

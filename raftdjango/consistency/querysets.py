@@ -24,12 +24,12 @@ M = TypeVar("M", bound=models.Model)
 class ConsistentQuerySet(models.QuerySet[M]):
     """A queryset whose consistency level can be set with a chainable method.
 
-    Set the level with `linearizable()`, `bounded(seconds)`, `at_least(index)` or `local()`. It also
-    applies to the queries made by `prefetch_related()`.
+    Set the level with `linearizable()`, `bounded(seconds)`, `at_least(index)` or `local()`. The
+    level also applies to the queries made by `prefetch_related()`.
 
-    Using a queryset that has a level as a subquery, or combining it into a queryset with a
-    different level, raises `ValueError`. The inner queryset is not evaluated separately, so its
-    level would be ignored.
+    Once a level is set, the queryset cannot be used as a subquery or be combined into a queryset
+    with a different level. Doing so raises `ValueError`, because the inner queryset is not
+    evaluated separately and its level would be ignored.
     """
 
     _level: Level | None = None

@@ -144,7 +144,7 @@ def local(using: Callable[..., Any] | str | None = None) -> Any:
 
 
 def last_write(using: str | None = None) -> int:
-    """Return the log index of the current thread's or task's last write, or 0 if there is none.
+    """Return the log index of the last write made by this thread or task, or 0 if there is none.
 
     A process on another machine can pass this index to `at_least()` to be sure of seeing the write.
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 POLL_S = 0.02
 IDLE_S = 1.0
-"""The polling thread exits after no watcher has been waiting for this long."""
+"""The polling thread exits after this long without any waiting watchers."""
 
 
 class Poller:

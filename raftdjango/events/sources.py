@@ -127,8 +127,8 @@ class Source:
         if table.is_virtual_table or not keys_match:
             raise ImproperlyConfigured(
                 f"Changes to {self} cannot be recorded because {self.table!r} is not an ordinary "
-                f"table with the primary key {', '.join(model_key)}. Run migrate or, if it is a "
-                "view, use the models of the underlying tables."
+                f"table with the primary key {', '.join(model_key)}. Run migrate. If the model is "
+                "backed by a view, use the models of the underlying tables instead."
             )
 
     # -- Subscriptions --------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class Source:
             return read_state(database, any_format_version=True) or AppliedState()
 
     def log_identity(self) -> object:
-        """Return a value that changes whenever existing log indexes may refer to different entries.
+        """Return a value that changes whenever previously seen log indexes may have become invalid.
 
         A recovered cluster has a new cluster ID. On a replica, the database file is also replaced
         if the cluster reverts to an earlier state.
@@ -150,7 +150,7 @@ class Source:
         return cluster_id, file_identity
 
     def subscription(self, reader: str) -> Subscription | None:
-        """Return a reader's subscription from the local database, even if it has expired."""
+        """Return a reader's subscription, whether active or expired, from the local database."""
         with local_database(self.alias) as database:
             return find_subscription(database, self.table, reader)
 

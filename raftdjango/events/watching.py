@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 
 BATCH = 500
 CHECK_INTERVAL_S = 1.0
-"""Interval at which a waiting watcher checks its subscription if the poller doesn't wake it."""
+"""Interval at which an idle watcher checks its subscription."""
 RENEWAL_TIMEOUT_S = 1.0
-"""Timeout for renewing a subscription. It is short because reads must work without a majority."""
+"""Timeout for subscription renewals, kept short because reads must work without a majority."""
 RENEWAL_PAUSE_S = 60.0
 """Minimum interval between attempts to renew a subscription."""
 _next_renewal_at: dict[Source, float] = {}
@@ -77,7 +77,7 @@ async def awatch(
 
 
 class Watch:
-    """A synchronous and asynchronous iterator over a model's changes. It needn't be closed."""
+    """Iterates over a model's changes with `for` or `async for`. No cleanup is required."""
 
     def __init__(self, source: Source, after: int | None, timeout_s: float) -> None:
         self._source = source
@@ -122,8 +122,8 @@ class Watch:
     async def __anext__(self) -> Change:
         deadline = time.monotonic() + self._timeout_s
         while not self._buffer:
-            # The thread keeps running if this task is cancelled, so it must not update the
-            # position. Only the task itself does that.
+            # Update the position here rather than in the `sync_to_async()` thread, which keeps
+            # running even if this task is cancelled.
             changes, applied_index = await sync_to_async(self._read_changes)(self._position)
             self._add_to_buffer(changes, applied_index)
             if self._buffer:
@@ -173,8 +173,8 @@ class Watch:
             raise ChangesLost(
                 f"Some changes to {source} after log index {start.log_index - 1} are not "
                 "available. Changes are recorded only from the first watch() call onward, and are "
-                f"kept for {RETENTION_MS // 60_000} minutes. Call watch() without 'after', then reload "
-                "the rows."
+                f"kept for {RETENTION_MS // 60_000} minutes. Call watch() without 'after', then "
+                "reload the rows."
             )
         return changes, applied_index
 

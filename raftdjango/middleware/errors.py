@@ -29,7 +29,7 @@ logger = logging.getLogger("raftdjango.requests")
 
 RECORD_ATTRIBUTE = "_raftdjango_written"
 TRANSIENT_ERRORS = (ClusterUnavailable, TransactionConflict, LockLost, LockNotAcquired)
-"""Errors that guarantee that the transaction wrote nothing, and after which a retry may succeed."""
+"""Errors that may be resolved by retrying. The failed transaction has not written anything."""
 
 
 class ClusterErrorMiddleware(Middleware):

@@ -2,9 +2,9 @@
 
 If a request writes to the database, the response includes a signed token that contains the log
 index of the last write. The token is sent both in a cookie, for browsers, and in a header, for
-other clients. When a later request includes the token, it waits until the local database has
-applied that entry, although a wait is rarely necessary. Tokens that belong to another cluster or
-have an invalid signature are ignored.
+other clients. When a later request includes the token, the middleware waits until the local
+database has applied that entry. Usually, the entry has already been applied. Tokens that belong to
+another cluster or have an invalid signature are ignored.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from django.http.response import HttpResponseBase
 
     Positions = dict[tuple[str, str], int]
-    """Maps a log, identified by its cluster id and group name, to a log index."""
+    """Log indexes, keyed by (cluster id, group name)."""
 
 SALT = "raftdjango.middleware.ReadYourWritesMiddleware"
 TOKEN_LENGTH_MAX = 4096
@@ -145,7 +145,7 @@ class ReadYourWritesMiddleware(Middleware):
     def _wait_for_index(self, request: HttpRequest, alias: str, index: int) -> None:
         consistency = replication_of(connections[alias]).consistency
         if is_for_cluster_page(request):
-            # The cluster page must load even if this machine is behind, so that it can show why.
+            # The cluster page must load even on a lagging machine, to help diagnose the lag.
             with suppress(ReplicationError):
                 consistency.wait_for_level(at_least_level(index, CLUSTER_PAGE_WAIT_S))
         else:
@@ -170,7 +170,7 @@ class ReadYourWritesMiddleware(Middleware):
         request_positions: Positions,
         writes: dict[str, int],
     ) -> None:
-        """Add a token to the response that covers both the incoming token and any new writes."""
+        """Set a response token that covers both the incoming token and any new writes."""
         positions = self._updated_positions(request_positions, writes)
         if not positions:
             return

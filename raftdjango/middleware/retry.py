@@ -37,8 +37,8 @@ logger = logging.getLogger("raftdjango.requests")
 STATE_ATTRIBUTE = "_raftdjango_retry"
 PARTLY_COMMITTED_NOTE = (
     "RetryMiddleware did not retry the view because the request has already committed other "
-    "writes, which cannot be rolled back. They were made by an earlier transaction, a transaction "
-    "on another database, or an on_commit() hook."
+    "writes, which cannot be rolled back. These writes were made by an earlier transaction, a "
+    "transaction on another database, or an on_commit() hook."
 )
 
 

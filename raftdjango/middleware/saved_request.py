@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 BODY_ATTRIBUTES = frozenset(
     {"_body", "_read_started", "_stream", "_post", "_files", "_upload_handlers"}
 )
-"""Request attributes that hold the body once it has been read. They are kept across attempts."""
+"""Request attributes that cache the body and are preserved across attempts."""
 FORM_ATTRIBUTES = frozenset({"_post", "_files"})
 ALWAYS_SAVED = frozenset({"session", "_messages"})
 """Request attributes whose state is saved regardless of their type."""
@@ -73,7 +73,7 @@ class SavedRequest:
         return bool(self._forms)
 
     def save_forms_when_parsed(self) -> None:
-        """Save the form data as soon as Django parses it. This is needed for unbuffered bodies."""
+        """Save the form data as soon as Django parses it, since the body may not be buffered."""
         request: Any = self._request
         if self._forms:
             return

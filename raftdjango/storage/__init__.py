@@ -1,4 +1,4 @@
-"""A Django storage that keeps uploads in a replicated database to survive machine failures."""
+"""A storage backend that keeps uploads in a replicated database to protect against machine loss."""
 
 from raftdjango.storage.backend import ReplicatedStorage
 from raftdjango.storage.views import serve

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 CHUNK_BYTES = 256 * 1024
 TRANSACTION_BYTES = 4 * 1024 * 1024
-"""Maximum amount of file data per transaction. A low `TRANSACTION_BYTES_MAX` reduces it further."""
+"""Maximum amount of file data per transaction, further limited by `TRANSACTION_BYTES_MAX`."""
 NAME_MAX = 1024
 
 

@@ -48,7 +48,7 @@ class ContentReader(io.RawIOBase):
         origins = (0, self._position, self._file.size)  # SEEK_SET, SEEK_CUR, SEEK_END
         position = origins[whence] + offset
         if position < 0:
-            # Raise the same error as a regular file. `zipfile` relies on it to detect short files.
+            # Raise EINVAL as a regular file would, which `zipfile` relies on to detect short files.
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         self._position = position
         return position
@@ -212,7 +212,7 @@ class StoredFile(File):  # type: ignore[type-arg]
         errors: str | None = None,
         newline: str | None = None,
     ) -> Self:
-        """Rewind the file, or reopen it if it is closed or a new mode or text option is given."""
+        """Rewind the file. If it is closed, or the mode or text options change, reopen it."""
         has_text_options = (encoding, errors, newline) != (None, None, None)
         if self.closed or mode not in {None, self.mode} or has_text_options:
             self.close()

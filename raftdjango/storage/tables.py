@@ -259,7 +259,7 @@ class FileTables:
                 chunk_budget,
             )
             if not chunk_budget:
-                # The content may be only partly purged. Clear its size so that a stalled upload
+                # The content may be only partly purged. Set `size` to NULL so that a stalled upload
                 # cannot resume.
                 sql = "UPDATE raft_file_unused SET size = NULL WHERE content = %s"
                 self._execute(sql, content_id)

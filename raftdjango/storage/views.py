@@ -1,4 +1,4 @@
-"""A view that serves files from a `ReplicatedStorage`, with range and conditional requests."""
+"""A view that serves `ReplicatedStorage` files and supports range and conditional requests."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def _set_content_headers(response: HttpResponseBase, name: str) -> None:
 
 
 def _guess_content_type(name: str) -> str:
-    """Return the content type for a file name, or "" if the type is unknown or compressed."""
+    """Return the content type for a file name, or "" for unknown types and compressed files."""
     extension = posixpath.splitext(name)[1]
     guessed_type, encoding = mimetypes.guess_type(f"file{extension}")
     if encoding:

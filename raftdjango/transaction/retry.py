@@ -1,4 +1,4 @@
-"""Provides `atomic_retry`, which runs a function in a transaction and retries it on conflict.
+"""Provides `atomic_retry`, which runs a function in a transaction and retries on conflict.
 
 A transaction that raises `TransactionConflict` has written nothing, so a retry is safe as far as
 the database is concerned. Any other side effects should be deferred with `transaction.on_commit()`.
@@ -60,9 +60,9 @@ def atomic_retry(
     durable: bool = True,
     serializable: bool = False,
 ) -> Any:
-    """Run the decorated function in `atomic()`, and retry it if it raises `TransactionConflict`.
+    """Run the decorated function in `atomic()`, and retry after a `TransactionConflict`.
 
-    Use it with or without arguments: `@atomic_retry` or `@atomic_retry(using="other", attempts=3)`.
+    Arguments are optional: write `@atomic_retry` or `@atomic_retry(using="other", attempts=3)`.
 
     `attempts` is the maximum number of attempts, including the first. If the last attempt also
     conflicts, the exception is re-raised. After `exclusive_after` conflicts, the transaction runs
@@ -113,7 +113,7 @@ class Retry:
         """Raise `TypeError`, because the body of a `with` statement cannot be retried."""
         raise TypeError(
             "atomic_retry cannot be used as a context manager because a 'with' block cannot be "
-            "retried. Move the block into a function and decorate it, or use transaction.atomic() "
+            "retried. Move the block into a decorated function, or use transaction.atomic() "
             "and handle TransactionConflict yourself."
         )
 

@@ -1,6 +1,7 @@
 """Provides `serializable()`, an `atomic()` block that must be the outermost block.
 
-It exists for compatibility with earlier releases, which required it for serializable isolation.
+The function is kept for backward compatibility. In earlier releases, serializable isolation was
+available only through `serializable()`.
 """
 
 from __future__ import annotations

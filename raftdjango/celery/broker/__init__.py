@@ -8,7 +8,7 @@ The broker URL is `raftdjango://`, or `raftdjango://ALIAS` to select the databas
 * `holder.py` runs the thread that prefetches a worker's messages and records their outcomes.
 * `gate.py` delays each task until its row has been marked as started.
 * `worker.py` installs the gate in a Celery worker.
-* `leases.py` detects dead workers, and `probation.py` detects messages that crash workers.
+* `leases.py` detects dead workers, and `poison_check.py` detects messages that crash workers.
 * `cancelling.py` deletes revoked and cancelled tasks.
 * `command.py` implements `celery queues`.
 * `foreign_options.py` finds settings that only apply to other brokers.

@@ -48,7 +48,7 @@ STARTED_STATES = (QueuedTask.State.RUNNING, QueuedTask.State.STARTING)
 BATCH_SIZE = 100
 """Maximum number of tasks cancelled per transaction, to avoid blocking other writers for long."""
 BATCH_BYTES = 1_000_000
-"""Total payload size at which no more tasks are added to a cancellation transaction."""
+"""Soft limit on the total payload size of the tasks cancelled in one transaction."""
 
 
 def cancellable(rows: QuerySet[QueuedTask]) -> QuerySet[QueuedTask]:
@@ -130,8 +130,8 @@ def _revoke_by_id(app: Celery, using: str, task_ids: Sequence[str]) -> None:
     task_ids = [str(task_id) for task_id in task_ids if task_id]
     for start in range(0, len(task_ids), BATCH_SIZE):
         batch = task_ids[start : start + BATCH_SIZE]
-        # Tasks move from the outbox to the queues. Check the outboxes first so that a task that
-        # moves in the meantime is not missed.
+        # Check the outboxes before the queues. In the opposite order, a task that moved from an
+        # outbox to a queue between the two checks would be missed.
         outbox_aliases = {router.db_for_write(Message), current.chosen_shard()}
         for alias in outbox_aliases & set(replicated_aliases()):
             _cancel_in_outbox(app, str(alias), batch)
@@ -140,7 +140,7 @@ def _revoke_by_id(app: Celery, using: str, task_ids: Sequence[str]) -> None:
 
 
 def _catch_up(using: str) -> None:
-    """Wait until tasks that other processes have sent or are committing are visible locally."""
+    """Wait until all tasks sent so far, including in-flight commits, are visible locally."""
     with transaction.atomic(using):
         _acquire_write_lock(using)
 
@@ -238,8 +238,8 @@ def _report_revoked(app: Celery, requests: Sequence[Context]) -> None:
 
 
 def _store_results(app: Celery, requests: Sequence[Context]) -> None:
-    # With a database result backend, store the whole batch in one transaction. Tasks that belong
-    # to a chord are the exception: each needs its own commit.
+    # With a database result backend, store the results in a single transaction, except that each
+    # task in a chord needs a separate commit.
     model = getattr(app.backend, "TaskModel", None)
     with transaction.atomic(router.db_for_write(model)) if model else nullcontext():
         for request in requests:

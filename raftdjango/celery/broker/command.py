@@ -89,8 +89,8 @@ def _print_counts(rows: QuerySet[QueuedTask], extra_queues: list[str]) -> None:
         for task in tasks:
             age = f" (longest wait: {format_age(task.age_s)})" if task.depth else ""
             click.echo(
-                f"  {escape_unprintable(task.name) or '(no name)'}: {task.depth} due{age}, {task.scheduled} "
-                f"scheduled, {task.running} running, {task.aside} dead-lettered"
+                f"  {escape_unprintable(task.name) or '(no name)'}: {task.depth} due{age}, "
+                f"{task.scheduled} scheduled, {task.running} running, {task.aside} dead-lettered"
             )
 
 

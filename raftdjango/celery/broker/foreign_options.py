@@ -32,10 +32,10 @@ IGNORED_SETTINGS = {
     "task_default_queue_type": (None, "classic"),
     "worker_disable_prefetch": (None, False),
 }
-"""Celery settings that only apply to other brokers, mapped to the values that need no warning."""
+"""Maps each Celery setting that this broker ignores to the values that don't trigger a warning."""
 IGNORED_QUEUE_OPTIONS = ("expires", "max_length", "max_length_bytes", "message_ttl")
 HARMLESS_QUEUE_ARGUMENTS = frozenset({"x-max-priority"})
-"""Queue arguments that need no warning. All queues support priorities, ordered as in RabbitMQ."""
+"""Queue arguments that don't trigger a warning. Every queue supports RabbitMQ-style priorities."""
 
 
 def redis_priority_options(conf: Any) -> list[str]:

@@ -18,7 +18,7 @@ from billiard.einfo import ExceptionInfo  # type: ignore[import-untyped]
 from celery.exceptions import Reject, TaskRevokedError
 from celery.worker import state
 
-from raftdjango.celery.broker import probation
+from raftdjango.celery.broker import poison_check
 from raftdjango.celery.broker.holder import Disposition
 from raftdjango.celery.broker.queues import State
 
@@ -31,12 +31,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.celery")
 
 SUSPECT_DEATHS = 2
-"""Number of process deaths after which a task is suspected of crashing its worker.
+"""Number of worker crashes after which a task is suspected of causing them.
 
-Suspect tasks run one at a time, so that the culprit does not get the others dead-lettered too.
+Suspected tasks run one at a time, so that the faulty task doesn't cause the others to be
+dead-lettered as well.
 """
 DROPPED_S = 1.0
-"""Time to wait for Celery to acknowledge a task that left the pool after the channel was closed.
+"""Once the channel is closed, how long to wait for Celery to acknowledge a task that has ended.
 
 If no acknowledgment arrives in this time, Celery is assumed to have dropped the task.
 """
@@ -157,11 +158,11 @@ class Gate:
             busy = {held for held in waiting if held.state != State.TAKEN} | self._poll_running()
         if not waiting:
             return  # Don't query the pool size, which is unavailable once the pool has stopped.
-        if not probation.is_in_progress(self._holder.messages()):
+        if not poison_check.is_in_progress(self._holder.messages()):
             self._fill_pool(waiting, busy)
 
     def _startable_requests(self) -> dict[HeldMessage, Any]:
-        """Give up waiting tasks whose queue is no longer consumed, and return the remainder."""
+        """Release tasks from queues that are no longer consumed. Return the other waiting tasks."""
         for held in self._waiting:
             if held.queue not in self._holder.queues:
                 held.set_disposition(Disposition.RETURNED)
@@ -170,7 +171,7 @@ class Gate:
         }
 
     def _fill_pool(self, waiting: dict[HeldMessage, Any], busy: set[HeldMessage]) -> None:
-        """Mark waiting tasks to be started until every pool process is busy."""
+        """Select waiting tasks to start, up to the capacity of the pool."""
         pool_size = self._pool_size()
         for held, request in waiting.items():
             if len(busy) >= pool_size:
@@ -194,7 +195,7 @@ class Gate:
         return [str(task_id) for task_id in state.revoked]
 
     def _poll_running(self) -> set[HeldMessage]:
-        """Return the messages whose tasks are still in the pool, and clean up after the others."""
+        """Clean up after finished tasks, and return the messages whose tasks are still running."""
         running = set()
         for held, request in self._submitted.copy().items():
             if request in state.reserved_requests or request in state.active_requests:
@@ -215,13 +216,13 @@ class Gate:
             # The task is not at fault. For example, Celery cancels tasks during a cold shutdown.
             held.disposition = Disposition.RETURNED
         else:
-            # The task may have caused the exit. Count a death so that it cannot keep crashing
-            # one worker after another.
+            # The task may have caused the exit. Record a crash so that the task cannot keep
+            # bringing down one worker after another.
             held.reason = held.reason or "The worker exited with an error."
             held.disposition = Disposition.DIED
 
     def dispatch(self) -> None:
-        """Submit tasks whose start has been committed to the pool, and discard settled tasks."""
+        """Submit tasks to the pool once they are marked as started, and discard settled tasks."""
         for held, request in list(self._waiting.items()):
             with self._lock:
                 may_run = held.has_started and held.disposition is None and not _is_stopping()
@@ -256,5 +257,5 @@ def _is_terminating() -> bool:
 
 
 def _is_set(flag: int | None) -> bool:
-    """Return whether a Celery shutdown flag is set. Its value is an exit code, which may be 0."""
+    """Return whether a Celery shutdown flag is set. A set flag holds an exit code, possibly 0."""
     return flag is not None and flag is not False

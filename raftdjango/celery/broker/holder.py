@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.celery.broker import notices, probation, queues
+from raftdjango.celery.broker import notices, poison_check, queues
 from raftdjango.celery.broker.leases import Leases
-from raftdjango.celery.broker.probation import Probation
+from raftdjango.celery.broker.poison_check import PoisonCheck
 from raftdjango.events.poller import POLL_S
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.transaction import transaction_mode
@@ -49,9 +49,9 @@ ERROR_PAUSE_S = 0.5
 REVOKED_POLL_S = 10.0
 """Interval between checks for scheduled tasks that are in the worker's set of revoked tasks."""
 HELD_MAX = 1000
-"""Prefetch limit if the channel sets none, and maximum number of messages settled per commit."""
+"""Default prefetch limit. This also limits the number of messages settled per transaction."""
 REASON_MAX = 1000
-"""Maximum length of a stored error text.
+"""Maximum length of a stored error message.
 
 An exception can contain any amount of data, and an oversized transaction would never commit.
 """
@@ -59,7 +59,10 @@ NOTICES_MAX = 10_000
 """Maximum number of events and replies to buffer during an outage. The oldest are dropped first."""
 
 _fork_lock = threading.RLock()
-"""Prevents forking while a holder uses SQLite, which would leave the child unable to open it."""
+"""Prevents forking during a holder's SQLite calls.
+
+A child process that is forked while another thread is using SQLite cannot open the database.
+"""
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_fork_lock.acquire,
@@ -90,7 +93,7 @@ class HeldMessage:
     deaths: int
     redelivered: bool
     payload: str
-    probation: Probation | None = None
+    poison_check: PoisonCheck | None = None
     state: int = queues.State.TAKEN
     """The desired state of the row, which may not have been committed yet."""
     has_started: bool = False
@@ -157,12 +160,12 @@ class Holder:
 
     def mark_decoded(self, held: HeldMessage) -> None:
         """Record that a message was decoded without crashing the worker."""
-        if held.probation is Probation.DECODING:
-            held.probation = Probation.PASSED
+        if held.poison_check is PoisonCheck.DECODING:
+            held.poison_check = PoisonCheck.PASSED
             self.notify()
 
     def cancel(self, queue: str) -> None:
-        """Stop consuming from a queue. Its messages are requeued unless they have started."""
+        """Stop consuming from a queue, and requeue any prefetched tasks that have not started."""
         self.queues = [name for name in self.queues if name != queue]
         self.notify()
 
@@ -182,7 +185,7 @@ class Holder:
         return any(held.disposition is Disposition.FINISHED for held in self.messages())
 
     def messages(self) -> list[HeldMessage]:
-        """Return a list of the held messages that is safe to iterate over in any thread."""
+        """Return the held messages as a new list, which any thread can safely iterate over."""
         return list(self.held.copy().values())
 
     def _run(self) -> None:
@@ -239,7 +242,7 @@ class Holder:
                 # More tasks may have finished while this thread was waiting for the lock.
                 self.gate.select_tasks()
             settled = self._write_dispositions()
-            passed, to_decode = self._write_probations()
+            passed, to_decode = self._write_poison_checks()
             row_states, new_messages = self._write_holdings(settled)
             posted_notices = list(self.notices.copy())[: notices.BATCH_SIZE]
             if posted_notices:
@@ -250,7 +253,7 @@ class Holder:
             self.notices.popleft()
         self._revoked_keys = []
         self._reconcile(settled, row_states, new_messages)
-        self._advance_probations(passed, to_decode)
+        self._advance_poison_checks(passed, to_decode)
         self._wake_consumer()
         return True
 
@@ -276,7 +279,7 @@ class Holder:
         Task starts are written immediately. While prefetched tasks are waiting, routine writes
         are delayed by up to `POLL_S` so that they can share a transaction with the next start.
         """
-        if self._revoked_keys or self._has_probation_writes():
+        if self._revoked_keys or self._has_poison_check_writes():
             return True
         unstarted = self._unstarted_messages()
         if self._is_commit_uncertain or any(held.state != queues.State.TAKEN for held in unstarted):
@@ -290,10 +293,10 @@ class Holder:
             held for held in self.messages() if not held.has_started and held.disposition is None
         ]
 
-    def _has_probation_writes(self) -> bool:
-        if self._passed_probation():
+    def _has_poison_check_writes(self) -> bool:
+        if self._passed_poison_check():
             return True
-        return probation.next_to_decode(self.messages()) is not None
+        return poison_check.next_to_decode(self.messages()) is not None
 
     def _has_routine_writes(self) -> bool:
         is_holding = any(not held.is_lost for held in self.messages())
@@ -317,10 +320,10 @@ class Holder:
         keys_by_outcome = defaultdict(list)
         for held in settled:
             died_decoding = (
-                held.probation is Probation.DECODING and held.disposition is Disposition.DIED
+                held.poison_check is PoisonCheck.DECODING and held.disposition is Disposition.DIED
             )
-            if held.probation is not None and not died_decoding:
-                probation.withdraw_death(self.using, self.name, held)
+            if held.poison_check is not None and not died_decoding:
+                poison_check.withdraw_death(self.using, self.name, held)
             reason = "" if held.disposition is Disposition.FINISHED else held.reason[:REASON_MAX]
             keys_by_outcome[held.disposition, reason].append(held.key)
         for (disposition, reason), keys in keys_by_outcome.items():
@@ -347,27 +350,29 @@ class Holder:
                 "message could not be decoded.",
             )
 
-    def _passed_probation(self) -> list[HeldMessage]:
-        return [held for held in self.messages() if held.probation is Probation.PASSED]
+    def _passed_poison_check(self) -> list[HeldMessage]:
+        return [held for held in self.messages() if held.poison_check is PoisonCheck.PASSED]
 
-    def _write_probations(self) -> tuple[list[HeldMessage], HeldMessage | None]:
-        """Update the death counts of the messages on probation.
+    def _write_poison_checks(self) -> tuple[list[HeldMessage], HeldMessage | None]:
+        """Update the crash counts of suspected poison messages.
 
-        Return the messages that have passed probation, and the next message to decode, if any.
+        Return the messages that were decoded successfully, and the next message to decode, if any.
         """
-        to_decode = probation.next_to_decode(self.messages())
+        to_decode = poison_check.next_to_decode(self.messages())
         if to_decode is not None:
-            probation.count_death(self.using, self.name, to_decode)
-        passed = self._passed_probation()
+            poison_check.count_death(self.using, self.name, to_decode)
+        passed = self._passed_poison_check()
         for held in passed:
-            probation.withdraw_death(self.using, self.name, held)
+            poison_check.withdraw_death(self.using, self.name, held)
         return passed, to_decode
 
-    def _advance_probations(self, passed: list[HeldMessage], to_decode: HeldMessage | None) -> None:
+    def _advance_poison_checks(
+        self, passed: list[HeldMessage], to_decode: HeldMessage | None
+    ) -> None:
         for held in passed:
-            held.probation = None
+            held.poison_check = None
         if to_decode is not None:
-            to_decode.probation = Probation.DECODING
+            to_decode.poison_check = PoisonCheck.DECODING
             self.undelivered.append(to_decode)
 
     def _write_holdings(
@@ -406,7 +411,7 @@ class Holder:
         for pk, tag, error, queue, deaths, redelivered, payload in rows.values_list(*columns):
             held = HeldMessage((pk, tag), queue, deaths, redelivered, payload)
             if error == queues.PREFETCHED_AT_DEATH and self.gate is not None:
-                held.probation = Probation.WAITING
+                held.poison_check = PoisonCheck.WAITING
             messages.append(held)
         return messages
 
@@ -422,7 +427,7 @@ class Holder:
         for held in self.messages():
             self._reconcile_message(held, row_states.get(held.key))
         self.held.update((held.key, held) for held in new_messages)
-        self.undelivered.extend(held for held in new_messages if held.probation is None)
+        self.undelivered.extend(held for held in new_messages if held.poison_check is None)
 
     def _reconcile_message(self, held: HeldMessage, row_state: int | None) -> None:
         held.is_lost = row_state is None

@@ -1,10 +1,10 @@
 """Detects dead workers and returns their messages to the queues.
 
 A worker has a lease for as long as it holds messages, and renews the lease periodically. Unlike the
-lease of a named lock, it has no expiry time, because all leases would then expire at once after an
-outage or a long migration. Instead, the other workers count the renewals that the holder misses.
-Recording a miss is itself a write, which proves that the cluster was accepting writes at the time.
-Clocks on different machines are never compared.
+lease of a named lock, a worker's lease has no expiry time, because all leases would then expire at
+once after an outage or a long migration. Instead, the other workers count the renewals that the
+holder misses. Recording a missed renewal is itself a write, which proves that the cluster was
+accepting writes at the time. Clocks on different machines are never compared.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ logger = logging.getLogger("raftdjango.celery")
 RENEW_S = 2.0
 """Interval between lease renewals."""
 MISSED_S = 4.0
-"""Time after which an unchanged lease counts as having missed a renewal."""
+"""A renewal counts as missed if the lease has not changed for this long."""
 MISSED_MAX = 5
 """Number of consecutive missed renewals (20 seconds) after which a worker is considered dead."""
 
@@ -77,7 +77,7 @@ class Leases:
         return any(lease.holder == self._holder for lease in self._unchanged_since)
 
     def _poll_due_leases(self) -> list[LeaseRow]:
-        """Read all leases, and return the leases that are due for a renewal or a recorded miss."""
+        """Return this holder's lease if it needs renewing, and other holders' overdue leases."""
         with local_database(self._using) as database:
             table = WorkerLease._meta.db_table
             sql = f"SELECT holder, renewals, missed FROM {table}"  # noqa: S608

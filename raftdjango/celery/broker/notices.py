@@ -22,12 +22,12 @@ TABLE = Notice._meta.db_table
 RETENTION_S = 300
 """How long a notice remains available to slow listeners, like Celery's `control_queue_ttl`."""
 OVERDUE_MS = 60_000
-"""How long the oldest row must have been expired before expired rows are purged.
+"""Expired rows are purged once any row is this far past its expiry time.
 
 Purging in batches means that most messages don't incur a second write.
 """
 BATCH_SIZE = 200
-"""Maximum number of notices that a listener reads, or a holder posts, at a time."""
+"""Maximum number of notices read or posted in one batch."""
 
 
 def build(exchange: str, routing_key: str, message: dict[str, Any]) -> Notice:
@@ -50,7 +50,7 @@ def post(using: str, rows: list[Notice]) -> None:
 
 
 def purge_and_get_expiry(using: str, retention_s: float) -> int:
-    """Purge expired rows if necessary, and return the expiry of a new row in cluster time."""
+    """Purge expired rows if necessary, and return the cluster time at which a new row expires."""
     now_ms = replication_of(connections[using]).client.cluster_time_ms()
     for model in (Notice, QueuedTask):
         rows = model.objects.using(using)

@@ -45,7 +45,7 @@ BATCH_SIZE = 200
 DEATHS_MAX = 4
 """A task is dead-lettered after the process running it has died this many times."""
 PREFETCHED_AT_DEATH = "A worker died after it had prefetched this task."
-"""Value of `QueuedTask.error` that puts a waiting message on probation (see `probation.py`).
+"""Value of `QueuedTask.error` that marks a suspected poison message (see `poison_check.py`).
 
 Do not reword this text. It is stored in the table, and workers compare it for equality.
 """
@@ -111,7 +111,7 @@ def _parse_eta(headers: dict[str, Any]) -> datetime | None:
         eta: datetime = maybe_make_aware(maybe_iso8601(headers["eta"])).astimezone()
         return eta if settings.USE_TZ else timezone.make_naive(eta)
     except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
-        return None  # The worker parses the header again and reports it if it is invalid.
+        return None  # The worker parses the header again and reports any error.
 
 
 def waiting(using: str, queue: str) -> QuerySet[QueuedTask]:
@@ -136,7 +136,7 @@ def has_work(using: str, queue_names: Sequence[str]) -> bool:
 def find_scheduled(
     using: str, queue_names: Sequence[str], task_ids: Sequence[str]
 ) -> list[MessageKey]:
-    """Return the keys of up to `BATCH_SIZE` scheduled messages with the given queues and ids."""
+    """Return the keys of up to `BATCH_SIZE` scheduled messages, filtered by queue and task ID."""
     keys: list[MessageKey] = []
     for start in range(0, len(task_ids), BATCH_SIZE):
         batch = task_ids[start : start + BATCH_SIZE]
@@ -215,7 +215,7 @@ def requeue(rows: QuerySet[QueuedTask]) -> None:
 
 
 def dead_letter(rows: QuerySet[QueuedTask], reason: str, **changes: Any) -> None:
-    """Dead-letter held messages, so that no worker receives them until an operator resends them."""
+    """Dead-letter held messages. They are not delivered again unless an operator resends them."""
     for task, task_id in rows.values_list("task", "task_id"):
         logger.error(
             "Task %s[%s] was dead-lettered. To run it, select it under 'Queued tasks' in the admin "
@@ -230,8 +230,8 @@ def dead_letter(rows: QuerySet[QueuedTask], reason: str, **changes: Any) -> None
 def handle_death(rows: QuerySet[QueuedTask], cause: str) -> None:
     """Requeue or dead-letter the messages that were held by a process that died.
 
-    Only running tasks have their death count incremented. If the process was decoding a message on
-    probation, that message's count was incremented in advance.
+    The crash count is incremented only for running tasks. If the process was decoding a suspected
+    poison message, that message's count was incremented in advance.
 
     `cause` is either a complete sentence or the `repr()` of an exception.
     """

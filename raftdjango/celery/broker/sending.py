@@ -1,4 +1,4 @@
-"""Writes outgoing messages, with retries in workers and with one transaction per canvas.
+"""Writes outgoing messages, using one transaction per canvas and retrying failures in workers.
 
 Celery publishes the tasks of a group one by one, so a failure could leave only some of them queued.
 A `Batch` collects the tasks in memory and then writes them in one transaction. This way, the write
@@ -77,7 +77,8 @@ def _was_committed(using: str, error: CommitUncertain) -> bool:
             replication_of(connections[using]).refresh()
             outcome = error.resolve(RESOLVE_TIMEOUT_S)
             if outcome is None:
-                # If another outage is why the outcome is unknown, this raises and the loop retries.
+                # The outcome may be unknown because of another outage. In that case, `refresh()`
+                # raises an error and the loop tries again.
                 replication_of(connections[using]).refresh()
             return bool(outcome)
         time.sleep(ERROR_PAUSE_S)
@@ -230,7 +231,7 @@ def _broker_alias_for(canvas: Any) -> str | None:
 
 
 class WatchedTasks:
-    """Wraps a group's task generator, and switches the batch to streaming if it blocks."""
+    """Wraps a group's task generator, and switches to streaming if the generator blocks."""
 
     def __init__(self, tasks: Any, batch: Batch) -> None:
         self._tasks = tasks
@@ -266,8 +267,8 @@ def _is_lazy(tasks: Any) -> bool:
 def _canvas_batch(canvas: Any) -> Iterator[Batch | None]:
     """Open a batch for a group or chord."""
     tasks = getattr(canvas.tasks, "tasks", canvas.tasks)  # A chord's header may be a group.
-    # Celery reads the first tasks of a generator in advance, so `WatchedTasks` would not see the
-    # generator block on them. Trigger that read here, with bool(), and time it.
+    # Celery reads the first tasks of a generator in advance, so `WatchedTasks` can't detect a delay
+    # in producing them. Call bool() to trigger that read here, and measure how long it takes.
     started_at = time.monotonic()
     has_blocked = _is_lazy(tasks) and bool(tasks) and time.monotonic() - started_at >= BLOCKED_S
     with batched(_broker_alias_for(canvas)) as batch:

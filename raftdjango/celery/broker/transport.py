@@ -85,7 +85,7 @@ class Channel(virtual.Channel):
 
     @cached_property
     def holder(self) -> Holder:
-        """The holder for messages that require an acknowledgment. It is started on first use."""
+        """The `Holder` that tracks unacknowledged messages, created and started on first use."""
         holder = Holder(self.using, self.connection.create_waker())
         holder.prefetch_limit = self.qos.prefetch_count
         holder.start()
@@ -145,7 +145,7 @@ class Channel(virtual.Channel):
 
     @outside_event_loop
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **kwargs: Any) -> None:
-        """Write a message to each matching shared queue, or post it as a notice if none matches."""
+        """Write a message to all matching shared queues. If there are none, post it as a notice."""
         if revoke := parse_revocation(current_app, self.using, exchange, message):
             self._write(revoke)
         self._inplace_augment_message(message, exchange, routing_key)
@@ -347,7 +347,7 @@ class Channel(virtual.Channel):
         holder = self._started_holder
         if holder is not None:
             holder.close()
-            if holder.gate is None:  # A worker waits for the holder at process exit instead.
+            if holder.gate is None:  # In a worker, this wait is deferred until process exit.
                 holder.join(SHUTDOWN_TIMEOUT_S)
 
 

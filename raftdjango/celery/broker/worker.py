@@ -35,7 +35,7 @@ class ThisProcess:
     """Process-wide state that the transport depends on."""
 
     is_worker = False
-    """Whether this is a worker or one of its pool processes, which retry writes indefinitely."""
+    """Whether this is a worker or pool process. If so, failed writes are retried indefinitely."""
     step: Step | None = None
 
 
@@ -54,7 +54,7 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
         self._holder: Holder | None = None
         self._run = consumer.on_task_request
         consumer.on_task_request = self._on_request
-        # Celery's default handler acknowledges a message that it cannot decode, which loses it.
+        # Celery's default handler would acknowledge an undecodable message and thereby lose it.
         consumer.on_decode_error = _raise_decode_error
         ThisProcess.step = self
 
@@ -74,8 +74,8 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
         holder = consumer.task_consumer.channel.holder
         self._holder = holder
         holder.gate = Gate(holder, consumer.pool, self._run, self._has_crashed)
-        # Disable the pool's flush at shutdown. It would discard a task that a pool process has
-        # received but not yet confirmed.
+        # Don't flush the pool at shutdown, because flushing would discard any task that a pool
+        # process has received but not yet confirmed.
         consumer.pool.flush = None
         # Unlike atexit handlers, `Finalize` callbacks don't run in forked child processes.
         Finalize(None, _flush_on_exit, (holder,), exitpriority=1)
@@ -136,7 +136,7 @@ def _flush_on_exit(holder: Holder) -> None:
 
 
 def defer_until_task_ends(headers: dict[str, Any], put: Callable[[], None]) -> bool:
-    """Defer `put` if it sends a retry or replacement of the current task. Return True if deferred.
+    """Defer `put` if the message retries or replaces the current task. Return True if deferred.
 
     Celery raises an exception right after sending such a message. The exception rolls back the
     task's `atomic()` block, which would discard the message.

@@ -44,10 +44,10 @@ if TYPE_CHECKING:
     from django.http import HttpRequest, HttpResponse, QueryDict
     from django.urls import URLPattern
 
-    from raftdjango.ops.subcommands.operation import Outcome
+    from raftdjango.ops.subcommands.operation import AdminResult
 
 BUTTONS = {
-    operation.verb: operation.button for operation in OPERATIONS if operation.button is not None
+    operation.name: operation.button for operation in OPERATIONS if operation.button is not None
 }
 MESSAGE_LENGTH_MAX = 1200
 """Maximum length of a result message. Django drops messages that do not fit in the cookie."""
@@ -171,7 +171,7 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         return HttpResponseRedirect(_page_url(request))
 
     def _add_messages(
-        self, request: HttpRequest, outcome: Outcome, *, has_failed: bool, is_logged: bool
+        self, request: HttpRequest, outcome: AdminResult, *, has_failed: bool, is_logged: bool
     ) -> None:
         if outcome.file is None:
             level = messages.ERROR if has_failed else messages.SUCCESS
@@ -188,10 +188,10 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         site = view_of(side_by_side((get_overview, alias) for alias in form.aliases))
         for action in site_actions(site):
             offer = action.offer
-            if offer.verb != form.subcommand or offer.node not in {form.node, ""}:
+            if offer.subcommand != form.subcommand or offer.node not in {form.node, ""}:
                 continue
             label = offer.button.label
-            values = {**form.field_values, **offer.facts}
+            values = {**form.field_values, **offer.details}
             context = {
                 "title": f"{offer.node}: {label}" if offer.node else label,
                 "action": offer,

@@ -14,9 +14,9 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import patience_s
 from raftdjango.ops.health.site_view import scope_of
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, refuse_on_replica
+from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, check_node_can_run
 from raftdjango.ops.subcommands.members import MemberChange, Transfer
-from raftdjango.ops.subcommands.operation import Dialog, Outcome
+from raftdjango.ops.subcommands.operation import AdminResult, Dialog
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -45,7 +45,7 @@ class Action(NamedTuple):
 
 def changes_members(subcommand: str) -> bool:
     """Return whether a subcommand changes the membership, and so always affects all databases."""
-    return issubclass(SUBCOMMANDS[subcommand], MemberChange) and subcommand != Transfer.verb
+    return issubclass(SUBCOMMANDS[subcommand], MemberChange) and subcommand != Transfer.name
 
 
 def available_offers(overview: Overview) -> list[Offer]:
@@ -58,7 +58,7 @@ def site_actions(site: Site) -> list[Action]:
     actions_by_key: dict[tuple[str, str], Action] = {}
     for overview in site.databases:
         for offer in available_offers(overview):
-            key = (offer.verb, offer.node)
+            key = (offer.subcommand, offer.node)
             action = actions_by_key.setdefault(key, Action(offer, []))
             if overview.alias in action.aliases:
                 continue
@@ -76,11 +76,11 @@ def site_actions(site: Site) -> list[Action]:
 def _can_span_databases(action: Action, site: Site) -> bool:
     """Return whether an action may be offered as a single button for several databases."""
     offer = action.offer
-    if offer.verb in SINGLE_DATABASE_SUBCOMMANDS:
+    if offer.subcommand in SINGLE_DATABASE_SUBCOMMANDS:
         return False
     if offer.button.is_destructive and _has_data_at_risk(offer.node, site):
         return False  # The machine's writes must be saved separately for each database.
-    if not issubclass(SUBCOMMANDS[offer.verb], MemberChange):
+    if not issubclass(SUBCOMMANDS[offer.subcommand], MemberChange):
         return True
     # A membership change is all or nothing, so every database must accept it.
     return all(_accepts_member_change(overview, action) for overview in site.databases)
@@ -102,7 +102,7 @@ def _accepts_member_change(overview: Overview, action: Action) -> bool:
     return all(row["id"] != action.offer.node for row in overview.members)
 
 
-def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple[Outcome, bool]:
+def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple[AdminResult, bool]:
     """Run a subcommand on each database, stopping at the first failure.
 
     Return the outcome and whether the subcommand failed.
@@ -112,10 +112,10 @@ def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple
         # A membership change iterates over the databases itself, so run it only once.
         options["aliases"] = list(aliases)
         aliases = aliases[:1]
-    outcomes: list[Outcome] = []
+    outcomes: list[AdminResult] = []
     for alias in aliases:
         try:
-            refuse_on_replica(operation_class)
+            check_node_can_run(operation_class)
             operation = operation_class(alias, Dialog(), timeout=patience_s(), **options)
             outcomes.append(operation.run_in_admin())
         except (OperationAborted, Unreachable, ReplicationError) as error:
@@ -125,7 +125,7 @@ def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple
             if outcomes:
                 completed = join_names(aliases[: len(outcomes)])
                 sentences.append(gettext("The action was completed only for %s.") % completed)
-            return Outcome(" ".join(sentences)), True
+            return AdminResult(" ".join(sentences)), True
     if len(aliases) > 1:
-        return Outcome(f"{outcomes[0].text} {scope_of(aliases)}"), False
+        return AdminResult(f"{outcomes[0].text} {scope_of(aliases)}"), False
     return outcomes[0], False

@@ -65,7 +65,7 @@ def page_context(aliases: Sequence[str], subcommands: Collection[str]) -> dict[s
         queries.append((_render_activity, aliases[0]))
     results = side_by_side(queries)
     site = view_of(results[: len(aliases)])
-    actions = [action for action in site_actions(site) if action.offer.verb in subcommands]
+    actions = [action for action in site_actions(site) if action.offer.subcommand in subcommands]
     now = datetime.now(UTC)
     members = [_member_context(machine, actions, now) for machine in site.machines]
     _mark_minority_versions(members)

@@ -68,7 +68,7 @@ class Terminal(Dialog):
 
     def say(self, text: str) -> None:
         self.end_progress()
-        if self.is_stdout_taken:
+        if self.is_stdout_reserved:
             self.warn(text)
         elif not self._wants_json:
             self._stdout.write(text)

@@ -1,6 +1,7 @@
-"""The table of operations. `raftctl` has a verb for each, and the admin a button for some.
+"""The registry of operations.
 
-To add one, subclass `Operation` in the file of its subject, and list it here.
+Every operation is a subcommand of `raftctl`, and some operations also have a button in the admin.
+To add an operation, subclass `Operation` in the module for its topic and list the class here.
 """
 
 from __future__ import annotations
@@ -18,20 +19,36 @@ from raftdjango.ops.subcommands.repairs import Recover, Reject, Resync, Verify
 from raftdjango.ops.subcommands.restoring import Adopt, Restore
 
 OPERATIONS: tuple[type[Operation], ...] = (
-    *(ShowStatus, ShowMembers),
-    *(Add, Remove, Replace, Promote, Transfer),
-    *(Backup, Restore, Adopt, Clone, History),
-    *(Verify, Resync, Reject, Vacuum, Recover, Systemd),
+    ShowStatus,
+    ShowMembers,
+    Add,
+    Remove,
+    Replace,
+    Promote,
+    Transfer,
+    Backup,
+    Restore,
+    Adopt,
+    Clone,
+    History,
+    Verify,
+    Resync,
+    Reject,
+    Vacuum,
+    Recover,
+    Systemd,
 )
-"""In the order of `raftctl --help`."""
-SUBCOMMANDS = {operation.verb: operation for operation in OPERATIONS}
+"""All operations, in the order in which `raftctl --help` lists them."""
+SUBCOMMANDS = {operation.name: operation for operation in OPERATIONS}
 
 
-def refuse_on_replica(kind: type[Operation]) -> None:
-    """Raise `OperationAborted` if this machine is a replica, and the operation needs a member."""
-    if kind.needs_settings and not kind.works_on_replica and is_replica(get_settings().data_dir):
-        verbs = ", ".join(each.verb for each in OPERATIONS if each.works_on_replica)
+def check_node_can_run(operation: type[Operation]) -> None:
+    """Raise `OperationAborted` if the operation requires a member and this node is a replica."""
+    if not operation.needs_settings or operation.works_on_replica:
+        return
+    if is_replica(get_settings().data_dir):
+        supported = ", ".join(other.name for other in OPERATIONS if other.works_on_replica)
         raise OperationAborted(
-            f"Node {get_settings().node_id} is a replica, and raftctl {kind.verb} needs a member. "
-            f"Run it on one. A replica has these verbs: {verbs}."
+            f"Node {get_settings().node_id} is a replica, but raftctl {operation.name} must be "
+            f"run on a member. Replicas support these subcommands: {supported}."
         )

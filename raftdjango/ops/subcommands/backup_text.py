@@ -1,4 +1,4 @@
-"""Formats what `raftctl backup`, `restore` and `history` print."""
+"""Output formatting for the `backup`, `restore` and `history` subcommands."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.archive.reader import describe_timelines
 from raftdjango.ops.history.summary import describe_change, tables_to_restore
-from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_word
+from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_quote
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time
 
@@ -27,53 +27,55 @@ TASK_NAMES_SHOWN_MAX = 10
 
 
 def restore_command(*arguments: object, **options: object) -> str:
-    """Return a command line of `restore`, without the options that are empty."""
-    named = [word for name, value in options.items() if value for word in (f"--{name}", value)]
-    return " ".join(
-        ["manage.py raftctl restore", *(shell_word(str(w)) for w in (*named, *arguments))]
-    )
+    """Build a `raftctl restore` command line. Options with an empty value are omitted."""
+    words: list[object] = []
+    for name, value in options.items():
+        if value:
+            words += [f"--{name}", value]
+    words += arguments
+    return " ".join(["manage.py raftctl restore", *(shell_quote(str(word)) for word in words)])
 
 
 def restore_point_json(point: RestorePoint) -> dict[str, Any]:
-    """Return the value of the key `as_of`."""
-    moment = point.position
+    """Return a restore point as the `as_of` object of the JSON output."""
     requested_ms = point.requested_ms
     return {
         "asked": None if requested_ms is None else local_time(requested_ms).isoformat(),
-        "index": moment.index,
-        "time": local_time(moment.time_ms).isoformat(),
-        "timeline": moment.timeline.name,
+        "index": point.position.index,
+        "time": local_time(point.position.time_ms).isoformat(),
+        "timeline": point.position.timeline.name,
         "latest": point.is_latest,
-        "others": [],  # A time that has other meanings is refused.
+        "others": [],  # Always empty, because ambiguous times are rejected.
     }
 
 
 def format_restore_point(point: RestorePoint) -> str:
-    """Say how `--as-of` was understood."""
-    moment = point.position
-    requested_ms = point.requested_ms
-    entry = f"log index {moment.index}, of {format_time(moment.time_ms)}"
-    if requested_ms is None:
-        lines = [f'"{point.as_of}" is {entry}.']
+    """Describe the restore point that the value of `--as-of` resolved to."""
+    index = point.position.index
+    entry_time = format_time(point.position.time_ms)
+    if point.requested_ms is None:
+        lines = [f'"{point.as_of}" is log index {index}, written at {entry_time}.']
     else:
         lines = [
-            f'"{point.as_of}" is {format_time(requested_ms)}. The last entry up to then is {entry}.'
+            f'"{point.as_of}" is {format_time(point.requested_ms)}. The last entry up to that time is '
+            f"log index {index}, written at {entry_time}."
         ]
     if point.is_latest:
-        lines.append("The archive ends there.")
-    if others := point.other_timelines:
+        lines.append("This is the last entry in the archive.")
+    if point.other_timelines:
         lines.append(
-            f"The archive has several timelines. This is {describe_timelines([moment.timeline])}. With "
-            f"--timeline you can choose {describe_timelines(others)}."
+            "The archive has several timelines. The selected timeline is "
+            f"{describe_timelines([point.position.timeline])}. Use --timeline to select another: "
+            f"{describe_timelines(point.other_timelines)}."
         )
     return "\n".join(lines)
 
 
 def format_preview(changes: Sequence[TableChange]) -> str:
-    """Return the table of row counts that `restore` shows before it asks."""
+    """Format the table of row counts that `restore` shows before asking for confirmation."""
     if not changes:
         return "The file has the same rows as the cluster."
-    headings = ["table", "rows now", "then", "added", "removed", "changed"]
+    headings = ["table", "rows now", "rows after", "added", "removed", "changed"]
     rows = [[change.name, *map(format_number, change[1:])] for change in changes]
     return format_table(headings, rows, right=set(headings[1:]))
 
@@ -88,9 +90,9 @@ def format_tasks(tasks: RestoredTasks) -> list[str]:
         ),
         (
             tasks.held,
-            "Tasks of the backup that will be held back",
-            "To run any of them, choose 'Send again' in the admin's 'Queued tasks' or 'Tasks to be "
-            "sent'.",
+            "Tasks in the backup that will be held back",
+            "To run any of them, use the 'Send again' action under 'Queued tasks' or 'Tasks to be "
+            "sent' in the admin.",
         ),
         (
             tasks.lost,
@@ -99,8 +101,9 @@ def format_tasks(tasks: RestoredTasks) -> list[str]:
         ),
         (
             tasks.kept,
-            "Tasks of the backup that are still waiting and will stay queued",
-            "Stop Celery's workers first: a task that starts before the restore ends runs twice.",
+            "Tasks in the backup that are still waiting and will stay queued",
+            "Stop the Celery workers first. A task that starts before the restore finishes will "
+            "run twice.",
         ),
     ]
     return [
@@ -111,16 +114,19 @@ def format_tasks(tasks: RestoredTasks) -> list[str]:
 
 
 def _format_task_names(counts: Counter[str]) -> str:
-    shown = counts.most_common(TASK_NAMES_SHOWN_MAX)
-    lines = [f"  * {escape_unprintable(name) or '(no name)'}: {count:,}" for name, count in shown]
-    if others := counts.total() - sum(count for _, count in shown):
-        lines.append(f"  * tasks with other names: {others:,}")
+    most_common = counts.most_common(TASK_NAMES_SHOWN_MAX)
+    lines = [
+        f"  * {escape_unprintable(name) or '(no name)'}: {count:,}" for name, count in most_common
+    ]
+    other_count = counts.total() - sum(count for _, count in most_common)
+    if other_count:
+        lines.append(f"  * tasks with other names: {other_count:,}")
     return "\n".join(lines)
 
 
 def format_plan(plan: Plan) -> str:
-    """Return what `restore --missing-rows` shows before it asks."""
-    headings = ["table", "rows to bring back", "to link again", "in conflict"]
+    """Format the preview that `restore --missing-rows` shows before asking for confirmation."""
+    headings = ["table", "rows to restore", "rows to relink", "conflicts"]
     rows = [[table.name, *map(format_number, table[1:])] for table in plan.tables]
     return "\n".join(
         [
@@ -131,7 +137,7 @@ def format_plan(plan: Plan) -> str:
 
 
 def change_json(change: Change) -> dict[str, Any]:
-    """Return one item of `changes` in `raftctl history --json`."""
+    """Return a change as an item of the `changes` list in `raftctl history --json`."""
     return {
         "index": change.index,
         "time": local_time(change.time_ms).isoformat(),
@@ -149,61 +155,91 @@ def change_json(change: Change) -> dict[str, Any]:
 
 
 def format_history(window: Window, summary: Summary, problems: Sequence[str]) -> str:
-    """Return the list of transactions, with a line for each table that one has changed."""
-    total, left_out = summary.transactions, summary.transactions - summary.bookkeeping
+    """Format the output of `raftctl history`, with one line per transaction and changed table."""
+    noun = "transaction" if summary.transactions == 1 else "transactions"
     lines = [
         f"From {format_time(window.since_ms)} to {format_time(window.until_ms)}: "
-        f"{total:,} transaction{'s' * (total != 1)}."
+        f"{summary.transactions:,} {noun}."
     ]
-    has_days = local_time(window.since_ms).date() != local_time(window.until_ms).date()
+    spans_days = local_time(window.since_ms).date() != local_time(window.until_ms).date()
+    omitted_count = summary.transactions - summary.bookkeeping
     rows = []
     for change in summary.changes:
-        time = local_time(change.time_ms).replace(tzinfo=None).isoformat(" ", "milliseconds")
-        what = change.kind if change.kind != "write" else ""
-        if change.transactions > 1:
-            what = f"{change.transactions:,} transactions, up to {change.last_index}"
-        first = [str(change.index), time if has_days else time[11:], change.machine or "?"]
-        items = describe_change(change, summary.requested_tables)
-        left_out -= change.transactions if items else 0
-        for name, count in items:
-            rows.append([*first, name, *_counts(count, what)])
-            first, what = ["", "", ""], ""
+        if items := describe_change(change, summary.requested_tables):
+            rows += _change_rows(change, items, include_date=spans_days)
+            omitted_count -= change.transactions
     if rows:
-        subject = "what" if any(each.named for each in summary.changes) else "table"
-        headings = ["index", "time", "machine", subject, "inserted", "updated", "deleted", ""]
-        lines += ["", format_table(headings, rows, right={"index", *headings[4:7]}), ""]
+        lines += ["", _format_history_table(summary, rows), ""]
     if summary.bookkeeping:
         lines.append(
-            f"{summary.bookkeeping:,} did only raftdjango's bookkeeping, for uploads, tasks or locks."
+            "Transactions that only updated raftdjango's internal records of uploads, tasks or "
+            f"locks: {summary.bookkeeping:,}."
         )
-    if left_out:
+    if omitted_count:
         lines.append(
-            f"{left_out:,} smaller ones are left out. To see them, narrow the time, name a "
-            "--table, or raise --limit."
+            f"Smaller transactions not shown: {omitted_count:,}. To see them, choose a shorter "
+            "period, filter with --table, or increase --limit."
         )
     lines += window.notes
-    lines += [f"Some entries are left out. {escape_unprintable(problem)}" for problem in problems]
+    lines += [f"Some entries were skipped. {escape_unprintable(problem)}" for problem in problems]
     return "\n".join(lines) + "\n"
 
 
-def _counts(count: TableCount, what: str) -> list[str]:
-    numbers = [
-        f"{each:,}" if each else "" for each in (count.inserted, count.updated, count.deleted)
+def _format_history_table(summary: Summary, rows: Sequence[Sequence[str]]) -> str:
+    # Named changes refer to files, tasks or keys rather than to tables.
+    subject = "object" if any(change.named for change in summary.changes) else "table"
+    headings = ["index", "time", "machine", subject, "inserted", "updated", "deleted", ""]
+    return format_table(headings, rows, right={"index", "inserted", "updated", "deleted"})
+
+
+def _change_rows(
+    change: Change, items: Sequence[tuple[str, TableCount]], *, include_date: bool
+) -> list[list[str]]:
+    """Return the table rows for a change. Only the first row shows its index, time and machine."""
+    timestamp = local_time(change.time_ms).replace(tzinfo=None)
+    if include_date:
+        time = timestamp.isoformat(" ", "milliseconds")
+    else:
+        time = timestamp.time().isoformat("milliseconds")
+    leading_cells = [str(change.index), time, change.machine or "?"]
+    remark = _change_remark(change)
+    rows = []
+    for name, count in items:
+        rows.append([*leading_cells, name, *_count_cells(count, remark)])
+        leading_cells = ["", "", ""]
+        remark = ""
+    return rows
+
+
+def _change_remark(change: Change) -> str:
+    """Return the text for the last column, which is empty for a single ordinary write."""
+    if change.transactions > 1:
+        return f"{change.transactions:,} transactions, up to {change.last_index}"
+    return "" if change.kind == "write" else change.kind
+
+
+def _count_cells(count: TableCount, remark: str) -> list[str]:
+    """Return the cells for the inserted, updated and deleted counts and for the remarks."""
+    cells = [
+        f"{number:,}" if number else "" for number in (count.inserted, count.updated, count.deleted)
     ]
-    return [*numbers, "; ".join(filter(None, [what, count.schema and f"table {count.schema}"]))]
+    remarks = [remark] if remark else []
+    if count.schema:
+        remarks.append(f"table {count.schema}")
+    return [*cells, "; ".join(remarks)]
 
 
 def format_advice(change: Change, parents: Mapping[str, set[str]], **options: object) -> str:
-    """Return the commands that go back to just before a change."""
-    before = ("--as-of", change.index - 1)
-    lines = [f"The most rows were deleted or overwritten at index {change.index}."]
+    """Format the `restore` commands that undo a change."""
+    as_of = ("--as-of", change.index - 1)
+    lines = [f"The change at index {change.index} deleted or overwrote the most rows."]
     if tables := tables_to_restore(change, parents):
         lines += [
-            "To bring back the deleted rows, and keep all later writes:",
-            f"    {restore_command(*before, '--missing-rows', *tables, **options)}",
+            "To restore the deleted rows and keep all later writes, run:",
+            f"    {restore_command(*as_of, '--missing-rows', *tables, **options)}",
         ]
     lines += [
-        "To put the whole database back to just before it:",
-        f"    {restore_command(*before, **options)}",
+        "To restore the whole database to its state just before that change, run:",
+        f"    {restore_command(*as_of, **options)}",
     ]
     return "\n".join(lines)

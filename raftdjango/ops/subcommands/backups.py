@@ -1,4 +1,4 @@
-"""The operations that save the data and look back at it, and what they share with `restore`."""
+"""The `backup` and `history` subcommands, and the options they share with `restore` and `clone`."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.restore_points import parse_target
 from raftdjango.ops.restore.source import SourceReader, database_backup_path, scratch_directory
-from raftdjango.ops.subcommands import backup_text as text
-from raftdjango.ops.subcommands.formatting import format_size, shell_word
+from raftdjango.ops.subcommands import backup_text
+from raftdjango.ops.subcommands.formatting import format_size, shell_quote
 from raftdjango.ops.subcommands.operation import (
-    EACH,
-    NOT_WITH_ALL,
+    ALL_DATABASES,
+    INCOMPATIBLE_WITH_ALL,
     NOTHING_CHANGED,
+    AdminResult,
     Argument,
     Button,
     Operation,
-    Outcome,
 )
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.text.escaping import escape_unprintable
@@ -59,102 +59,138 @@ from raftdjango.ops.text.times import local_time, parse_index
 from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
     from raftdjango.fileio.locations import StorageLocation
     from raftdjango.ops.health.overview import Overview
+    from raftdjango.ops.history.summary import Summary
+    from raftdjango.ops.history.window import Window
     from raftdjango.ops.subcommands.operation import Dialog, Offer
 
 STANDARD_OUTPUT = "-"
 DOWNLOAD_BYTES_MAX = 100 * 1024 * 1024
-"""The largest database to download. A larger one would run into the web server's timeout."""
+"""Maximum size of a database that can be downloaded from the admin. Backing up a larger database
+would exceed the web server's request timeout."""
 
-TIMES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00, "10 minutes ago", or a log index'
+TIME_EXAMPLES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00 or "10 minutes ago"'
 AS_OF = Argument(
-    "--as-of", nargs="+", metavar="TIME", help=f'the moment in the archive: {TIMES}, or "latest"'
+    "--as-of",
+    nargs="+",
+    metavar="TIME",
+    help='Read the data from the archive as of this point in time. Accepts "latest", a log index, '
+    f"or a time such as {TIME_EXAMPLES}.",
 )
 ARCHIVE = Argument(
-    "--archive", metavar="PLACE", help="a folder or storage (default: the setting ARCHIVE)"
+    "--archive",
+    metavar="LOCATION",
+    help="Directory or storage that contains the archive. Defaults to the ARCHIVE setting.",
 )
 TIMELINE = Argument(
     "--timeline",
     default="",
     metavar="NAME",
-    help="which cluster's history, if the archive has several",
+    help="Timeline to read, if the archive contains the histories of several clusters.",
 )
 STORAGE = Argument(
     "--storage",
     metavar="ALIAS",
-    help="the file is not on this machine, but in this storage of STORAGES",
+    help="Use this storage from the STORAGES setting for the file, instead of the local disk.",
 )
-_NEEDS = {
+_OPTION_DEPENDENCIES = {
     "archive": "as_of",
     "timeline": "as_of",
     "storage": "file",
     "skip_conflicts": "missing_rows",
     "trust_migrations": "missing_rows",
 }
+"""Maps each dependent option to the option that it requires."""
 
 
-def _words(value: str | list[str] | None) -> list[str]:
-    """Return the words of a time. The shell splits one that has no quotes."""
-    return [value] if isinstance(value, str) else list(value or ())
+def _flag(option: str) -> str:
+    """Return the command-line spelling of an option, such as `--as-of` for `as_of`."""
+    return f"--{option.replace('_', '-')}"
 
 
-def _joined(words: list[str]) -> str | None:
+def _as_words(value: str | list[str] | None) -> list[str]:
+    """Return a time argument as a list. The shell splits an unquoted time into several words."""
+    if isinstance(value, str):
+        return [value]
+    return list(value or ())
+
+
+def _join_words(words: list[str]) -> str | None:
     return " ".join(words) if words else None
 
 
+def _is_time(words: list[str]) -> bool:
+    try:
+        parse_target(" ".join(words))
+    except OperationAborted:
+        return False
+    return True
+
+
 def _ends_with_file(words: list[str]) -> bool:
-    """Return whether the last word after `--as-of` is no part of the time."""
-    # In `--as-of 03:00 2026-12-26`, the backup is named after a day.
-    is_named_by_day = len(words) == 2 and re.fullmatch(r"[\d-]{8,}", words[1])
-    return len(words) > 1 and bool(is_named_by_day or not _is_time(words))
+    """Return whether the last word after `--as-of` is a file name rather than part of the time."""
+    if len(words) < 2:
+        return False
+    # In `--as-of 03:00 2026-12-26`, the date is the name of the backup file.
+    if len(words) == 2 and re.fullmatch(r"[\d-]{8,}", words[1]):
+        return True
+    return not _is_time(words)
 
 
 class FileOperation(Operation):
-    """Parses the options that `backup`, `restore` and `clone` have in common."""
+    """Base class that handles the options shared by `backup`, `restore` and `clone`."""
 
     def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
         super().__init__(alias, dialog, **options)
-        words = _words(self.options.as_of)
-        if self.verb == Backup.verb and self.options.file is None and _ends_with_file(words):
+        words = _as_words(self.options.as_of)
+        # argparse assigns all remaining words to `--as-of`, including a trailing file name.
+        if self.name == Backup.name and self.options.file is None and _ends_with_file(words):
             self.options.file = words.pop()
-        self.options.as_of = _joined(words)
+        self.options.as_of = _join_words(words)
 
     def check_usage(self) -> None:
-        """Refuse options that do not go together."""
+        """Raise `UsageError` if the options are incompatible or incomplete."""
         options = self.options
-        given = vars(options)
         if options.as_of is not None and not options.as_of.strip():
-            raise UsageError("--as-of is empty. Name a time.")
-        if options.all and (
+            raise UsageError("--as-of must not be empty. Specify a time.")
+        if options.all and self._has_single_database_option():
+            raise UsageError(INCOMPATIBLE_WITH_ALL)
+        values = vars(options)
+        for option, required in _OPTION_DEPENDENCIES.items():
+            if values.get(option) and not values.get(required):
+                if required == "file":
+                    raise UsageError(f"{_flag(option)} requires a file name.")
+                raise UsageError(f"{_flag(option)} requires {_flag(required)}.")
+
+    def _has_single_database_option(self) -> bool:
+        """Return whether any of the given options makes sense only for a single database."""
+        options = self.options
+        is_log_index = (options.as_of or "").replace(",", "").strip().isdecimal()
+        return bool(
             options.database
             or options.file == STANDARD_OUTPUT
-            or given.get("missing_rows")
-            or (options.as_of or "").replace(",", "").strip().isdecimal()
-        ):
-            raise UsageError(NOT_WITH_ALL)
-        for option, needed in _NEEDS.items():
-            if given.get(option) and not given.get(needed):
-                names = [f"--{each.replace('_', '-')}" for each in (option, needed)]
-                raise UsageError(
-                    f"{names[0]} needs {'the name of a file' if needed == 'file' else names[1]}."
-                )
+            or getattr(options, "missing_rows", None)
+            or is_log_index
+        )
 
-    def source_for_all(self) -> str:
-        """Return the options that say where the data are, as `--all` takes them."""
-        is_index = parse_index(self.options.as_of or "") is not None
-        given = vars(self.options) | ({"as_of": "TIME"} if is_index else {})
+    def source_options_for_all(self) -> str:
+        """Format the options that select the data source, for use in a command with `--all`."""
+        values = dict(vars(self.options))
+        if parse_index(self.options.as_of or "") is not None:
+            # A log index applies to only one database, so show a placeholder instead.
+            values["as_of"] = "TIME"
         return "".join(
-            f" --{name.replace('_', '-')} {shell_word(str(given[name]))}"
-            for name in ("as_of", "archive", "timeline", "storage")
-            if given[name]
+            f" {_flag(option)} {shell_quote(str(values[option]))}"
+            for option in ("as_of", "archive", "timeline", "storage")
+            if values[option]
         )
 
     @property
     def source(self) -> Source:
-        """The options that say where the data comes from, if `file` is a backup to read."""
+        """The data source that the options select, treating `file` as a backup to read."""
         options = self.options
         return Source(
             file=options.file,
@@ -166,50 +202,51 @@ class FileOperation(Operation):
 
 
 class Backup(FileOperation):
-    verb = "backup"
-    help = "write the database to an ordinary SQLite file"
+    name = "backup"
+    help = "Back up the database to an ordinary SQLite file."
     description = (
-        "Writes the database to an ordinary SQLite file, while the cluster runs. With --as-of it "
-        "needs only the archive."
+        "Backs up the database to an ordinary SQLite file while the cluster is running. With "
+        "--as-of, the backup is built from the archive and no running cluster is required."
     )
     arguments = (
-        Argument("file", nargs="?", help="where to; - for standard output"),
+        Argument("file", nargs="?", help="File to write the backup to, or - for standard output."),
         Argument(
             "--all",
             action="store_true",
-            help="all replicated databases, each as ALIAS.sqlite3 in the folder of that name",
+            help="Back up all replicated databases. The file argument is treated as a directory, "
+            "and each database is saved in it as ALIAS.sqlite3.",
         ),
-        *(AS_OF, ARCHIVE, TIMELINE, STORAGE),
+        AS_OF,
+        ARCHIVE,
+        TIMELINE,
+        STORAGE,
     )
     works_on_replica = True
-    after_interrupt = NOTHING_CHANGED
+    interrupt_message = NOTHING_CHANGED
     button = Button(
-        _("Download a backup"),
-        _(
-            "Your browser gets a checked copy of the database of the machine that serves this "
-            "page, as an ordinary SQLite file. It holds all data, including sessions and password "
-            "hashes. To put it back, run: %(restore)s."
+        label=_("Download a backup"),
+        effect=_(
+            "Your browser will download a verified backup of the database on the machine that "
+            "serves this page. The backup is an ordinary SQLite file that contains all data, "
+            "including sessions and password hashes. To restore it, run: %(restore)s."
         ),
         position=90,
         permission="backup_cluster",
     )
 
     @property
-    def for_all(self) -> str:
-        return "backup FOLDER --all" + self.source_for_all()
+    def command_for_all(self) -> str:
+        return "backup DIRECTORY --all" + self.source_options_for_all()
 
     def run(self) -> None:
         if self.options.file is None:
-            raise UsageError("Name the backup's file: backup FILE, or backup FOLDER --all.")
+            raise UsageError(
+                "Specify where to write the backup: backup FILE, or backup DIRECTORY --all."
+            )
         self.check_usage()
-        if (storage := self.options.storage) is not None:
-            find_storage(storage)
-            if (
-                reason := unsafe_backend_reason(get_storage(storage))
-            ) and self.options.verbosity >= 1:
-                self.dialog.warn(
-                    f"The storage {storage} is not safe. {reason} {SAFE_LOCATION_ADVICE}"
-                )
+        storage = self.options.storage
+        if storage is not None:
+            self._check_storage(storage)
         try:
             if self.options.all:
                 self._back_up_all()
@@ -219,136 +256,177 @@ class Backup(FileOperation):
             if storage is None:
                 raise
             raise OperationAborted(
-                "Interrupted. A backup that was sent whole stays there."
+                "Interrupted. Any backup that was fully uploaded remains in the storage."
             ) from None
 
+    def _check_storage(self, storage: str) -> None:
+        """Check that the storage exists, and warn if its backend is unsafe for backups."""
+        find_storage(storage)
+        reason = unsafe_backend_reason(get_storage(storage))
+        if reason and self.options.verbosity >= 1:
+            self.dialog.warn(f"The storage {storage} is not safe. {reason} {SAFE_LOCATION_ADVICE}")
+
     def _back_up_one(self) -> None:
-        self._back_up(self._find_target(), self._archive_reader(Scope.DATABASE))
-        if not self.dialog.is_stdout_taken:
+        self._back_up(self._check_destination(), self._archive_reader(Scope.DATABASE))
+        if not self.dialog.is_stdout_reserved:
             self.dialog.report(self.result)
 
     def _back_up_all(self) -> None:
-        """Back up each database that can be, and then fail if one could not."""
-        directory, failures = Path(self.options.file), []
+        """Back up every database, and raise any failures together at the end."""
+        directory = Path(self.options.file)
         if self.options.storage is None:
-            check_private_path(directory)
-            try:
-                directory.mkdir(mode=0o700, exist_ok=True)
-            except OSError as error:
-                raise OperationAborted(
-                    f"{directory} cannot be the backups' folder: {error}."
-                ) from error
+            _create_backup_directory(directory)
+        failures = []
 
         @contextmanager
-        def noting_failure(alias: str) -> Iterator[None]:
+        def record_failure(alias: str) -> Iterator[None]:
             try:
                 yield
-            except (OperationAborted, ArchiveError) as refusal:
-                failures.append(f"Database {alias} is not backed up: {refusal}")
+            except (OperationAborted, ArchiveError) as error:
+                failures.append(f"Database {alias} was not backed up: {error}")
 
         reader = self._archive_reader(Scope.READ_SITE, self.aliases)
-        # All names are tried first: a file that appears later is another machine's, and as new.
-        ready = {}
+        # Check all destinations before writing any backup. A file that appears after this check
+        # must have come from a concurrent run on another machine, so it is just as recent.
+        pending = {}
         for alias in self.aliases:
             file = str(database_backup_path(directory, alias))
-            part = self.part(type(self), alias, database=alias, file=file)
-            with noting_failure(alias):
-                ready[alias] = part, part._find_target()
-        for alias in filter(ready.__contains__, backup_order()):
-            part, target = ready[alias]
-            with noting_failure(alias):
-                part._back_up(target, reader)
-                self.result[alias] = part.result
+            backup = self.sub_operation(type(self), alias, database=alias, file=file)
+            with record_failure(alias):
+                pending[alias] = (backup, backup._check_destination())
+        for alias in backup_order():
+            if alias not in pending:
+                continue
+            backup, location = pending[alias]
+            with record_failure(alias):
+                backup._back_up(location, reader)
+                self.result[alias] = backup.result
         self.dialog.report(self.result)
         if failures:
             raise OperationAborted("\n".join(failures))
 
     def _archive_reader(self, scope: Scope, all_aliases: Sequence[str] = ()) -> SourceReader:
-        """Return the reader for `--as-of`. In this subcommand, the file is the destination."""
+        """Return the archive reader for `--as-of`."""
+        # In this subcommand, `file` and `storage` describe the destination, not the source.
         return SourceReader(replace(self.source, file=None, storage=None), scope, all_aliases)
 
-    def _find_target(self) -> StorageLocation | None:
-        """Refuse a place that cannot take the backup. Return it if it is a storage."""
-        file, storage = self.options.file, self.options.storage
-        if storage is not None:
-            check_name_unused(target := find_private_storage(storage, file), file)
-            return target
+    def _check_destination(self) -> StorageLocation | None:
+        """Validate the destination. Return its storage location, or None without `--storage`."""
+        file = self.options.file
+        if self.options.storage is not None:
+            location = find_private_storage(self.options.storage, file)
+            check_name_unused(location, file)
+            return location
         if file != STANDARD_OUTPUT:
             check_private_path(Path(file))
         elif command_output().isatty():
             raise OperationAborted(
-                "This would write the database to your terminal. Name a file, or add > FILE."
+                "Cannot write the database to a terminal. Specify a file, or redirect the output "
+                "with > FILE."
             )
         return None
 
-    def _back_up(self, target: StorageLocation | None, reader: SourceReader) -> None:
-        """Write a backup to a local file, to a storage, or to standard output."""
-        alias, options, step = self.alias, self.options, self.dialog.step
-        file, storage = options.file, options.storage
-        to_stdout = self.dialog.is_stdout_taken = storage is None and file == STANDARD_OUTPUT
-        to_local_file = storage is None and not to_stdout
-        replaces = to_local_file and Path(file).exists()
-        # SQLite can only write to a file, so other targets need a temporary one.
+    def _back_up(self, location: StorageLocation | None, reader: SourceReader) -> None:
+        """Write a backup to a storage, to standard output or to a local file."""
+        file = self.options.file
+        to_stdout = self.options.storage is None and file == STANDARD_OUTPUT
+        to_local_file = self.options.storage is None and not to_stdout
+        self.dialog.is_stdout_reserved = to_stdout
+        overwrites_file = to_local_file and Path(file).exists()
+        # SQLite can only write to a local file, so other destinations need a temporary file.
         with nullcontext() if to_local_file else scratch_directory() as directory:
-            path = Path(file) if directory is None else directory / database_path(alias).name
-            if options.as_of:
-                printer = SourcePrinter(self.dialog, {alias: self.result})
-                index = reader.replay(alias, path, printer).position.index
-            else:
-                catch_up(alias)
-                check_not_diverged(alias, timeout_s=options.timeout)
-                index = back_up(database_path(alias), path, step("Copying and checking"))
+            path = Path(file) if directory is None else directory / database_path(self.alias).name
+            index = self._write_file(path, reader)
             size = path.stat().st_size
-            if target is not None:
-                if (file := self._send(target, path, index)) is None:
+            if location is not None:
+                file = self._upload(location, path, index)
+                if file is None:
                     return
             elif to_stdout:
                 with path.open("rb") as backup:
                     shutil.copyfileobj(backup, command_output().buffer)
-        if not options.as_of:  # The status shows when the present data were last saved.
-            where = "standard output" if to_stdout else file
-            note_backup(alias, index, f"{file} in the storage {storage}" if storage else where)
+        self._record_in_audit_trail(file, index, to_stdout=to_stdout)
         if not to_stdout:
-            self.result.update(file=file, index=index, bytes=size, replaced=replaces)
-            self.dialog.say(
-                f"{file}: the database as of index {index:,}, {format_size(size)}, checked."
-                + (" It has replaced the earlier file of that name." if replaces else "")
-            )
+            self._report_backup(file, index, size, replaced=overwrites_file)
 
-    def _send(self, target: StorageLocation, path: Path, index: int) -> str | None:
-        """Return the name of the stored backup, or None if another machine's has taken its place."""
-        file, step = self.options.file, self.dialog.step
+    def _write_file(self, path: Path, reader: SourceReader) -> int:
+        """Write the backup to a local path, and return its log index."""
+        alias = self.alias
+        if self.options.as_of:
+            printer = SourcePrinter(self.dialog, {alias: self.result})
+            return reader.replay(alias, path, printer).position.index
+        catch_up(alias)
+        check_not_diverged(alias, timeout_s=self.options.timeout)
+        return back_up(database_path(alias), path, self.dialog.step("Copying and verifying"))
+
+    def _record_in_audit_trail(self, file: str, index: int, *, to_stdout: bool) -> None:
+        if self.options.as_of:
+            # The status shows when the current data was last backed up, so a backup of an earlier
+            # state must not be recorded.
+            return
+        if self.options.storage:
+            destination = f"{file} in the storage {self.options.storage}"
+        elif to_stdout:
+            destination = "standard output"
+        else:
+            destination = file
+        note_backup(self.alias, index, destination)
+
+    def _report_backup(self, file: str, index: int, size: int, *, replaced: bool) -> None:
+        self.result.update(file=file, index=index, bytes=size, replaced=replaced)
+        message = (
+            f"{file}: Saved and verified a backup as of index {index:,} ({format_size(size)})."
+        )
+        if replaced:
+            message += " The existing file was overwritten."
+        self.dialog.say(message)
+
+    def _upload(self, location: StorageLocation, path: Path, index: int) -> str | None:
+        """Upload the backup, and return its name in the storage.
+
+        If another machine has just uploaded a backup of the same database under this name, verify
+        and report that backup instead, and return None.
+        """
+        file = self.options.file
+        step = self.dialog.step
+        # The subject is part of the seal that other machines verify. Do not change its format.
         if self.options.as_of:
             subject = f"{self.alias} {self.result['as_of']['timeline']} {index}"
         else:
             state = local_state(database_path(self.alias))
-            subject = f"{self.alias} {state and state.cluster_id!r}"
+            cluster_id = None if state is None else state.cluster_id
+            subject = f"{self.alias} {cluster_id!r}"
         seal(path, subject)
         try:
-            return upload(target, file, path, step("Sending"), step("Checking"))
+            return upload(location, file, path, step("Uploading"), step("Verifying"))
         except NameTaken:
-            size = check_sealed(target, file, subject, step("Checking the other machine's backup"))
+            progress = step("Verifying the other machine's backup")
+            size = check_sealed(location, file, subject, progress)
         self.result.update(file=file, index=None, bytes=size, replaced=False)
         self.dialog.say(
-            f"{file}: another machine has just made this backup, {format_size(size)}, checked."
+            f"{file}: Another machine has just created this backup ({format_size(size)}). The "
+            "file has been verified."
         )
         return None
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
         status = overview.status
-        may_be_wrong = overview.is_local and (status.get("differs") or status.get("damage"))
-        if not may_be_wrong and not _is_too_large_to_download(overview.alias):
+        is_diverged_or_corrupt = status.get("differs") or status.get("damage")
+        if overview.is_local and is_diverged_or_corrupt:
+            return
+        if not _is_too_large_to_download(overview.alias):
             yield cls.offer(restore=raftctl("restore FILE", overview.alias))
 
-    def run_in_admin(self) -> Outcome:
-        alias, database = self.alias, database_path(self.alias)
+    def run_in_admin(self) -> AdminResult:
+        alias = self.alias
+        database = database_path(alias)
         check_not_diverged(alias, timeout_s=self.options.timeout)
         if _is_too_large_to_download(alias):
             raise OperationAborted(
                 gettext(
-                    "The database is larger than %(size)s, too large to download here. Run on the "
-                    "machine: %(backup)s."
+                    "The database is too large to download from the admin (the limit is "
+                    "%(size)s). Run this command on the machine instead: %(backup)s."
                 )
                 % {
                     "size": filesizeformat(DOWNLOAD_BYTES_MAX),
@@ -357,119 +435,168 @@ class Backup(FileOperation):
             )
         with scratch_directory() as directory:
             index = back_up(database, directory / database.name, no_progress)
-            # The open file stays readable after its folder is deleted.
+            # The open file remains readable after its directory is deleted.
             file = (directory / database.name).open("rb")
         note_backup(alias, index, "a download", asked_by=self.options.asked_by)
-        name = f"{alias}-{index}.sqlite3"
-        return Outcome(gettext("The backup %(name)s was downloaded.") % {"name": name}, file, name)
+        filename = f"{alias}-{index}.sqlite3"
+        message = gettext("The backup %(name)s was downloaded.") % {"name": filename}
+        return AdminResult(message, file, filename)
+
+
+def _create_backup_directory(directory: Path) -> None:
+    check_private_path(directory)
+    try:
+        directory.mkdir(mode=0o700, exist_ok=True)
+    except OSError as error:
+        raise OperationAborted(
+            f"Could not create the backup directory {directory}: {error}."
+        ) from error
 
 
 def _is_too_large_to_download(alias: str) -> bool:
     try:
         return database_path(alias).stat().st_size > DOWNLOAD_BYTES_MAX
-    except OSError:  # `back_up` says what is wrong.
+    except OSError:
+        # Leave it to `back_up()` to report the error.
         return False
 
 
-def _positive(text: str) -> int:
-    if int(text) < 1:
-        raise ArgumentTypeError(f"{text} is less than 1")
-    return int(text)
+def _positive_int(text: str) -> int:
+    value = int(text)
+    if value < 1:
+        raise ArgumentTypeError(f"The value must be at least 1, not {text}.")
+    return value
 
 
 class History(Operation):
-    """Also says how to go back before the worst of the changes."""
+    """Lists past transactions, and shows how to undo the most destructive of them."""
 
-    verb = "history"
-    help = "list what was written around a time, from the archive"
+    name = "history"
+    help = "List the transactions that the archive contains for a period of time."
     description = (
-        "Lists the transactions of the last hour, or of five minutes before and after a time, "
-        "with the rows that they have changed. It needs only the archive."
+        "Lists transactions and the number of rows that they changed. By default, it covers the "
+        "last hour. If TIME is given, it covers the five minutes before and after that time. It "
+        "reads only the archive and does not require a running cluster."
     )
     arguments = (
-        Argument("around", nargs="*", metavar="TIME", help=TIMES),
-        Argument("--since", nargs="+", metavar="TIME", help="begin at this time"),
-        Argument("--until", nargs="+", metavar="TIME", help="end at this time"),
+        Argument(
+            "around",
+            nargs="*",
+            metavar="TIME",
+            help="List the transactions around this point in time. Accepts a log index or a time "
+            f"such as {TIME_EXAMPLES}.",
+        ),
+        Argument("--since", nargs="+", metavar="TIME", help="Start of the period to list."),
+        Argument("--until", nargs="+", metavar="TIME", help="End of the period to list."),
         Argument(
             "--table",
             action="append",
             default=[],
             dest="tables",
             metavar="TABLE",
-            help="only transactions that change this table or model; may be given several times",
+            help="List only transactions that changed this table or model. Can be used multiple "
+            "times.",
         ),
         Argument(
             "--limit",
-            type=_positive,
+            type=_positive_int,
             default=20,
             metavar="LINES",
-            help="show so many, preferring those that delete or update the most (default: "
-            "%(default)s)",
+            help="Maximum number of changes to list. Changes that deleted or updated the most rows "
+            "take priority. Defaults to %(default)s.",
         ),
-        *(ARCHIVE, TIMELINE, EACH),
+        ARCHIVE,
+        TIMELINE,
+        ALL_DATABASES,
     )
     works_on_replica = True
-    after_interrupt = NOTHING_CHANGED
+    interrupt_message = NOTHING_CHANGED
 
     def run(self) -> None:
-        alias, options, dialog = self.alias, self.options, self.dialog
+        options = self.options
         tables = {fold_case(table_name(name)): name for name in options.tables}
-        archive = open_archive(group_of(alias), options.archive)
-        times = self._times()
-        indexes = [parse_index(each) for each in times.values() if each]
-        if options.all and (options.timeline or any(each is not None for each in indexes)):
-            raise UsageError("A timeline or a log index is of one database. Leave out --all.")
-        window = find_window(alias, archive, options.timeline, **times)
+        archive = open_archive(group_of(self.alias), options.archive)
+        times = self._parse_times()
+        self._check_usage(times)
+        window = find_window(self.alias, archive, options.timeline, **times)
         with scratch_directory() as directory:
             reader = HistoryReader(window.timeline, directory)
-            changes = reader.changes(window.after, window.last, dialog.step("Replaying"))
-            with closing(changes):
-                summary = summarize(
-                    (
-                        change
-                        for change in changes
-                        if not tables or tables.keys() & map(fold_case, change.tables)
-                    ),
-                    options.limit,
-                    tables,
-                )
-        unknown = [name for table, name in tables.items() if table not in reader.parents]
-        if unknown and options.all:
-            dialog.say(f"It had no table or model {escape_unprintable(unknown[0])} then.")
-        elif unknown and reader.parents:
-            raise OperationAborted(
-                f"The database had no table or model {unknown[0]} then. Write it like auth.User "
-                "or auth_user."
-            )
-        dialog.say(text.format_history(window, summary, reader.problems))
+            summary = self._summarize(reader, window, tables)
+        self._check_tables_existed(tables, reader)
+        self.dialog.say(backup_text.format_history(window, summary, reader.problems))
         if summary.suspect is not None:
-            place = {"database": options.database, "archive": options.archive}
-            timeline = window.timeline.name if len(archive.timeline_names()) > 1 else ""
-            dialog.say(
-                text.format_advice(summary.suspect, reader.parents, **place, timeline=timeline)
+            has_several_timelines = len(archive.timeline_names()) > 1
+            advice = backup_text.format_advice(
+                summary.suspect,
+                reader.parents,
+                database=options.database,
+                archive=options.archive,
+                timeline=window.timeline.name if has_several_timelines else "",
             )
+            self.dialog.say(advice)
         self.report(
             since=local_time(window.since_ms).isoformat(),
             until=local_time(window.until_ms).isoformat(),
             timeline=window.timeline.name,
             transactions=summary.transactions,
-            changes=list(map(text.change_json, summary.changes)),
+            changes=list(map(backup_text.change_json, summary.changes)),
             notes=window.notes,
             problems=reader.problems,
         )
 
-    def _times(self) -> dict[str, str | None]:
-        words = {name: _words(getattr(self.options, name)) for name in ("around", "since", "until")}
-        for each in (words["since"], words["until"]):
-            # In `history --since 13:00 14:02`, the last word is a time of its own.
-            if each[1:] and not words["around"] and _is_time(each[-1:]) and not _is_time(each):
-                words["around"].append(each.pop())
-        return {name: _joined(each) for name, each in words.items()}
+    def _parse_times(self) -> dict[str, str | None]:
+        """Return the `around`, `since` and `until` arguments, each joined into a single string."""
+        around = _as_words(self.options.around)
+        since = _as_words(self.options.since)
+        until = _as_words(self.options.until)
+        for words in (since, until):
+            # In `history --since 13:00 14:02`, argparse assigns both times to `--since`, but the
+            # last word is meant as the positional argument.
+            if len(words) > 1 and not around and _is_time(words[-1:]) and not _is_time(words):
+                around.append(words.pop())
+        return {
+            "around": _join_words(around),
+            "since": _join_words(since),
+            "until": _join_words(until),
+        }
 
+    def _check_usage(self, times: Mapping[str, str | None]) -> None:
+        indexes = [parse_index(time) for time in times.values() if time]
+        has_log_index = any(index is not None for index in indexes)
+        if self.options.all and (self.options.timeline or has_log_index):
+            raise UsageError(
+                "--all cannot be combined with a timeline or a log index, because they apply to "
+                "a single database."
+            )
 
-def _is_time(words: list[str]) -> bool:
-    try:
-        parse_target(" ".join(words))
-    except OperationAborted:
-        return False
-    return True
+    def _summarize(
+        self, reader: HistoryReader, window: Window, tables: Mapping[str, str]
+    ) -> Summary:
+        """Summarize the changes in the window. If `tables` is not empty, filter by those tables."""
+        changes = reader.changes(window.after, window.last, self.dialog.step("Replaying"))
+        with closing(changes):
+            matching_changes = (
+                change
+                for change in changes
+                if not tables or tables.keys() & map(fold_case, change.tables)
+            )
+            return summarize(matching_changes, self.options.limit, tables)
+
+    def _check_tables_existed(self, tables: Mapping[str, str], reader: HistoryReader) -> None:
+        """Raise `OperationAborted` if `--table` names a table that the database did not have.
+
+        With `--all`, only print a message, because the table may be in another database.
+        """
+        unknown_tables = [name for table, name in tables.items() if table not in reader.parents]
+        if not unknown_tables:
+            return
+        name = unknown_tables[0]
+        if self.options.all:
+            self.dialog.say(
+                f"This database had no table or model {escape_unprintable(name)} at that time."
+            )
+        elif reader.parents:
+            raise OperationAborted(
+                f"The database had no table or model {name} at that time. Specify a model label "
+                "such as auth.User, or a table name such as auth_user."
+            )

@@ -1,4 +1,4 @@
-"""The operation that makes a site of its own, such as staging, from another site's data."""
+"""The `clone` subcommand, which creates an independent site from another site's data."""
 
 from __future__ import annotations
 
@@ -23,139 +23,187 @@ from raftdjango.ops.text.times import parse_index
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-RUNS = (
-    "Nothing was changed, since the raftnode of this machine is running (or another raftctl is). "
-    "If this machine is to leave its site for a new one, stop the raftnode and run this again."
+NODE_RUNNING_MESSAGE = (
+    "Nothing was changed because the raftnode or another raftctl command is running on this "
+    "machine. To move this machine from its current site to a new site, stop the raftnode and run "
+    "this command again."
 )
 
 
 class Clone(FileOperation):
-    verb = "clone"
-    help = "make a site of its own, such as staging, from copied disks, a backup or an archive"
+    name = "clone"
+    help = "Create an independent site, such as staging, from cloned disks, a backup or an archive."
     description = (
-        "Makes this machine one of a new site, with a new identity and the rows of another site. "
-        "Run the same command on each machine of the new site, while its raftnode is stopped. It "
-        "covers all databases, and keeps the files that it replaces."
+        "Makes this machine part of a new site that has its own identity and a copy of another "
+        "site's data. Run the same command on every machine of the new site while its raftnode is "
+        "stopped. The command applies to all databases, and preserves the files that it replaces."
     )
     arguments = (
         Argument(
             "file",
             nargs="?",
-            help="a backup, or the folder that backup --all wrote (default: this machine's files)",
+            help="Backup file, or directory created by backup --all, to clone from. Defaults to "
+            "this machine's own files.",
         ),
         Argument(
             "--first",
             metavar="ID",
-            help="the machine that gives the others the data (default: the lowest id in NODES)",
+            help="Node that provides the data to the other nodes. Defaults to the lowest ID in "
+            "NODES.",
         ),
-        *(AS_OF, ARCHIVE, TIMELINE, STORAGE, YES),
+        AS_OF,
+        ARCHIVE,
+        TIMELINE,
+        STORAGE,
+        YES,
     )
     works_on_replica = True
-    after_interrupt = "Run the command again: it finishes what was begun."
+    interrupt_message = "Run the command again to finish cloning."
 
     def run(self) -> None:
-        options, settings, dialog = self.options, get_settings(), self.dialog
-        me, first = settings.node_id, options.first or min(settings.nodes)
-        self._check_options(first)
-        with node_stopped(RUNS), clone.work_folder() as directory:
-            copies = {alias: clone.find_copy(alias) for alias in self.aliases}
-            if old_urls := clone.check_is_apart(copies, is_first=me == first):
-                dialog.say(f"This machine has files of the site at {', '.join(old_urls)}.")
-            if me == first:
-                new = self._make_databases(copies, directory)
-                dialog.say(f"{me} begins the new site with these rows.")
+        settings = get_settings()
+        dialog = self.dialog
+        node_id = settings.node_id
+        first_node = self.options.first or min(settings.nodes)
+        self._check_options(first_node)
+        with node_stopped(NODE_RUNNING_MESSAGE), clone.work_folder() as directory:
+            cloned_files = {alias: clone.find_copy(alias) for alias in self.aliases}
+            if old_urls := clone.check_is_apart(cloned_files, is_first=node_id == first_node):
+                dialog.say(f"This machine has files from the site at {', '.join(old_urls)}.")
+            if node_id == first_node:
+                new_files = self._create_databases(cloned_files, directory)
+                dialog.say(f"Node {node_id} will start the new site with this data.")
             else:
-                new = {}
+                new_files = {}
                 dialog.say(
-                    f"{me} will get all data from {first}, so run this command there too. If only "
-                    "another machine has the data, name that on each machine with --first."
+                    f"Node {node_id} will receive all data from {first_node}, so run this command "
+                    f"on {first_node} too. If the data is on a different node, specify that node "
+                    "with --first on every machine."
                 )
-            dialog.confirm(f"Set the files of {me} aside, and make it a machine of a new site?")
-            kept = clone.replace_files(new)
-            for alias in new:
-                note(alias, "restore", f"This site was cloned from another one, on {me}.")
-        dialog.report({"first": first, "databases": self.result, "kept": list(map(str, kept))})
-        for path in kept:
-            dialog.say(f"Kept: {path}. Delete it when all is well.")
-        follow = "" if me in settings.nodes else f" --follow {settings.nodes[first]}"
-        dialog.say(
-            "Check that this site has its own SECRET, ARCHIVE, broker and mail. With the other "
-            "site's SECRET, anybody here could become a member there."
+            dialog.confirm(f"Move the existing files aside and make {node_id} part of a new site?")
+            old_files = clone.replace_files(new_files)
+            for alias in new_files:
+                note(alias, "restore", f"This site was cloned from another site on {node_id}.")
+        dialog.report(
+            {"first": first_node, "databases": self.result, "kept": list(map(str, old_files))}
         )
-        dialog.say(f"Now start the raftnode: manage.py raftnode{follow}")
+        for path in old_files:
+            dialog.say(f"Old data was moved to {path}. Delete it once the new site is working.")
+        self._print_next_steps(first_node)
 
-    def _check_options(self, first: str) -> None:
-        options, settings = self.options, get_settings()
+    def _print_next_steps(self, first_node: str) -> None:
+        settings = get_settings()
+        command = "manage.py raftnode"
+        if settings.node_id not in settings.nodes:
+            command += f" --follow {settings.nodes[first_node]}"
+        self.dialog.say(
+            "Make sure that this site has its own SECRET, ARCHIVE, broker and email settings. If "
+            "it shares the original site's SECRET, anyone with access to this site could join the "
+            "original cluster."
+        )
+        self.dialog.say(f"Now start the raftnode with: {command}")
+
+    def _check_options(self, first_node: str) -> None:
+        """Validate the options, and set `options.all` if the source covers all databases."""
+        options = self.options
         if options.database or (options.file and options.as_of):
-            raise UsageError("A site is cloned whole: name one backup or moment, and no database.")
-        if first not in settings.nodes:
-            raise UsageError(f"--first must be one of NODES: {', '.join(sorted(settings.nodes))}.")
-        if settings.node_id not in settings.nodes and not is_replica(settings.data_dir):
-            raise OperationAborted(
-                f"Nothing was changed, since {settings.node_id} is not in RAFTDJANGO['NODES'], and "
-                "its files are no replica's. Correct NODES or NODE_ID."
-            )
-        is_file, is_directory = self._find_backup() if settings.node_id == first else (False, False)
-        is_for_one = options.timeline or parse_index(options.as_of or "") is not None
-        if len(self.aliases) > 1 and (is_for_one or is_file):
             raise UsageError(
-                "A file, a timeline or a log index is of one database, and the project has "
-                "several. Name a time, or a folder with ALIAS.sqlite3 for each, as it is written "
-                "by: manage.py raftctl backup FOLDER --all"
+                "A clone always includes the whole site and has a single source. Do not use "
+                "--database, and do not combine a backup with --as-of."
             )
+        _check_nodes(first_node)
+        is_file = False
+        is_directory = False
+        if get_settings().node_id == first_node:
+            is_file, is_directory = self._inspect_backup()
+        has_several_databases = len(self.aliases) > 1
+        is_single_database_source = self._has_timeline_or_index() or is_file
+        if has_several_databases and is_single_database_source:
+            raise UsageError(
+                "A backup file, a timeline or a log index applies to a single database, but the "
+                "project has several. Specify a time, or a directory that contains an "
+                "ALIAS.sqlite3 file for each database. To create such a directory, run: "
+                "manage.py raftctl backup DIRECTORY --all"
+            )
+        # This subcommand has no `--all` option, but `check_usage()` reads its value.
         options.all = False
         self.check_usage()
-        options.all = len(self.aliases) > 1 or is_directory
+        options.all = has_several_databases or is_directory
 
-    def _find_backup(self) -> tuple[bool, bool]:
-        """Return whether the backup is a file, and whether it is a folder."""
-        if not (name := self.options.file):
+    def _has_timeline_or_index(self) -> bool:
+        return bool(self.options.timeline) or parse_index(self.options.as_of or "") is not None
+
+    def _inspect_backup(self) -> tuple[bool, bool]:
+        """Return `(is_file, is_directory)` for the backup named on the command line."""
+        name = self.options.file
+        if not name:
             return False, False
         if self.options.storage is None:
             return Path(name).is_file(), Path(name).is_dir()
-        # A bucket has no folders.
+        # Object storage has no real directories, so look for the files of the databases instead.
         storage = find_storage(self.options.storage)
-        is_directory = any(storage.exists(f"{Path(name, each)}.sqlite3") for each in self.aliases)
-        return not is_directory and storage.exists(name), is_directory
+        if any(storage.exists(f"{Path(name, alias)}.sqlite3") for alias in self.aliases):
+            return False, True
+        return storage.exists(name), False
 
-    def _make_databases(
-        self, copies: Mapping[str, Path | None], directory: Path
+    def _create_databases(
+        self, cloned_files: Mapping[str, Path | None], directory: Path
     ) -> dict[str, Path]:
-        """Return the new site's database files by alias."""
+        """Create the new site's database files in `directory`, and return their paths by alias."""
         if self.options.file or self.options.as_of:
-            return self._make_from_source(directory)
-        return self._make_from_disk(copies, directory)
+            return self._create_from_backup_or_archive(directory)
+        return self._create_from_cloned_disk(cloned_files, directory)
 
-    def _make_from_source(self, directory: Path) -> dict[str, Path]:
+    def _create_from_backup_or_archive(self, directory: Path) -> dict[str, Path]:
         all_aliases = self.aliases if self.options.all else ()
         reader = SourceReader(self.source, Scope.READ_SITE, all_aliases)
         printer = SourcePrinter(self.dialog, self.result)
-        new = {}
+        new_files = {}
         for alias in self.aliases:
             self.result[alias] = {}
             with reader.open(alias, printer) as file:
                 progress = self.dialog.step("Checking the file")
-                new[alias] = clone.make_database(alias, file.path, directory, progress)
+                new_files[alias] = clone.make_database(alias, file.path, directory, progress)
             self._report_source(alias, file.name)
-        return new
+        return new_files
 
-    def _make_from_disk(
-        self, copies: Mapping[str, Path | None], directory: Path
+    def _create_from_cloned_disk(
+        self, cloned_files: Mapping[str, Path | None], directory: Path
     ) -> dict[str, Path]:
-        clone.check_has_data(copies)
+        clone.check_has_data(cloned_files)
         dialog = self.dialog
-        new = {}
+        new_files = {}
         for alias in self.aliases:
             self.result[alias] = {}
+            cloned_file = cloned_files[alias]
             source = directory / f"copy of {alias}"
-            if reason := clone.read_copy(alias, copies[alias], source, dialog.step("Copying")):
-                dialog.warn(f"The last writes to {alias} may be missing: {reason}.")
+            if error := clone.read_copy(alias, cloned_file, source, dialog.step("Copying")):
+                dialog.warn(f"The last writes to {alias} may be missing: {error}.")
             progress = dialog.step("Checking the file")
-            new[alias] = clone.make_database(alias, source, directory, progress)
+            new_files[alias] = clone.make_database(alias, source, directory, progress)
             remove_database(source)
-            self._report_source(alias, str(copies[alias] or "nothing, since it is new"))
-        return new
+            if cloned_file is None:
+                # This text is part of the released JSON output, so it must not be reworded.
+                self.result[alias]["source"] = "nothing, since it is new"
+                dialog.say(f"Database {alias} is new and will start empty.")
+            else:
+                self._report_source(alias, str(cloned_file))
+        return new_files
 
-    def _report_source(self, alias: str, name: str) -> None:
-        self.result[alias]["source"] = name
-        self.dialog.say(f"The database {alias} gets the rows of {name}.")
+    def _report_source(self, alias: str, source_name: str) -> None:
+        self.result[alias]["source"] = source_name
+        self.dialog.say(f"Database {alias} will be created from {source_name}.")
+
+
+def _check_nodes(first_node: str) -> None:
+    """Check that the first node is in `NODES`, and that this node is in `NODES` or is a replica."""
+    settings = get_settings()
+    if first_node not in settings.nodes:
+        raise UsageError(
+            f"--first must be one of the nodes in NODES: {', '.join(sorted(settings.nodes))}."
+        )
+    if settings.node_id not in settings.nodes and not is_replica(settings.data_dir):
+        raise OperationAborted(
+            f"Nothing was changed because {settings.node_id} is not in RAFTDJANGO['NODES'] and "
+            "its files do not belong to a replica. Correct the NODES or NODE_ID setting."
+        )

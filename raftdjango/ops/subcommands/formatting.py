@@ -1,4 +1,4 @@
-"""Formats tables, numbers and sizes for the output of commands."""
+"""Helpers that format tables, numbers, sizes and shell arguments for command output."""
 
 from __future__ import annotations
 
@@ -13,45 +13,47 @@ from raftdjango.ops.text.escaping import escape_unprintable
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-GAP = "  "
+COLUMN_GAP = "  "
 UNKNOWN = "-"
 
 
-def shell_word(text: str) -> str:
-    """Return an argument of a command as plain text, quoted for bash."""
+def shell_quote(text: str) -> str:
+    """Quote a command-line argument for bash, escaping any unprintable characters."""
     if text.isprintable():
         return shlex.quote(text)
-    escaped = (
-        each
-        if each.isprintable() and each not in "\\'"
-        else "".join(f"\\x{byte:02x}" for byte in os.fsencode(each))
-        for each in text
-    )
-    return f"$'{''.join(escaped)}'"
+    escaped = "".join(map(_escape_character, text))
+    return f"$'{escaped}'"
+
+
+def _escape_character(character: str) -> str:
+    """Escape a character, if necessary, for use in a `$'...'` string in bash."""
+    if character.isprintable() and character not in "\\'":
+        return character
+    return "".join(f"\\x{byte:02x}" for byte in os.fsencode(character))
 
 
 def format_table(
     headings: Sequence[str], rows: Sequence[Sequence[str]], right: Collection[str] = ()
 ) -> str:
-    """Return a table with aligned columns. The headings in `right` name right-aligned columns."""
+    """Format a table with aligned columns. Columns whose heading is in `right` align right."""
     rows = [[escape_unprintable(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
 
-    def line(cells: Sequence[str]) -> str:
+    def format_row(cells: Sequence[str]) -> str:
         aligned = (
             cell.rjust(width) if heading in right else cell.ljust(width)
             for heading, cell, width in zip(headings, cells, widths, strict=True)
         )
-        return GAP.join(aligned).rstrip()
+        return COLUMN_GAP.join(aligned).rstrip()
 
-    return "\n".join(map(line, [headings, *rows]))
+    return "\n".join(map(format_row, [headings, *rows]))
 
 
 def format_number(value: int | None) -> str:
-    """Return a number with thousands separators, or a dash for None."""
+    """Format a number with thousands separators. Return a dash if the value is None."""
     return UNKNOWN if value is None else f"{value:,}"
 
 
 def format_size(size: int) -> str:
-    """Return a number of bytes as text such as "3.0 MB"."""
+    """Format a size in bytes as human-readable text, such as "3.0 MB"."""
     return filesizeformat(size).replace("\xa0", " ")

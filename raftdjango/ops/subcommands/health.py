@@ -1,8 +1,9 @@
-"""The operations that show the state of the cluster."""
+"""The `status` and `members` subcommands, which show the state of the cluster."""
 
 from __future__ import annotations
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 from raftdjango.node.problems import Kind
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -10,74 +11,119 @@ from raftdjango.ops.health.overview import look_at, side_by_side
 from raftdjango.ops.health.replicas import describe_location, replica_problem
 from raftdjango.ops.health.site_view import view_of
 from raftdjango.ops.health.status import Unreachable, wait_until_open
-from raftdjango.ops.subcommands.operation import NOT_WITH_ALL, NOTHING_CHANGED, Argument, Operation
+from raftdjango.ops.subcommands.operation import (
+    INCOMPATIBLE_WITH_ALL,
+    NOTHING_CHANGED,
+    Argument,
+    Operation,
+)
 from raftdjango.ops.subcommands.status_text import format_members, format_site, health_lines
 from raftdjango.shards.databases import all_shards
 from raftdjango.wire.status import Health
 
+if TYPE_CHECKING:
+    from raftdjango.ops.health.overview import Overview
+    from raftdjango.ops.health.site_view import Site
+
 
 class ShowStatus(Operation):
-    verb = "status"
-    help = "whether the cluster is healthy; members, leader, lag"
+    name = "status"
+    help = "Show the cluster's health, members, leader and replication lag."
     description = (
-        "Says whether the cluster is healthy, or what is wrong and what to do. Then shows the "
-        "machines and the databases, or of a single database its leader, indexes and members."
+        "Shows whether the cluster is healthy and, if it is not, what is wrong and how to fix it. "
+        "Also lists the machines and databases. For a single database, it shows the leader, the "
+        "log indexes and the members."
     )
     arguments = (
         Argument(
             "--check",
             action="store_true",
-            help="end with 1 unless all replicated databases, or that of --database, are healthy",
+            help="Exit with status 1 if any replicated database is unhealthy. With --database, "
+            "check only that database.",
         ),
         Argument(
             "--all",
             action="store_true",
-            help="a line for each replicated database, however many; with --json, the status of each",
+            help="List every replicated database instead of truncating a long list. With --json, "
+            "output the status of every database.",
         ),
     )
     works_on_replica = True
-    after_interrupt = NOTHING_CHANGED
+    interrupt_message = NOTHING_CHANGED
 
     def run(self) -> None:
-        alias, options, dialog = self.alias, self.options, self.dialog
-        if options.all and options.database:
-            raise UsageError(NOT_WITH_ALL)
-        shows_all = options.all or not options.json
-        look = partial(look_at, timeout_s=options.timeout, asks_others=not options.json)
-        aliases = self.aliases if shows_all or options.check else [alias]
-        found = dict(zip(aliases, side_by_side((look, each) for each in aliases), strict=True))
-        # Without these options or shards, the exit code is about one database.
-        needs_all = options.all or options.check or all_shards()
-        needed = [found[alias], *(found.values() if needs_all else ())]
-        unreachable = next(filter(None, (each.local_problem for each in needed)), "")
-        if not shows_all and found[alias].is_local:
-            dialog.report(found[alias].status, indent=2)
-        elif shows_all and not unreachable:
-            dialog.report({name: each.status for name, each in found.items()}, indent=2)
-        site = view_of(list(found.values()))
-        if unreachable:  # The error below already says so.
+        if self.options.all and self.options.database:
+            raise UsageError(INCOMPATIBLE_WITH_ALL)
+        overviews = self._fetch_overviews()
+        unreachable_reason = self._find_unreachable_reason(overviews)
+        self._report_json(overviews, is_reachable=unreachable_reason is None)
+        site = view_of(list(overviews.values()))
+        self._print_site(site, is_reachable=unreachable_reason is None)
+        if unreachable_reason is not None:
+            raise Unreachable(unreachable_reason)
+        if self.options.check:
+            _check_healthy(site)
+
+    @property
+    def _shows_all_databases(self) -> bool:
+        return bool(self.options.all or not self.options.json)
+
+    def _fetch_overviews(self) -> dict[str, Overview]:
+        """Fetch the overviews of the relevant databases concurrently, and return them by alias."""
+        options = self.options
+        fetch = partial(look_at, timeout_s=options.timeout, asks_others=not options.json)
+        aliases = self.aliases if self._shows_all_databases or options.check else [self.alias]
+        overviews = side_by_side((fetch, alias) for alias in aliases)
+        return dict(zip(aliases, overviews, strict=True))
+
+    def _find_unreachable_reason(self, overviews: dict[str, Overview]) -> str | None:
+        """Return the reason why the local raftnode did not report a required status, or None.
+
+        The exit status depends only on the selected database, unless `--all` or `--check` is given
+        or the project has shards.
+        """
+        required = [overviews[self.alias]]
+        if self.options.all or self.options.check or all_shards():
+            required.extend(overviews.values())
+        for overview in required:
+            if overview.local_problem:
+                return overview.local_problem
+        return None
+
+    def _report_json(self, overviews: dict[str, Overview], *, is_reachable: bool) -> None:
+        if self._shows_all_databases:
+            if is_reachable:
+                statuses = {alias: overview.status for alias, overview in overviews.items()}
+                self.dialog.report(statuses, indent=2)
+        elif overviews[self.alias].is_local:
+            self.dialog.report(overviews[self.alias].status, indent=2)
+
+    def _print_site(self, site: Site, *, is_reachable: bool) -> None:
+        if not is_reachable:
+            # Omit the notes that would duplicate the `Unreachable` error raised by `run()`.
             site = site._replace(notes=[note for note in site.notes if note.kind is not Kind.LOCAL])
-        if any(each.source for each in site.databases):
-            dialog.say(format_site(site, dialog.style, lists_all=options.all))
-        if unreachable:
-            raise Unreachable(unreachable)
-        if options.check and site.state != Health.HEALTHY:
-            raise OperationAborted(health_lines(site)[0])
-        if options.check and any(
-            reason := [replica_problem(each.status) for each in site.databases]
-        ):
-            raise OperationAborted(next(filter(None, reason)))
+        if any(overview.source for overview in site.databases):
+            self.dialog.say(format_site(site, self.dialog.style, lists_all=self.options.all))
+
+
+def _check_healthy(site: Site) -> None:
+    """Raise `OperationAborted` if the site is unhealthy or the local replica is not ready."""
+    if site.state != Health.HEALTHY:
+        raise OperationAborted(health_lines(site)[0])
+    for overview in site.databases:
+        if problem := replica_problem(overview.status):
+            raise OperationAborted(problem)
 
 
 class ShowMembers(Operation):
-    verb = "members"
-    help = "the members alone"
+    name = "members"
+    help = "List the members of the cluster."
     works_on_replica = True
-    after_interrupt = NOTHING_CHANGED
+    interrupt_message = NOTHING_CHANGED
 
     @property
-    def for_all(self) -> str:
-        return ShowStatus.verb
+    def command_for_all(self) -> str:
+        return ShowStatus.name
 
     def run(self) -> None:
         status = wait_until_open(self.alias, timeout_s=self.options.timeout)
@@ -87,7 +133,7 @@ class ShowMembers(Operation):
             self.dialog.say(format_members(status))
         else:
             self.dialog.warn(
-                "A replica asks a member for this list, and none answers. "
-                f"{describe_location(status).rstrip('.')}. Check the members' raftnodes and the "
-                "network, or run this command on a member."
+                "This replica could not fetch the member list because no member responded. "
+                f"{describe_location(status).rstrip('.')}. Check the network and the members' "
+                "raftnodes, or run this command on a member."
             )

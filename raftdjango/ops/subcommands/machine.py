@@ -1,4 +1,4 @@
-"""The operations on this machine's own files, which need no raftnode."""
+"""The `vacuum` and `systemd` subcommands, which work on local files and need no raftnode."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftdjango.conf import replicated_aliases
 from raftdjango.ops.repair.vacuum import vacuum
 from raftdjango.ops.subcommands.formatting import format_size
-from raftdjango.ops.subcommands.operation import EACH, Argument, Operation
+from raftdjango.ops.subcommands.operation import ALL_DATABASES, Argument, Operation
 from raftdjango.ops.systemd.files import installed_env_file, write_files
 from raftdjango.ops.systemd.project import inspect_project
 
@@ -18,52 +18,72 @@ if TYPE_CHECKING:
 
 
 class Vacuum(Operation):
-    verb = "vacuum"
-    help = "shrink this machine's database file after rows were deleted"
+    name = "vacuum"
+    help = "Shrink this machine's database file after rows have been deleted."
     description = (
-        "Rebuilds this machine's database file without its free pages. Stop this machine's "
+        "Rebuilds this machine's database file to reclaim unused space. Stop this machine's "
         "raftnode first."
     )
-    arguments = (EACH,)
+    arguments = (ALL_DATABASES,)
     works_on_replica = True
-    after_interrupt = "The database has its rows as before."
+    interrupt_message = "The data in the database is unchanged."
 
     def run(self) -> None:
         self.dialog.begin("Rebuilding the file")
-        done = vacuum(self.alias)
-        later = "" if done.has_shrunk else " The file shrinks once its readers have finished."
+        result = vacuum(self.alias)
+        sentences = [
+            f"The database size was {format_size(result.before)} and is now "
+            f"{format_size(result.after)}."
+        ]
+        if not result.has_shrunk:
+            sentences.append("The file will shrink once all current readers have finished.")
         if not self.options.all or self.alias == replicated_aliases()[-1]:
-            later += " Start the raftnode, and wait until it is ready before you stop another."
-        self.report(**done._asdict())
-        self.dialog.say(
-            f"The database had {format_size(done.before)}, and has {format_size(done.after)} now."
-            + later
-        )
+            sentences.append(
+                "Start the raftnode, and wait until it is ready before you stop another node."
+            )
+        self.report(**result._asdict())
+        self.dialog.say(" ".join(sentences))
 
 
 class Systemd(Operation):
-    verb = "systemd"
-    help = "write the project's systemd units, and an env file for each node"
+    name = "systemd"
+    help = "Generate systemd units for the project and an environment file for each node."
     description = (
-        "Writes systemd units for the raftnode, the web server and Celery, and an env file for "
-        "each node in NODES. It installs nothing, and needs no raftnode."
+        "Generates systemd units for the raftnode, the web server and Celery, and an environment "
+        "file for each node in NODES. It does not install the files, and does not require a "
+        "running raftnode."
     )
     arguments = (
         Argument(
-            "folder", metavar="directory", type=Path, help="where to; no file in it is replaced"
+            "folder",
+            metavar="directory",
+            type=Path,
+            help="Directory to write the files to. Existing files are never overwritten.",
         ),
-        *(
-            Argument(option, default="", metavar=metavar, help=text)
-            for option, metavar, text in (
-                ("--user", "USER", "who runs the services (default: you)"),
-                ("--name", "NAME", "how the units' names begin (default: the project's folder)"),
-                ("--web", "COMMAND", "the web server's command (default: gunicorn, for WSGI)"),
-                (
-                    "--celery",
-                    "APP",
-                    "the Celery app (default: celery.py in the package of the settings)",
-                ),
-            )
+        Argument(
+            "--user",
+            default="",
+            metavar="USER",
+            help="User that runs the services. Defaults to the current user.",
+        ),
+        Argument(
+            "--name",
+            default="",
+            metavar="NAME",
+            help="Prefix for the unit names. Defaults to the name of the project directory.",
+        ),
+        Argument(
+            "--web",
+            default="",
+            metavar="COMMAND",
+            help="Command that starts the web server. Defaults to gunicorn for WSGI projects.",
+        ),
+        Argument(
+            "--celery",
+            default="",
+            metavar="APP",
+            help="Celery application to run. Defaults to celery.py in the package that contains "
+            "the settings.",
         ),
         Argument(
             "--env",
@@ -71,37 +91,46 @@ class Systemd(Operation):
             default=[],
             dest="copied",
             metavar="NAME",
-            help="copy this variable into the env files; may be given several times",
+            help="Environment variable to copy into the environment files. Can be used multiple "
+            "times.",
         ),
     )
-    needs_settings = False  # The checks ask for the secret that it has yet to make.
+    # The system checks require the secret, which this subcommand has yet to generate.
+    needs_settings = False
 
     def run(self) -> None:
-        options, directory = vars(self.options), self.options.folder
+        options = self.options
+        directory = options.folder
         project = inspect_project(
-            **{key: options[key] for key in ("name", "user", "web", "celery", "copied")}
+            name=options.name,
+            user=options.user,
+            web=options.web,
+            celery=options.celery,
+            copied=options.copied,
         )
-        written = write_files(project, directory)
-        self.dialog.report({"files": [str(path) for path in written], "notes": project.notes})
-        self.dialog.say(_format_installation(project, directory, written))
+        paths = write_files(project, directory)
+        self.dialog.report({"files": [str(path) for path in paths], "notes": project.notes})
+        self.dialog.say(_format_installation(project, directory, paths))
 
 
-def _format_installation(project: Project, directory: Path, written: list[Path]) -> str:
-    """Return the names of the files, and the commands that install them on a machine."""
-    name, user, node = project.name, project.user, project.nodes[0]
-    source, data = shlex.quote(str(directory)), shlex.join(map(str, project.data_folders))
+def _format_installation(project: Project, directory: Path, paths: list[Path]) -> str:
+    """Format the list of generated files and the commands that install them on a machine."""
+    node = project.nodes[0]
+    source = shlex.quote(str(directory))
+    data_directories = shlex.join(map(str, project.data_folders))
     commands = [
-        f"mkdir -p {data} && chown {user} {data}",
-        f"install -m 600 -o {user} {source}/{node}.env {installed_env_file(project)}",
-        f"install -m 644 {source}/{name}-*.service /etc/systemd/system",
+        f"mkdir -p {data_directories} && chown {project.user} {data_directories}",
+        f"install -m 600 -o {project.user} {source}/{node}.env {installed_env_file(project)}",
+        f"install -m 644 {source}/{project.name}-*.service /etc/systemd/system",
         "systemctl daemon-reload",
-        f"systemctl enable --now {name}-raftnode",
+        f"systemctl enable --now {project.name}-raftnode",
     ]
     return "\n".join(
         [
-            f"Wrote to {directory}: {', '.join(path.name for path in written)}.",
+            f"Created these files in {directory}: {', '.join(path.name for path in paths)}.",
             *project.notes,
-            f"On each machine, run this as root, with its own env file in place of {node}.env:",
+            f"Run the following commands as root on each machine, replacing {node}.env with that "
+            "machine's environment file:",
             *(f"    {command}" for command in commands),
         ]
     )

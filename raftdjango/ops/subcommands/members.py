@@ -1,6 +1,7 @@
-"""The operations that change the members or the leader.
+"""The subcommands that change the membership or transfer leadership.
 
-Each change is a log entry that any machine may propose, and that the leader then carries out.
+Each change is a log entry. Any member can propose the entry, and the leader then carries out the
+change.
 """
 
 from __future__ import annotations
@@ -19,7 +20,13 @@ from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import note
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
 from raftdjango.ops.local_node import propose
-from raftdjango.ops.subcommands.operation import NOT_WITH_ALL, Argument, Button, Field, Operation
+from raftdjango.ops.subcommands.operation import (
+    INCOMPATIBLE_WITH_ALL,
+    Argument,
+    Button,
+    Field,
+    Operation,
+)
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -31,98 +38,129 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import MemberStatus, Status
 
 RESULT_TIMEOUT_S = 15.0
-"""How long a command waits for the leader to carry out a change, which continues afterwards."""
-NODE = Argument("node", metavar="id", help="the node's name, as in NODES")
+"""How long to wait for a change to take effect. A timeout does not cancel the change."""
+NODE = Argument("node", metavar="id", help="ID of the node, as used in the NODES setting.")
 
 
 class NothingToChange(OperationAborted):
-    """The change does not apply to this database, usually because it has been made already."""
+    """The change does not apply to this database, usually because it has already been made."""
 
 
 class PlannedChange(NamedTuple):
-    """A change that has passed its checks and is not proposed yet."""
+    """A change that has been validated but not yet proposed."""
 
     body: Body
     await_result: Callable[[], str]
-    """Waits until the proposed change takes effect, and returns a message with `%(name)s`."""
+    """A function that waits for the proposed change to take effect and returns a message for the
+    operator. The message contains a `%(name)s` placeholder for the node ID."""
 
 
 class MemberChange(Operation):
-    """A change of one member, in all databases. If one of them refuses it, it is made in none."""
+    """Base class for operations that change one member in every database.
+
+    The change is validated against all databases before anything is proposed. If it is invalid for
+    any database, no database is changed.
+    """
 
     arguments: ClassVar[Sequence[Argument]] = (NODE,)
-    request: ClassVar[str]
-    """What the audit trail says."""
+    audit_message: ClassVar[str]
+    """The text to record in the audit trail, with a `{name}` placeholder for the node ID."""
 
     def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
-        """Check the change against the status of one database, and return its entry."""
+        """Validate the change against the status of one database, and return the planned change."""
         raise NotImplementedError
 
     @classmethod
-    def suits(cls, row: MemberStatus, status: Status) -> bool:
-        """Return whether the admin offers the change for this member."""
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
+        """Return whether the admin should offer the change for this member."""
         return False
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
-        if overview.can_commit(MEMBERS_FORMAT_VERSION):
-            rows = overview.members
-            yield from (cls.offer(row["id"]) for row in rows if cls.suits(row, overview.status))
+        if not overview.can_commit(MEMBERS_FORMAT_VERSION):
+            return
+        for row in overview.members:
+            if cls.applies_to(row, overview.status):
+                yield cls.offer(row["id"])
 
     def run(self) -> None:
-        options, name = self.options, self.options.node
-        changes: dict[str, PlannedChange] = {}
-        unchanged: list[NothingToChange] = []
-        for alias in self.aliases:
-            status = wait_for_leader(alias, timeout_s=options.timeout, level=MEMBERS_FORMAT_VERSION)
-            try:
-                changes[alias] = self.plan(alias, status, name)
-            except NothingToChange as refusal:
-                unchanged.append(refusal)
-        if not changes:
-            raise unchanged[0]
-        # A raftnode ends as soon as it is removed from one of its databases. So it has to pass the
-        # notes on before, and all entries are proposed before any result is awaited.
-        is_last = isinstance(self, Remove) and name == get_settings().node_id
+        name = self.options.node
+        changes = self._plan_changes(name)
+        # A raftnode exits as soon as it is removed from any of its databases. When a node removes
+        # itself, it must therefore deliver the audit events to the other members first, and all
+        # entries must be proposed before waiting for any result.
+        removes_self = isinstance(self, Remove) and name == get_settings().node_id
+        text = self.audit_message.format(name=name)
+        asked_by = self.options.asked_by
         for alias in changes:
-            text = self.request.format(name=name)
-            note(alias, "request", text, node=name, asked_by=options.asked_by, wait=is_last)
+            note(alias, "request", text, node=name, asked_by=asked_by, wait=removes_self)
         for alias, change in changes.items():
             propose(alias, change.body)
-        results = (change.await_result() % {"name": name} for change in changes.values())
-        done = "\n".join(dict.fromkeys(results))
-        self.dialog.report({"done": done})
-        self.dialog.say(done)
+        results = [change.await_result() % {"name": name} for change in changes.values()]
+        # The databases usually have identical results, so remove duplicates.
+        message = "\n".join(dict.fromkeys(results))
+        self.dialog.report({"done": message})
+        self.dialog.say(message)
 
-    def comes_true(
+    def _plan_changes(self, name: str) -> dict[str, PlannedChange]:
+        """Return the planned changes by alias. Raise `NothingToChange` if there are none."""
+        changes: dict[str, PlannedChange] = {}
+        skip_reasons: list[NothingToChange] = []
+        for alias in self.aliases:
+            status = wait_for_leader(
+                alias, timeout_s=self.options.timeout, level=MEMBERS_FORMAT_VERSION
+            )
+            try:
+                changes[alias] = self.plan(alias, status, name)
+            except NothingToChange as error:
+                skip_reasons.append(error)
+        if not changes:
+            raise skip_reasons[0]
+        return changes
+
+    def wait_for_status(
         self, alias: str, condition: Callable[[Status], object], wait_s: float | None = None
     ) -> bool:
-        """Poll the status until it meets `condition`, and return whether it did so in time."""
+        """Poll the status until it satisfies `condition`.
+
+        Return False if the wait times out or the raftnode becomes unreachable.
+        """
         for _poll in polling(wait_s or RESULT_TIMEOUT_S):
             try:
                 status = get_status(alias, timeout_s=self.options.timeout)
             except Unreachable:
-                return False  # This machine was removed, so its raftnode has exited.
+                # This is expected if the local node was removed, because its raftnode then exits.
+                return False
             if is_open(status) and condition(status):
                 return True
         return False
 
 
 class Add(MemberChange):
-    verb = "add"
-    help = "let a new machine join"
-    arguments = (NODE, Argument("url", help="its address, such as http://10.0.0.4:7001"))
-    request = "Asked to let {name} join."
+    name = "add"
+    help = "Allow a new machine to join the cluster."
+    arguments = (
+        NODE,
+        Argument("url", help="Address of the new raftnode, such as http://10.0.0.4:7001."),
+    )
+    audit_message = "Requested that {name} be allowed to join."
     button = Button(
-        _("Add a machine"),
-        _(
-            "A machine of this name and address may join all databases. When its raftnode "
-            "starts, it gets a copy of them, and a vote once it has caught up."
+        label=_("Add a machine"),
+        effect=_(
+            "A machine with this ID and address will be allowed to join all databases. When its "
+            "raftnode starts, it downloads a snapshot of each database. It becomes a voter once "
+            "it has caught up."
         ),
         position=60,
         fields=[
-            Field("name", "node", "text", _("Node id"), "n4"),
-            Field("url", "url", "url", _("Address of its raftnode"), "http://10.0.0.4:7001"),
+            Field("name", option="node", type="text", label=_("Node ID"), placeholder="n4"),
+            Field(
+                "url",
+                option="url",
+                type="url",
+                label=_("Raftnode address"),
+                placeholder="http://10.0.0.4:7001",
+            ),
         ],
     )
 
@@ -134,7 +172,7 @@ class Add(MemberChange):
     def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
         if not NAME_PATTERN.fullmatch(name):
             raise OperationAborted(
-                gettext("%(name)r cannot be a node id. Use %(rule)s.")
+                gettext("%(name)r is not a valid node ID. Use %(rule)s.")
                 % {"name": name, "rule": NAME_RULE}
             )
         if problem := url_problem(self.options.url):
@@ -142,88 +180,91 @@ class Add(MemberChange):
                 gettext("%(url)r is not a valid node address. %(problem)s")
                 % {"url": self.options.url, "problem": problem}
             )
-        members = {row["id"]: row["address"] for row in status["members"]}
-        if name in members:
+        member_addresses = {row["id"]: row["address"] for row in status["members"]}
+        if name in member_addresses:
             raise NothingToChange(
                 gettext(
-                    "Node %(name)s is a member already. If that machine is gone: manage.py raftctl "
-                    "replace %(name)s."
+                    "Node %(name)s is already a member. If that machine is permanently lost, run: "
+                    "manage.py raftctl replace %(name)s."
                 )
                 % {"name": name}
             )
-        url, addresses = self.options.url.rstrip("/"), status["expected"] | members
-        if taken := [other for other in addresses if addresses[other] == url and other != name]:
-            raise OperationAborted(
-                gettext(
-                    "%(url)s is the address of node %(other)s. Each node needs an address of its "
-                    "own."
+        url = self.options.url.rstrip("/")
+        for other_name, address in (status["expected"] | member_addresses).items():
+            if address == url and other_name != name:
+                raise OperationAborted(
+                    gettext(
+                        "%(url)s is already the address of node %(other)s. Each node must have a "
+                        "unique address."
+                    )
+                    % {"url": url, "other": other_name}
                 )
-                % {"url": url, "other": taken[0]}
-            )
         return PlannedChange(
             ChangeMember(member_id(name, b""), url, role=MemberRole.EXPECTED),
-            lambda: gettext("Node %(name)s may join: start its raftnode."),
+            lambda: gettext("Node %(name)s may now join the cluster. Start its raftnode."),
         )
 
 
 class Remove(MemberChange):
-    """Also withdraws a machine's permission to join."""
+    """Removes a member. For a machine that has not joined yet, revokes its permission to join."""
 
-    verb = "remove"
-    help = "remove a member for good"
-    request = "Asked to remove {name}."
+    name = "remove"
+    help = "Permanently remove a member from the cluster."
+    audit_message = "Requested the removal of {name}."
     button = Button(
-        _("Remove"),
-        _(
-            "%(node)s is removed from all databases. Its raftnode ends, and the machine can only "
-            "come back as a new member."
+        label=_("Remove"),
+        effect=_(
+            "%(node)s will be removed from all databases, and its raftnode will exit. The machine "
+            "can rejoin only as a new member."
         ),
         position=50,
         is_destructive=True,
     )
 
     @classmethod
-    def suits(cls, row: MemberStatus, status: Status) -> bool:
-        return not _why_no_majority_without(status, row["id"])
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
+        return _removal_problem(status, row["id"]) is None
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
         if overview.can_commit(MEMBERS_FORMAT_VERSION):
-            effect = _("%(node)s may not join any more.")
-            for offer in map(cls.offer, overview.status["expected"]):
-                harmless = offer.button._replace(effect=effect, is_destructive=False)
-                yield offer._replace(button=harmless)
+            effect = _("%(node)s will no longer be allowed to join.")
+            for name in overview.status["expected"]:
+                offer = cls.offer(name)
+                button = offer.button._replace(effect=effect, is_destructive=False)
+                yield offer._replace(button=button)
         yield from super().offers(overview)
 
     def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
         if name in status["expected"]:
             return PlannedChange(
                 ChangeMember(member_id(name, b""), role=MemberRole.GONE),
-                lambda: gettext("Node %(name)s may not join any more."),
+                lambda: gettext("Node %(name)s is no longer allowed to join."),
             )
         member = _member_row(status, name)["member"]
-        if reason := _why_no_majority_without(status, name):
-            raise OperationAborted(reason)
+        if problem := _removal_problem(status, name):
+            raise OperationAborted(problem)
+
+        def is_removed(current: Status) -> bool:
+            return all(row["member"] != member for row in current["members"])
 
         def await_result() -> str:
-            if self.comes_true(
-                alias, lambda now: all(r["member"] != member for r in now["members"])
-            ):
-                return gettext("Node %(name)s is no member any more.")
+            if self.wait_for_status(alias, is_removed):
+                return gettext("Node %(name)s is no longer a member.")
             return gettext("Node %(name)s is being removed.")
 
         return PlannedChange(ChangeMember(member, role=MemberRole.LEAVING), await_result)
 
 
 class Replace(MemberChange):
-    verb = "replace"
-    help = "let a new machine take the place of a member that is gone"
-    request = "Asked to let a new machine replace {name}."
+    name = "replace"
+    help = "Allow a new machine to replace a member that is permanently lost."
+    audit_message = "Requested that {name} be replaced with a new machine."
     button = Button(
-        _("Replace"),
-        _(
-            "%(node)s is removed from all databases, and a new machine of this name may join. The "
-            "former machine cannot come back."
+        label=_("Replace"),
+        effect=_(
+            "%(node)s will be removed from all databases, and a new machine with the same ID will "
+            "be allowed to join. The old machine will not be able to rejoin."
         ),
         position=40,
         is_destructive=True,
@@ -231,86 +272,105 @@ class Replace(MemberChange):
     )
 
     @classmethod
-    def suits(cls, row: MemberStatus, status: Status) -> bool:
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
         return row["state"] == MemberState.DOWN
 
     def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
         address = status["expected"].get(name)
         if address is None:
             address = _member_row(status, name)["address"]
-            # A machine that has lost its power takes this long to count as down.
-            noticed_within_s = silence_s(get_settings().election_timeout_ms / 1000) + 0.5
-            if name == status["node"] or not self.comes_true(
-                alias, lambda now: _states(now).get(name) != MemberState.UP, noticed_within_s
-            ):
-                raise OperationAborted(
-                    gettext(
-                        "Node %(name)s is in step. Stop its raftnode first, if another machine is "
-                        "to take its place."
-                    )
-                    % {"name": name}
-                )
+            self._check_not_up(alias, status, name)
         return PlannedChange(
             ChangeMember(member_id(name, b""), address, role=MemberRole.EXPECTED),
             lambda: gettext(
-                "A new machine may join as %(name)s: start its raftnode, with an empty DATA_DIR "
-                "and without a database file."
+                "A new machine may now join as %(name)s. Start its raftnode with an empty "
+                "DATA_DIR and no database file."
             ),
         )
 
+    def _check_not_up(self, alias: str, status: Status, name: str) -> None:
+        """Raise `OperationAborted` if the member to be replaced is still up."""
+
+        def is_not_up(current: Status) -> bool:
+            states = {row["id"]: row["state"] for row in current["members"]}
+            return states.get(name) != MemberState.UP
+
+        # A machine that has just lost power is still reported as up for this long.
+        detection_time_s = silence_s(get_settings().election_timeout_ms / 1000) + 0.5
+        if name == status["node"] or not self.wait_for_status(alias, is_not_up, detection_time_s):
+            raise OperationAborted(
+                gettext(
+                    "Node %(name)s is running and in sync. To replace it with another machine, "
+                    "stop its raftnode first."
+                )
+                % {"name": name}
+            )
+
 
 class Promote(MemberChange):
-    verb = "promote"
-    help = "give an observer a vote"
-    request = "Asked to give {name} a vote."
+    name = "promote"
+    help = "Promote an observer to a voter."
+    audit_message = "Requested the promotion of {name} to voter."
     button = Button(
-        _("Give it a vote"),
-        _("%(node)s gets a vote once it has caught up, and then counts towards the majority."),
+        label=_("Promote to voter"),
+        effect=_(
+            "%(node)s will become a voter once it has caught up, and will then count towards the "
+            "majority."
+        ),
         position=20,
     )
 
     @classmethod
-    def suits(cls, row: MemberStatus, status: Status) -> bool:
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
         return row["state"] in SERVING_STATES and row["wanted"] == "observer"
 
     def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
         row = _member_row(status, name)
         if row["voter"]:
-            raise NothingToChange(gettext("Node %(name)s has a vote already.") % {"name": name})
+            raise NothingToChange(gettext("Node %(name)s is already a voter.") % {"name": name})
 
         def await_result() -> str:
-            if self.comes_true(alias, lambda now: _member_row(now, name)["voter"]):
-                return gettext("Node %(name)s has a vote now.")
-            return gettext("Node %(name)s will have a vote as soon as it has caught up.")
+            if self.wait_for_status(alias, lambda current: _member_row(current, name)["voter"]):
+                return gettext("Node %(name)s is now a voter.")
+            return gettext("Node %(name)s will become a voter as soon as it has caught up.")
 
         return PlannedChange(ChangeMember(row["member"], role=MemberRole.VOTER), await_result)
 
 
 class Transfer(MemberChange):
-    verb = "transfer"
-    help = "have a member lead"
-    arguments = (NODE, Argument("--all", action="store_true", help="lead all databases"))
-    request = "Asked to let {name} lead."
+    name = "transfer"
+    help = "Transfer leadership to another member."
+    arguments = (
+        NODE,
+        Argument("--all", action="store_true", help="Transfer leadership of all databases."),
+    )
+    audit_message = "Requested a leadership transfer to {name}."
     button = Button(
-        _("Let it lead"),
-        _("%(node)s becomes the leader. Writes pause for a moment."),
+        label=_("Make leader"),
+        effect=_("%(node)s will become the leader. Writes will pause briefly."),
         position=10,
     )
 
     @property
     def aliases(self) -> list[str]:
-        """A machine is a member of all databases, but each database has a leader of its own."""
-        if self.options.all and self.options.database:
-            raise UsageError(NOT_WITH_ALL)
-        chosen_in_admin: list[str] = getattr(self.options, "aliases", [])
-        return super().aliases if self.options.all else chosen_in_admin or [self.alias]
+        """The databases whose leadership is transferred.
+
+        Each database has its own leader, so unlike a membership change, a transfer applies to only
+        one database by default.
+        """
+        if self.options.all:
+            if self.options.database:
+                raise UsageError(INCOMPATIBLE_WITH_ALL)
+            return super().aliases
+        selected_in_admin: list[str] = getattr(self.options, "aliases", [])
+        return selected_in_admin or [self.alias]
 
     @property
-    def for_all(self) -> str:
+    def command_for_all(self) -> str:
         return f"transfer {self.options.node} --all"
 
     @classmethod
-    def suits(cls, row: MemberStatus, status: Status) -> bool:
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
         return (
             row["state"] == MemberState.UP and bool(row["voter"]) and row["id"] != status["leader"]
         )
@@ -318,28 +378,27 @@ class Transfer(MemberChange):
     def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
         row = _member_row(status, name)
         if status["leader"] == name:
-            raise NothingToChange(gettext("Node %(name)s leads already.") % {"name": name})
+            raise NothingToChange(gettext("Node %(name)s is already the leader.") % {"name": name})
         if not row["voter"]:
             raise OperationAborted(
                 gettext(
-                    "Node %(name)s has no vote and cannot lead. First: manage.py raftctl promote "
-                    "%(name)s."
+                    "Node %(name)s cannot become the leader because it is not a voter. To promote "
+                    "it, run: manage.py raftctl promote %(name)s."
                 )
                 % {"name": name}
             )
         if row["state"] == MemberState.DOWN:
             raise OperationAborted(
-                gettext("Node %(name)s cannot be reached. Start its raftnode first.")
-                % {"name": name}
+                gettext("Node %(name)s is unreachable. Start its raftnode first.") % {"name": name}
             )
 
         def await_result() -> str:
-            if self.comes_true(alias, lambda now: now["leader"] == name):
-                return gettext("Node %(name)s leads now.")
+            if self.wait_for_status(alias, lambda current: current["leader"] == name):
+                return gettext("Node %(name)s is now the leader.")
             raise OperationAborted(
                 gettext(
-                    "Node %(name)s did not take over in time. See what is the matter: manage.py "
-                    "raftctl status."
+                    "Timed out waiting for node %(name)s to become the leader. To investigate, "
+                    "run: manage.py raftctl status."
                 )
                 % {"name": name}
             )
@@ -348,40 +407,44 @@ class Transfer(MemberChange):
 
 
 def _member_row(status: Status, name: str) -> MemberStatus:
-    """Return a member's row of the status. Of two with this name, prefer the one that stays."""
+    """Return the status row of the named member. Raise `NothingToChange` if there is none.
+
+    While a member is being replaced, two rows can have the same name. In that case, prefer the
+    member that is not leaving.
+    """
     rows = [row for row in status["members"] if row["id"] == name]
     if not rows:
         names = ", ".join(sorted({row["id"] for row in status["members"]}))
         raise NothingToChange(
-            gettext("Node %(name)s is no member; members are: %(names)s.")
+            gettext("Node %(name)s is not a member. The members are: %(names)s.")
             % {"name": name, "names": names}
         )
     return next((row for row in rows if row["wanted"] != "leaving"), rows[0])
 
 
-def _states(status: Status) -> dict[str, str]:
-    return {row["id"]: row["state"] for row in status["members"]}
-
-
-def _why_no_majority_without(status: Status, name: str) -> str:
-    """Return why the other voters could not form a majority now, or an empty string."""
-    others = sorted(row["id"] for row in status["members"] if row["voter"] and row["id"] != name)
-    if not others:
-        text = gettext("Node %(name)s is the only member with a vote. Let another join first.")
-        return text % {"name": name}
-    rows = {row["id"]: row for row in status["members"]}
-    # A member that is far behind acknowledges no new entry until it has caught up. One that is
-    # unreached does: the leader hears it, although this machine does not.
-    silent = [
-        other
-        for other in others
-        if rows[other]["state"] in {*SILENT_STATES, MemberState.BEHIND}
-        and not rows[other]["is_unreached"]
-    ]
-    if 2 * (len(others) - len(silent)) > len(others):
-        return ""
+def _removal_problem(status: Status, name: str) -> str | None:
+    """Return an error message if removing the member would leave no working majority, or None."""
+    members = status["members"]
+    other_voters = sorted(row["id"] for row in members if row["voter"] and row["id"] != name)
+    if not other_voters:
+        message = gettext("Node %(name)s is the only voter. Add another voter before removing it.")
+        return message % {"name": name}
+    rows = {row["id"]: row for row in members}
+    unavailable = [voter for voter in other_voters if not _can_acknowledge_entries(rows[voter])]
+    available_count = len(other_voters) - len(unavailable)
+    if 2 * available_count > len(other_voters):
+        return None
     return gettext(
-        "Without %(name)s the cluster would have no majority, since %(silent)s cannot be "
-        "reached or is behind. Start or replace %(silent)s first, or wait until "
-        "manage.py raftctl status shows it in step."
-    ) % {"name": name, "silent": ", ".join(silent)}
+        "Removing %(name)s would leave the cluster without a majority, because these voters are "
+        "unreachable or behind: %(unavailable)s. Start or replace them first, or wait until "
+        "manage.py raftctl status shows that they are in sync."
+    ) % {"name": name, "unavailable": ", ".join(unavailable)}
+
+
+def _can_acknowledge_entries(row: MemberStatus) -> bool:
+    """Return whether the member can currently help to commit new entries.
+
+    A member that is far behind cannot acknowledge new entries until it has caught up. A member
+    marked `is_unreached` can: the leader is in contact with it, even though this node is not.
+    """
+    return row["state"] not in {*SILENT_STATES, MemberState.BEHIND} or bool(row["is_unreached"])

@@ -1,4 +1,8 @@
-"""What an operation declares, so that `raftctl` and the admin can offer it without knowing it."""
+"""The base class of all operations, and the types with which an operation describes itself.
+
+An operation declares its arguments and its button, and communicates with the operator only through
+a `Dialog`. This lets `raftctl` and the admin run any operation without code specific to it.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +29,14 @@ if TYPE_CHECKING:
 T = TypeVar("T", bound="Operation")
 
 NOTHING_CHANGED = "Nothing was changed."
-NAME_ANOTHER = "Name another with --database."
-NOT_WITH_ALL = (
-    "--all is for all databases, so it does not go with what is for one: --database, "
-    "--missing-rows, a log index, or standard output."
+INCOMPATIBLE_WITH_ALL = (
+    "--all cannot be combined with arguments that apply to a single database: --database, "
+    "--missing-rows, a log index, or - for standard output."
 )
 
 
 class Argument:
-    """An argument of a verb, with the parameters of `ArgumentParser.add_argument`."""
+    """A subcommand's argument. Accepts the same parameters as `ArgumentParser.add_argument()`."""
 
     def __init__(self, name: str, **options: Any) -> None:
         self._name = name
@@ -44,55 +47,65 @@ class Argument:
         return parser.add_argument(self._name, **self._options)
 
 
-YES = Argument("--yes", action="store_true", help="do not ask")
-EACH = Argument("--all", action="store_true", help="each replicated database in turn")
-"""A verb that works on one database needs only to take this, and to use `Operation.report`."""
+YES = Argument("--yes", action="store_true", help="Do not prompt for confirmation.")
+ALL_DATABASES = Argument(
+    "--all", action="store_true", help="Run the command for each replicated database in turn."
+)
+"""The `--all` option for operations that work on one database at a time.
+
+An operation that declares this argument is run once per database. It must report its result with
+`Operation.report()`, so that the results can be combined.
+"""
 
 
 class Field(NamedTuple):
-    """An input of the form on which the admin asks for confirmation."""
+    """An input field on the admin's confirmation form."""
 
     name: str
     option: str
-    """The option that gets the value."""
+    """The name of the operation's option that receives the field's value."""
     type: str = "text"
-    """The type in HTML. A hidden field carries a fact of the offer that the operator has seen."""
+    """The HTML input type. A hidden field submits the value from `Offer.details` that the
+    operator saw when confirming."""
     label: StrOrPromise = ""
     placeholder: str = ""
 
 
 class Button(NamedTuple):
-    """How the admin shows an operation, and who may use it."""
+    """The appearance of an operation in the admin, and the permission that it requires."""
 
     label: StrOrPromise
     effect: StrOrPromise
-    """What it will do, in whole sentences, with `%(node)s` and the other facts of the offer."""
+    """A description of what the operation will do, in complete sentences. It may contain
+    placeholders for `%(node)s` and for the keys of `Offer.details`."""
     position: int
-    """Buttons stand in this order."""
+    """The sort key that determines the order of the buttons."""
     permission: str = "change_cluster"
     is_destructive: bool = False
     fields: Sequence[Field] = ()
     remedy_for: str = ""
-    """The state of a member beside whose problem the button is repeated."""
+    """The member state that the operation fixes. If a member is in this state, the button is also
+    shown next to that member's problem."""
 
 
 class Offer(NamedTuple):
-    """A button that can work now."""
+    """A button that is available in the current state of the cluster."""
 
-    verb: str
+    subcommand: str
     node: str
-    """The member that it acts on, or "" for the whole cluster."""
+    """The member that the operation acts on, or "" if it acts on the whole cluster."""
     button: Button
-    facts: Mapping[str, object]
+    details: Mapping[str, object]
+    """Values for the placeholders in `Button.effect` and for the hidden form fields."""
 
     @property
     def effect(self) -> str:
-        """What it will do."""
-        return self.button.effect % {"node": self.node, **self.facts}
+        """The description of what the operation will do, with its placeholders filled in."""
+        return self.button.effect % {"node": self.node, **self.details}
 
 
-class Outcome(NamedTuple):
-    """What the admin tells the operator, and the file that the browser gets, if any."""
+class AdminResult(NamedTuple):
+    """The message that the admin displays after an operation, and an optional file to download."""
 
     text: str
     file: BinaryIO | None = None
@@ -100,142 +113,168 @@ class Outcome(NamedTuple):
 
 
 class Dialog:
-    """An operation's way to the operator. `raftctl` has a subclass for the terminal.
+    """The interface through which an operation communicates with the operator.
 
-    This one is the admin's, whose operator has agreed already and sees only the result.
+    The admin uses this base class, which only collects messages: the operator has already confirmed
+    the operation and sees only its result. `raftctl` uses an interactive subclass, `Terminal`.
     """
 
     style = no_style()
-    is_stdout_taken = False
-    """Whether standard output carries a file, so that nothing else may go there."""
+    is_stdout_reserved = False
+    """Whether a file is being written to standard output, so that messages must go elsewhere."""
 
     def __init__(self) -> None:
-        self.said: list[str] = []
+        self.messages: list[str] = []
 
     def say(self, text: str) -> None:
-        """Tell a person something. `--json` leaves it out."""
-        self.said.append(text)
+        """Display a human-readable message. `--json` suppresses these messages."""
+        self.messages.append(text)
 
     def warn(self, text: str, *, is_error: bool = False) -> None:
-        """Tell a person something that is not part of the result, also with `--json`."""
-        self.said.append(text)
+        """Display a warning. Warnings are displayed even with `--json`."""
+        self.messages.append(text)
 
     def report(self, result: object, indent: int | None = None) -> None:
-        """Give the result to a program, which has asked for it with `--json`."""
+        """Output the machine-readable result if `--json` was given."""
 
     def confirm(self, question: str) -> None:
-        """Raise `OperationAborted` unless the operator agrees."""
+        """Ask for confirmation, and raise `OperationAborted` if the operator declines."""
 
     def step(self, label: str) -> Progress:
-        """Return the callback through which a long step reports `(done, total)`, in any unit."""
+        """Return a progress callback for a long step. It accepts `(done, total)` in any unit."""
         return no_progress
 
     def begin(self, label: str) -> None:
-        """Show that a long step runs, which cannot tell how far it is."""
+        """Indicate the start of a long step whose progress cannot be measured."""
         self.step(label)(0, 0)
 
 
 class Operation:
-    """One verb of `raftctl`. The class declares it, and an instance is one run of it."""
+    """A subcommand of `raftctl`. Each instance represents one invocation of the subcommand."""
 
-    verb: ClassVar[str]
+    name: ClassVar[str]
     help: ClassVar[str]
     description: ClassVar[str | None] = None
     arguments: ClassVar[Sequence[Argument]] = ()
-    """Those besides `--json`, `--database` and `--timeout`, which all verbs take."""
+    """The subcommand's own arguments. `--json`, `--database` and `--timeout` are always added."""
     works_on_replica: ClassVar[bool] = False
     needs_settings: ClassVar[bool] = True
-    """False if it runs before the settings are complete, so that the checks would refuse it."""
-    after_interrupt: ClassVar[str] = (
-        "What was begun may still be done. To see it: manage.py raftctl status."
+    """Whether the operation requires complete settings. If False, system checks are skipped."""
+    interrupt_message: ClassVar[str] = (
+        "The operation may still complete. To check, run: manage.py raftctl status."
     )
-    """What holds after Ctrl-C."""
+    """The message that explains the state of the operation after the operator presses Ctrl-C."""
     button: ClassVar[Button | None] = None
 
     def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
         self.alias = alias
-        """The database of `--database`, or else the default one."""
+        """The database selected with `--database`, or the default database."""
         self.dialog = dialog
-        common = {"database": None, "json": False, "verbosity": 1, "asked_by": ""}
-        parser = ArgumentParser()
-        own = {each.dest: each.default for each in (a.add_to(parser) for a in self.arguments)}
-        self.options = Namespace(**common | own | options)
+        self.options = Namespace(**(self._default_options() | options))
         self.result: dict[str, Any] = {}
-        """For an operation that gathers its result for `--json` step by step."""
+        """The result for `--json`, for operations that build it incrementally."""
+
+    def _default_options(self) -> dict[str, Any]:
+        """Return the default option values, which apply if the caller is not the command line."""
+        defaults: dict[str, Any] = {"database": None, "json": False, "verbosity": 1, "asked_by": ""}
+        parser = ArgumentParser()
+        for argument in self.arguments:
+            action = argument.add_to(parser)
+            defaults[action.dest] = action.default
+        return defaults
 
     @property
     def aliases(self) -> list[str]:
-        """The database of `--database`, or else all."""
+        """The database selected with `--database`, or all replicated databases by default."""
         return [self.alias] if self.options.database else replicated_aliases()
 
-    def part(self, kind: type[T], alias: str, **changes: Any) -> T:
-        """Return an operation that is a step of this one, with these changes to the options."""
-        return kind(alias, self.dialog, **vars(self.options) | changes)
+    def sub_operation(self, operation_class: type[T], alias: str, **overrides: Any) -> T:
+        """Create another operation that inherits this operation's dialog and options."""
+        return operation_class(alias, self.dialog, **(vars(self.options) | overrides))
 
     @property
-    def for_all(self) -> str | None:
-        """The arguments of `raftctl` that do for all databases what this run does for one.
+    def command_for_all(self) -> str | None:
+        """The `raftctl` arguments that perform this operation on all databases.
 
-        It is "" if there are none, and None if the run covers the whole site.
+        The value is "" if there is no such command, and None if the operation already covers all
+        databases.
         """
-        return f"{self.verb} --all" if EACH in self.arguments else None
+        return f"{self.name} --all" if ALL_DATABASES in self.arguments else None
 
     def run_in_terminal(self) -> None:
-        """Carry it out for `raftctl`, and say so if that leaves databases out."""
-        options, is_for_all = self.options, getattr(self.options, "all", False)
-        if is_for_all and EACH in self.arguments:
-            return self._run_for_each()
-        others, command = len(replicated_aliases()) - 1, self.for_all
-        is_partial = others and command is not None and not (is_for_all or options.database)
-        if is_partial and options.verbosity >= 1:
-            self.dialog.warn(
-                f"This is the database {self.alias} alone, and the project replicates {others} "
-                "more. " + (f"For all: manage.py raftctl {command}" if command else NAME_ANOTHER)
-            )
-        return self.run()
+        """Run the operation from the command line."""
+        has_all_option = getattr(self.options, "all", False)
+        if has_all_option and ALL_DATABASES in self.arguments:
+            self._run_for_each_database()
+            return
+        if not has_all_option and not self.options.database:
+            self._warn_about_other_databases()
+        self.run()
 
-    def _run_for_each(self) -> None:
-        """Run for each database that allows it, and then fail if one did not."""
+    def _warn_about_other_databases(self) -> None:
+        """Warn if the operation covers only the default database of a project that has several."""
+        database_count = len(replicated_aliases())
+        command = self.command_for_all
+        if database_count == 1 or command is None or self.options.verbosity < 1:
+            return
+        if command:
+            advice = f"To include all of them, run: manage.py raftctl {command}"
+        else:
+            advice = "Use --database to select a different database."
+        self.dialog.warn(
+            f"This command applies only to database {self.alias}, but the project has "
+            f"{database_count} replicated databases. {advice}"
+        )
+
+    def _run_for_each_database(self) -> None:
+        """Run the operation on every database, and raise any failures together at the end."""
         if self.options.database:
-            raise UsageError(NOT_WITH_ALL)
+            raise UsageError(INCOMPATIBLE_WITH_ALL)
         failures = []
         for alias in self.aliases:
             self.dialog.say(f"Database {alias}:")
-            part = self.part(type(self), alias, database=alias)
+            operation = self.sub_operation(type(self), alias, database=alias)
             try:
-                part.run()
-            except (OperationAborted, ArchiveError) as refusal:
-                failures.append(f"Database {alias}: {refusal}")
-            self.result[alias] = part.result
+                operation.run()
+            except (OperationAborted, ArchiveError) as error:
+                failures.append(f"Database {alias}: {error}")
+            self.result[alias] = operation.result
         self.dialog.report(self.result)
         if failures:
             raise OperationAborted("\n".join(failures))
 
     def report(self, **result: object) -> None:
-        """Give the result for `--json`. With `--all` it is a part of that of all databases."""
+        """Report the result for `--json`.
+
+        With `--all`, only store the result. It is output later, with those of the other databases.
+        """
         self.result.update(result)
         if not self.options.all:
             self.dialog.report(self.result)
 
     def run(self) -> None:
-        """Carry the operation out, or raise `OperationAborted`, `UsageError` or `Unreachable`.
+        """Run the operation. Raise `OperationAborted`, `UsageError` or `Unreachable` on failure.
 
-        It checks its preconditions itself, since the cluster may have changed after an offer.
+        Implementations must check their own preconditions, because the state of the cluster may
+        have changed since the admin displayed the button.
         """
         raise NotImplementedError
 
-    def run_in_admin(self) -> Outcome:
-        """Carry it out within a request. An operation that takes long overrides this to begin it."""
+    def run_in_admin(self) -> AdminResult:
+        """Run the operation during an admin request.
+
+        Long-running operations override this method to start the work without waiting for it.
+        """
         self.run()
-        return Outcome("\n".join(self.dialog.said))
+        return AdminResult("\n".join(self.dialog.messages))
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
-        """Yield an `offer()` for each use of the button that can work from this machine now."""
+        """Yield an `Offer` for each way in which this node can currently run the operation."""
         yield from ()
 
     @classmethod
-    def offer(cls, node: str = "", **facts: object) -> Offer:
-        """Return the button for a member, or for the whole cluster."""
+    def offer(cls, node: str = "", **details: object) -> Offer:
+        """Create an `Offer` for the given member, or for the whole cluster if `node` is empty."""
         assert cls.button is not None
-        return Offer(cls.verb, node, cls.button, facts)
+        return Offer(cls.name, node, cls.button, details)

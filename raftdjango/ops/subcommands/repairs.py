@@ -1,4 +1,4 @@
-"""The operations that find and mend what keeps a member, or the whole cluster, from serving."""
+"""The subcommands that diagnose and repair a member or the whole cluster."""
 
 from __future__ import annotations
 
@@ -22,48 +22,50 @@ from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, r
 from raftdjango.ops.repair.resync import begin_resync, resync
 from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.subcommands.operation import (
-    EACH,
+    ALL_DATABASES,
     NOTHING_CHANGED,
     YES,
+    AdminResult,
     Argument,
     Button,
     Field,
     Operation,
-    Outcome,
 )
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from raftdjango.ops.health.overview import Overview
+    from raftdjango.ops.repair.recover import SurvivingState
+    from raftdjango.ops.repair.verify import MemberComparison
     from raftdjango.ops.subcommands.operation import Offer
 
 RESYNC_TIMEOUT_S = 600.0
 
 
 class Verify(Operation):
-    verb = "verify"
-    help = "compare the members' databases"
+    name = "verify"
+    help = "Check that all members have the same data."
     description = (
-        "Compares the tables of all members as of one log index, while the cluster runs. Ends "
-        "with 1 if some differ, or if a member does not answer."
+        "Compares the tables of all members at the same log index while the cluster is running. "
+        "Exits with status 1 if any tables differ or a member does not respond."
     )
-    arguments = (EACH,)
-    after_interrupt = NOTHING_CHANGED
+    arguments = (ALL_DATABASES,)
+    interrupt_message = NOTHING_CHANGED
     button = Button(
-        _("Compare databases"),
-        _(
-            "All members compare their tables as of one entry, while the site runs. A member "
-            "whose database differs leaves service."
+        label=_("Compare databases"),
+        effect=_(
+            "All members will compare their tables at the same log index while the site stays "
+            "online. Any member whose database has diverged will be taken out of service."
         ),
         position=70,
     )
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
-        heard = sum(row["state"] not in SILENT_STATES for row in overview.members)
-        if overview.can_commit(RESTORE_FORMAT_VERSION) and heard > 1:
+        reachable_count = sum(row["state"] not in SILENT_STATES for row in overview.members)
+        if overview.can_commit(RESTORE_FORMAT_VERSION) and reachable_count > 1:
             yield cls.offer()
 
     def run(self) -> None:
@@ -71,48 +73,67 @@ class Verify(Operation):
             self.alias, timeout_s=self.options.timeout, progress=self.dialog.step("Comparing")
         )
         members = {
-            each.node: {"differs": each.differing_tables, "trouble": each.error}
-            for each in comparisons
+            comparison.node: {"differs": comparison.differing_tables, "trouble": comparison.error}
+            for comparison in comparisons
         }
         self.report(index=index, members=members)
         self.dialog.say(f"As of index {index:,}:")
-        for node, tables, error in comparisons:
-            result = f"differs in {', '.join(tables)}" if tables else error or "as the others"
-            self.dialog.say(f"  {node}: {result}")
-        if differing := [each.node for each in comparisons if each.differing_tables]:
+        for comparison in comparisons:
+            self.dialog.say(f"  {comparison.node}: {_describe_comparison(comparison)}")
+        self._check_comparisons(comparisons)
+
+    def _check_comparisons(self, comparisons: Sequence[MemberComparison]) -> None:
+        """Raise `OperationAborted` if any member has diverged or could not be compared."""
+        diverged = [comparison.node for comparison in comparisons if comparison.differing_tables]
+        if diverged:
+            command = raftctl(f"resync {diverged[0]}", self.alias)
             raise OperationAborted(
-                "The databases differ, most likely because another program than Django has "
-                f"written to that of {' or '.join(differing)}. To have such a machine copy "
-                f"another member's database: {raftctl(f'resync {differing[0]}', self.alias)}."
+                "The databases have diverged, most likely because a program other than Django "
+                f"wrote to the database on {' or '.join(diverged)}. To replace a diverged "
+                f"database with a snapshot from another member, run: {command}."
             )
-        if any(each.error for each in comparisons):
+        if any(comparison.error for comparison in comparisons):
             raise OperationAborted(
-                "Not all members could be compared. Try again once all are in step: "
-                "manage.py raftctl status."
+                "Some members could not be compared. Try again when manage.py raftctl status "
+                "shows that all members are in sync."
             )
 
-    def run_in_admin(self) -> Outcome:
+    def run_in_admin(self) -> AdminResult:
         options = self.options
         index = begin_verify(self.alias, timeout_s=options.timeout, asked_by=options.asked_by)
-        text = gettext(
-            "The members are comparing their databases as of entry %(index)s. One whose "
-            "database differs stops serving, and this page then says why."
+        message = gettext(
+            "The members are comparing their databases as of entry %(index)s. If a member's "
+            "database has diverged, that member will be taken out of service and this page will "
+            "show the reason."
         )
-        return Outcome(text % {"index": index})
+        return AdminResult(message % {"index": index})
+
+
+def _describe_comparison(comparison: MemberComparison) -> str:
+    if comparison.differing_tables:
+        return f"differs in {', '.join(comparison.differing_tables)}"
+    return comparison.error or "matches the other members"
 
 
 class Resync(Operation):
-    verb = "resync"
-    help = "have a member copy another member's database"
+    name = "resync"
+    help = "Replace a member's database with a snapshot from another member."
     arguments = (
-        Argument("node", nargs="?", metavar="id", help="which (default: this machine)"),
-        *(EACH, YES),
+        Argument(
+            "node",
+            nargs="?",
+            metavar="id",
+            help="ID of the member to resync. Defaults to this machine.",
+        ),
+        ALL_DATABASES,
+        YES,
     )
     button = Button(
-        _("Resync"),
-        _(
-            "%(node)s copies another member's database. Changes that only its own database has "
-            "are lost, and writes on that machine fail until the copy is there."
+        label=_("Resync"),
+        effect=_(
+            "%(node)s will replace its database with a snapshot from another member. Changes that "
+            "exist only in its current database will be lost, and writes on that machine will "
+            "fail until the snapshot is installed."
         ),
         position=30,
         is_destructive=True,
@@ -128,14 +149,17 @@ class Resync(Operation):
                 yield cls.offer(member["id"])
 
     @property
-    def for_all(self) -> str:
-        return " ".join(filter(None, [self.verb, self.options.node, "--all"]))
+    def command_for_all(self) -> str:
+        if self.options.node:
+            return f"resync {self.options.node} --all"
+        return "resync --all"
 
     def run(self) -> None:
         node = self.options.node
+        machine = f"node {node}" if node else "this machine"
         self.dialog.confirm(
-            f"Changes that only {node or 'this machine'}'s database has will be lost. Copy "
-            "another member's database?"
+            f"Changes that exist only in the database on {machine} will be lost. Replace that "
+            "database with a snapshot from another member?"
         )
         index = resync(
             self.alias,
@@ -146,125 +170,142 @@ class Resync(Operation):
         )
         self.report(index=index)
         self.dialog.say(
-            f"{f'Node {node}' if node else 'This machine'} has copied another member's database, "
-            f"and serves again at log index {index:,}."
+            f"The database on {machine} has been resynced from another member and is back in "
+            f"service at log index {index:,}."
         )
 
-    def run_in_admin(self) -> Outcome:
+    def run_in_admin(self) -> AdminResult:
         options = self.options
         begin_resync(self.alias, options.node, timeout_s=options.timeout, asked_by=options.asked_by)
-        text = gettext("Node %(node)s is copying another member's database.")
-        return Outcome(text % {"node": options.node})
+        message = gettext("Node %(node)s is resyncing its database from another member.")
+        return AdminResult(message % {"node": options.node})
 
 
 class Reject(Operation):
-    verb = "reject"
-    help = "have all nodes reject the entry on which they are stuck"
+    name = "reject"
+    help = "Reject a log entry that all nodes are stuck on."
     description = (
-        "Shows the entry on which all nodes are stuck, asks, and has all of them reject it. "
-        "Refuses if any member has applied it."
+        "Shows the log entry that all nodes are stuck on and, after confirmation, rejects it on "
+        "every node. The command fails if any member has already applied the entry."
     )
     arguments = (
         Argument(
-            "index", nargs="?", type=int, default=0, help="refuse if the stuck entry is another one"
+            "index",
+            nargs="?",
+            type=int,
+            default=0,
+            help="Expected log index of the stuck entry. The command fails if the nodes are stuck "
+            "on a different entry.",
         ),
         Argument(
             "--lost",
             action="append",
             default=[],
             metavar="ID",
-            help="do without this member, which is gone for good, and remove it",
+            help="Proceed without this permanently lost member, and remove it from the cluster. "
+            "Can be used multiple times.",
         ),
         YES,
     )
     button = Button(
-        _("Reject the stuck write"),
-        _(
-            "All members give up entry %(index)s (tables: %(tables)s). That write changes "
-            "nothing, and the later ones go on. Do not do this to a migration that is merely long."
+        label=_("Reject the stuck write"),
+        effect=_(
+            "All members will reject entry %(index)s (tables: %(tables)s). The write will have no "
+            "effect, and later writes will proceed. Do not reject a migration that is merely slow."
         ),
         position=80,
         is_destructive=True,
-        fields=[Field("index", "index", "hidden")],
+        fields=[Field("index", option="index", type="hidden")],
     )
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
-        stuck = overview.status.get("stuck_entry") if overview.reaches_leader else None
-        if stuck is not None and not {"applied", "silent"} & set(stuck["members"].values()):
-            tables = ", ".join(stuck["tables"]) or gettext("unknown")
-            yield cls.offer(index=stuck["index"], tables=tables)
+        entry = overview.status.get("stuck_entry") if overview.reaches_leader else None
+        if entry is not None and {"applied", "silent"}.isdisjoint(entry["members"].values()):
+            tables = ", ".join(entry["tables"]) or gettext("unknown")
+            yield cls.offer(index=entry["index"], tables=tables)
 
     @property
-    def for_all(self) -> str:
+    def command_for_all(self) -> str:
         return ""
 
     def run(self) -> None:
-        alias, options = self.alias, self.options
+        alias = self.alias
+        options = self.options
         entry = find_stuck_entry(alias, options.index, options.lost, timeout_s=options.timeout)
         self.dialog.say(format_stuck_entry(entry, options.lost))
         self.dialog.confirm("Reject this write on all nodes?")
         reject(alias, entry, options.lost, timeout_s=options.timeout, asked_by=options.asked_by)
         self.dialog.report({"rejected": entry})
         self.dialog.say(
-            f"Entry {entry['index']} is rejected: it has changed nothing, and the nodes go on "
-            "with the later ones. Mend the code that wrote it, or it will come again."
+            f"Entry {entry['index']} was rejected and had no effect. The nodes will continue with "
+            "the next entry. Fix the code that made this write, or the problem will recur."
         )
 
-    def run_in_admin(self) -> Outcome:
+    def run_in_admin(self) -> AdminResult:
         index = self.options.index
-        if not index.isdecimal() or not int(index):  # 0 would mean any entry.
-            raise OperationAborted(gettext("Nothing was changed: no entry was named."))
-        self.part(Reject, self.alias, index=int(index)).run()
-        text = gettext(
-            "Entry %(index)s is rejected. Mend the code that wrote it, or it will come again."
+        # An index of 0 would match any stuck entry, not just the entry that the operator saw.
+        if not index.isdecimal() or int(index) == 0:
+            raise OperationAborted(gettext("Nothing was changed because no entry was specified."))
+        self.sub_operation(Reject, self.alias, index=int(index)).run()
+        message = gettext(
+            "Entry %(index)s was rejected. Fix the code that made this write, or the problem will "
+            "recur."
         )
-        return Outcome(text % {"index": index})
+        return AdminResult(message % {"index": index})
 
 
 class Recover(Operation):
-    verb = "recover"
-    help = "begin a new cluster with this machine alone, after most members are gone for good"
+    name = "recover"
+    help = "Create a new cluster from this machine's data after losing the majority."
     description = (
-        "Begins a new cluster with this machine alone, from the data that it has. This is for "
-        "when most members are gone for good. Stop this machine's raftnode first."
+        "Creates a new cluster from this machine's data, with this machine as its only member. "
+        "Use this command when a majority of the members is permanently lost. Stop this machine's "
+        "raftnode first."
     )
     arguments = (YES,)
-    after_interrupt = "Run the command again: it finishes what was begun."
+    interrupt_message = "Run the command again to complete the recovery."
 
     def run(self) -> None:
-        say = self.dialog.say
         with node_stopped():
-            checking = self.dialog.step("Checking the database")
-            surviving = [read_surviving_state(alias, checking) for alias in self.aliases]
-            check_others_are_down(surviving)
-            for each in surviving:
-                say(
-                    f"{each.database}: up to entry {each.last_index:,} of term "
-                    f"{each.last_term:,}, last written {each.last_written:%Y-%m-%d %H:%M %Z}."
-                )
-            others = ", ".join(sorted({name for each in surviving for name in each.others}))
-            say(
-                f"Other members, which do not answer: {others or 'none'}. Writes that reached only "
-                "them will be lost. If the disk of one can still be read, run this command there "
-                "as well before you answer: go on with the machine of the latest term, and of "
-                "several with the one of the last entry."
-            )
-            self.dialog.confirm("Go on with this machine alone?")
+            progress = self.dialog.step("Checking the database")
+            states = [read_surviving_state(alias, progress) for alias in self.aliases]
+            check_others_are_down(states)
+            self._confirm_recovery(states)
             self.dialog.begin("Recovering")
-            old_logs = [recover(each) for each in surviving]
+            old_logs = [recover(state) for state in states]
             for alias in self.aliases:
                 note(
                     alias, "restore", f"A new cluster was recovered from {get_settings().node_id}."
                 )
         recovered = [
-            {"database": str(each.database), "index": each.last_index, "term": each.last_term}
-            for each in surviving
+            {"database": str(state.database), "index": state.last_index, "term": state.last_term}
+            for state in states
         ]
         self.dialog.report({"recovered": recovered})
         for path in filter(None, old_logs):
-            say(f"The old log is now in {path}. Delete it when all is well.")
-        say(
-            "Now start the raftnode: manage.py raftnode. Other machines can join with an empty "
-            "DATA_DIR and without a database file: manage.py raftnode --join."
+            self.dialog.say(
+                f"The old log was moved to {path}. Delete it once you have verified the recovery."
+            )
+        self.dialog.say(
+            "Now start the raftnode with: manage.py raftnode. To add another machine, make sure "
+            "that it has an empty DATA_DIR and no database file, and run this command on it: "
+            "manage.py raftnode --join."
         )
+
+    def _confirm_recovery(self, states: Sequence[SurvivingState]) -> None:
+        """Show how recent this machine's data is, and ask for confirmation."""
+        for state in states:
+            self.dialog.say(
+                f"{state.database}: The last entry is {state.last_index:,} in term "
+                f"{state.last_term:,}. The last write was at "
+                f"{state.last_written:%Y-%m-%d %H:%M %Z}."
+            )
+        other_members = ", ".join(sorted({name for state in states for name in state.others}))
+        self.dialog.say(
+            f"Unreachable members: {other_members or 'none'}. Writes that reached only those "
+            "members will be lost. If any of their disks is still readable, run this command on "
+            "that machine too before you confirm. Recover from the machine with the highest term "
+            "or, if the terms are equal, the highest entry number."
+        )
+        self.dialog.confirm("Create a new cluster with this machine as its only member?")

@@ -1,13 +1,14 @@
-"""Prints the events of a restore, asks its questions, and collects its result for `--json`."""
+"""Listeners that print a restore's progress, ask for confirmation and build the JSON result."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raftdjango.node.problems import sentence
 from raftdjango.ops.restore.plan import MissingRowsPlan, NewClusterPlan, ReplacementPlan
 from raftdjango.ops.restore.preview import describe_conflicts
 from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
-from raftdjango.ops.subcommands import backup_text as text
+from raftdjango.ops.subcommands import backup_text
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.shards.databases import KEYS_ALIAS
 
@@ -26,10 +27,10 @@ if TYPE_CHECKING:
 
 
 class SourcePrinter:
-    """The `SourceListener` of `backup`, `clone` and `restore`."""
+    """The `SourceListener` implementation for `backup`, `clone` and `restore`."""
 
     def __init__(self, dialog: Dialog, results: dict[str, dict[str, Any]]) -> None:
-        """The printer adds to `results`, which has the JSON object of each database by alias."""
+        """`results` maps each alias to its JSON result, which the printer updates in place."""
         self._dialog = dialog
         self._results = results
 
@@ -37,17 +38,17 @@ class SourcePrinter:
         return self._dialog.step(label)
 
     def restore_point_found(self, alias: str, point: RestorePoint) -> None:
-        self._results[alias]["as_of"] = text.restore_point_json(point)
-        self._dialog.say(text.format_restore_point(point))
+        self._results[alias]["as_of"] = backup_text.restore_point_json(point)
+        self._dialog.say(backup_text.format_restore_point(point))
 
     def archive_replayed(self, alias: str, corrupt_files: list[str]) -> None:
         self._results[alias]["as_of"]["damage"] = corrupt_files
         for message in corrupt_files:
-            self._dialog.say(f"{message} Other pieces have taken its place.")
+            self._dialog.say(f"{message} Other archive files were used instead.")
 
 
 class RestorePrinter(SourcePrinter):
-    """The `RestoreListener` of `restore` and `adopt`."""
+    """The `RestoreListener` implementation for `restore` and `adopt`."""
 
     def __init__(
         self,
@@ -55,12 +56,12 @@ class RestorePrinter(SourcePrinter):
         results: dict[str, dict[str, Any]],
         *,
         all_databases: bool,
-        names_database: bool,
+        undo_needs_database: bool,
     ) -> None:
-        """With `names_database`, the command that undoes the restore includes `--database`."""
+        """If `undo_needs_database` is true, the suggested undo command includes `--database`."""
         super().__init__(dialog, results)
         self._all_databases = all_databases
-        self._names_database = names_database
+        self._undo_needs_database = undo_needs_database
 
     def begin(self, label: str) -> None:
         self._dialog.begin(label)
@@ -74,30 +75,38 @@ class RestorePrinter(SourcePrinter):
 
     def replacement_previewed(self, preview: DatabasePreview) -> None:
         self._record_preview(preview)
-        # `--all` never removes a shard key, so the row counts of that database would mislead.
+        # `--all` never removes a shard key, so the row counts of the shard key database would be
+        # misleading.
         if not (self._all_databases and preview.alias == KEYS_ALIAS):
-            self._dialog.say(text.format_preview(preview.tables))
-        self._say_tasks(preview)
+            self._dialog.say(backup_text.format_preview(preview.tables))
+        self._print_tasks(preview)
 
     def new_database_previewed(self, preview: DatabasePreview) -> None:
         self._record_preview(preview)
         self._results[preview.alias].update(away=[], undo=None)
-        rows = sum(table.after or 0 for table in preview.tables)
-        self._dialog.say(f"It gets the {rows:,} rows of {preview.source_name}.")
-        self._say_tasks(preview)
+        row_count = sum(table.after or 0 for table in preview.tables)
+        self._dialog.say(
+            f"This database will be created with {row_count:,} rows from {preview.source_name}."
+        )
+        self._print_tasks(preview)
 
     def shard_keys_planned(self, *, are_replaced: bool) -> None:
         if are_replaced:
-            self._dialog.say("It gets the keys of the backup.")
+            self._dialog.say("The shard keys will be restored from the backup.")
         else:
-            self._dialog.say("It stays as it is, since it has all keys of the backup.")
+            self._dialog.say(
+                "This database will not be changed, because it already contains all the shard "
+                "keys in the backup."
+            )
 
     def confirm_migrations(self, alias: str, names: list[str]) -> None:
         self._results[alias]["migrations"] = names
         self._dialog.say(
-            f"The cluster has had these migrations since: {escape_unprintable(', '.join(names))}."
+            f"These migrations have been applied since the backup: {escape_unprintable(', '.join(names))}."
         )
-        self._dialog.confirm("Run them on a copy of the earlier database, so that its rows fit?")
+        self._dialog.confirm(
+            "Apply them to a copy of the backup, so that its rows match the current schema?"
+        )
 
     def rows_previewed(self, alias: str, rows: RowPlan) -> None:
         self._results[alias].update(
@@ -106,21 +115,21 @@ class RestorePrinter(SourcePrinter):
             notes=rows.notes,
             conflicts=rows.conflicts,
         )
-        self._dialog.say(text.format_plan(rows))
+        self._dialog.say(backup_text.format_plan(rows))
 
     def _record_preview(self, preview: DatabasePreview) -> None:
         self._results[preview.alias].update(
             tasks=preview.tasks.as_json(), tables=[table._asdict() for table in preview.tables]
         )
 
-    def _say_tasks(self, preview: DatabasePreview) -> None:
-        for paragraph in text.format_tasks(preview.tasks):
+    def _print_tasks(self, preview: DatabasePreview) -> None:
+        for paragraph in backup_text.format_tasks(preview.tasks):
             self._dialog.say(paragraph)
 
     # Confirmation
 
     def confirm_plan(self, plan: Plan) -> None:
-        """Ask whether to execute the plan, if it needs confirmation. Raise if the answer is no."""
+        """Ask for confirmation if the plan requires it. Raise `OperationAborted` if declined."""
         match plan:
             case ReplacementPlan():
                 self._confirm_replacement(plan)
@@ -128,15 +137,15 @@ class RestorePrinter(SourcePrinter):
                 self._confirm_missing_rows(plan)
             case NewClusterPlan():
                 self._dialog.confirm(
-                    f"No cluster runs. Begin a new one on {plan.node_id}, with these data?"
+                    f"No cluster is running. Create a new cluster on {plan.node_id} with this data?"
                 )
 
     def _confirm_replacement(self, plan: ReplacementPlan) -> None:
         if plan.upload_aliases:
             self._dialog.say(
-                f"The uploaded files in {', '.join(plan.upload_aliases)} stay as they are, so "
-                "restored rows may name files that are gone, or are other files now. restore --all "
-                "takes them too."
+                f"The uploaded files in {', '.join(plan.upload_aliases)} will not be restored, so "
+                "restored rows may refer to files that have since been deleted or replaced. Use "
+                "restore --all to restore the files too."
             )
         if not plan.overwrites_rows:
             return
@@ -144,30 +153,32 @@ class RestorePrinter(SourcePrinter):
             self._dialog.confirm("Replace these databases on all nodes?")
         else:
             source_name = plan.replacements[0].preview.source_name
-            self._dialog.confirm(f"Replace the database of all nodes by that of {source_name}?")
+            self._dialog.confirm(f"Replace the database on all nodes with {source_name}?")
 
     def _confirm_missing_rows(self, plan: MissingRowsPlan) -> None:
         if plan.rows.conflicts:
             self._dialog.say(describe_conflicts(plan.rows))
         if plan.has_rows:
-            self._dialog.confirm("Bring these rows back?")
+            self._dialog.confirm("Restore these rows?")
         else:
-            self._dialog.say("There are no rows to bring back. Nothing was changed.")
+            self._dialog.say("There are no rows to restore. Nothing was changed.")
 
     # Execution
 
     def confirm_without_undo(self, reason: OperationAborted) -> None:
         self._dialog.warn(f"This restore cannot be undone. {reason}", is_error=True)
-        self._dialog.confirm("Go on all the same?")
+        self._dialog.confirm("Continue anyway?")
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
         self._results[preview.alias].update(away=failures, index=index, undo=None)
         for failure in failures:
-            self._dialog.say(f"{failure}. It will take another member's copy.")
+            self._dialog.say(
+                f"{sentence(failure)} That node will download a snapshot from another member."
+            )
         self._dialog.say(
-            f"The database of every node is now that of {preview.source_name}, from log index "
-            f"{index:,} on. Transactions that were under way during the change raise "
-            "TransactionConflict; the application can run them again."
+            f"The database was restored on all nodes from {preview.source_name} at log index "
+            f"{index:,}. Transactions that were in progress during the restore raise "
+            "TransactionConflict and can be retried."
         )
 
     def database_created(self, alias: str, index: int) -> None:
@@ -176,45 +187,48 @@ class RestorePrinter(SourcePrinter):
     def rows_written(self, alias: str, written: WriteResult) -> None:
         index = written.indexes[0]
         self._results[alias].update(written._asdict(), index=index, undo=None)
-        relinked = f", and {written.relinked:,} linked again" if written.relinked else ""
-        self._dialog.say(
-            f"Rows brought back: {written.rows:,}{relinked}, from log index {index:,} on. All "
-            "later writes are kept."
+        sentences = [f"Rows restored: {written.rows:,}."]
+        if written.relinked:
+            sentences.append(f"Rows relinked: {written.relinked:,}.")
+        sentences.append(
+            f"The restore starts at log index {index:,}. Writes made since the backup were kept."
         )
+        self._dialog.say(" ".join(sentences))
         if written.altered:
-            self._dialog.say(
-                f"Triggers have changed the values of {written.altered:,} of these rows."
-            )
+            self._dialog.say(f"Triggers changed the values of {written.altered:,} of these rows.")
 
     def undo_is_in_archive(self, alias: str, undo: ArchiveUndo) -> None:
         if not undo.is_archived:
             self._dialog.say(
-                "The archive still lacks the last entries: see manage.py raftctl status."
+                "The most recent entries have not been archived yet. For details, run: "
+                "manage.py raftctl status."
             )
-        self._say_undo_command(alias, "--as-of", undo.index, timeline=undo.timeline_name)
+        self._print_undo_command(alias, "--as-of", undo.index, timeline=undo.timeline_name)
 
     def undo_is_in_file(self, alias: str, file: Path, index: int) -> None:
         self._dialog.say(
-            f"The database as of index {index:,} is kept in {file}. Delete it when all is well. "
-            f"Only the last {UNDO_BACKUPS_MAX} such files stay."
+            f"The previous database, as of index {index:,}, was saved to {file}. Delete it once "
+            f"you have verified the restore. Only the last {UNDO_BACKUPS_MAX} of these files are kept."
         )
-        self._say_undo_command(alias, file)
+        self._print_undo_command(alias, file)
 
-    def _say_undo_command(self, alias: str, *arguments: object, timeline: str = "") -> None:
-        database = alias if self._names_database else None
-        command = text.restore_command(*arguments, database=database, timeline=timeline)
+    def _print_undo_command(self, alias: str, *arguments: object, timeline: str = "") -> None:
+        database = alias if self._undo_needs_database else None
+        command = backup_text.restore_command(*arguments, database=database, timeline=timeline)
         self._results[alias]["undo"] = command
-        self._dialog.say(f"To undo this restore, and all writes that follow it:\n    {command}")
+        self._dialog.say(f"To undo this restore and all writes made after it, run:\n    {command}")
 
-    def say_next_steps(self, plan: Plan) -> None:
-        """Tell the operator what is left to do after the plan has been executed."""
+    def print_next_steps(self, plan: Plan) -> None:
+        """Print the steps that the operator must take after the plan has been executed."""
         if not isinstance(plan, NewClusterPlan):
             return
         self._dialog.say(
-            f"The site is back on {plan.node_id}. Start its raftnode: manage.py raftnode"
+            f"The site has been restored on {plan.node_id}. Start its raftnode with: "
+            "manage.py raftnode"
         )
         if plan.has_other_nodes:
             self._dialog.say(
-                "The other machines join it when they start. One that may start before this one "
-                "needs this command too, so that it waits."
+                "The other machines will join the cluster when they start. If a machine might "
+                "start before this one, run this command on it too, so that it waits for this "
+                "machine."
             )

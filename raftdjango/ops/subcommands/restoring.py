@@ -1,4 +1,4 @@
-"""The subcommands `restore` and `adopt`. The work of a restore is done in `ops/restore/`."""
+"""The `restore` and `adopt` subcommands. The restore itself is implemented in `ops/restore/`."""
 
 from __future__ import annotations
 
@@ -11,65 +11,72 @@ from raftdjango.ops.restore.execution import execute
 from raftdjango.ops.restore.plan import plan_restore
 from raftdjango.ops.restore.request import RestoreRequest
 from raftdjango.ops.subcommands.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
-from raftdjango.ops.subcommands.formatting import shell_word
+from raftdjango.ops.subcommands.formatting import shell_quote
 from raftdjango.ops.subcommands.operation import YES, Argument, Operation
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
 
-REPLACES = (
-    "Replaces the database of all nodes by an ordinary SQLite file, while the cluster runs. "
-    "Shows first what that changes, and asks if data would be lost."
-)
 HOLD_TASKS = Argument(
     "--hold-tasks",
     action="store_true",
-    help="do not run the backup's Celery tasks again, but move them to the dead-letter queue",
+    help="Move the backup's Celery tasks to the dead-letter queue instead of running them again.",
 )
 
 
 class Restore(FileOperation):
-    verb = "restore"
-    help = "put all nodes back to a backup or an earlier moment, or bring back deleted rows"
-    description = f"{REPLACES} With --as-of, the archive takes the place of the file."
+    name = "restore"
+    help = "Restore all nodes to a backup or a point in time, or restore only deleted rows."
+    description = (
+        "Replaces the database on all nodes with an ordinary SQLite file while the cluster is "
+        "running. It shows a preview of the changes first, and asks for confirmation if data would "
+        "be lost. With --as-of, the data is read from the archive instead of from a file."
+    )
     arguments = (
-        Argument("file", nargs="?", help="a backup"),
+        Argument("file", nargs="?", help="Backup file to restore."),
         Argument(
             "--all",
             action="store_true",
-            help="all replicated databases, from a folder of backups or with --as-of; also on "
-            "empty machines whose raftnodes have not been started",
+            help="Restore all replicated databases, from a directory of backups or with --as-of. "
+            "This also works on empty machines whose raftnodes have not been started.",
         ),
         Argument(
             "--missing-rows",
             nargs="+",
             default=[],
             metavar="TABLE",
-            help="only bring back the rows that are gone from these tables or models, with their "
-            "children, and keep all later writes",
+            help="Restore only the rows that were deleted from these tables or models, together "
+            "with their child rows, and keep all later writes.",
         ),
         Argument(
             "--skip-conflicts",
             action="store_true",
-            help="with --missing-rows: go on without the rows that cannot come back",
+            help="With --missing-rows, skip rows that cannot be restored.",
         ),
         Argument(
             "--trust-migrations",
             action="store_true",
-            help="with --missing-rows: the data migrations since then leave these tables alone, or "
-            "convert each row without regard to other rows",
+            help="With --missing-rows, assume that the data migrations applied since the backup "
+            "either do not touch these tables or convert each row independently of other rows.",
         ),
-        *(HOLD_TASKS, AS_OF, ARCHIVE, TIMELINE, STORAGE, YES),
+        HOLD_TASKS,
+        AS_OF,
+        ARCHIVE,
+        TIMELINE,
+        STORAGE,
+        YES,
     )
-    after_interrupt = f"{Operation.after_interrupt} To finish it, run the command again."
+    interrupt_message = (
+        f"{Operation.interrupt_message} To finish an incomplete restore, run the command again."
+    )
 
     @property
-    def for_all(self) -> str:
+    def command_for_all(self) -> str:
         options = self.options
         if options.missing_rows:
             return ""
-        command = "restore FOLDER --all" if options.file else "restore --all"
+        command = "restore DIRECTORY --all" if options.file else "restore --all"
         if options.hold_tasks:
             command += " --hold-tasks"
-        return command + self.source_for_all()
+        return command + self.source_options_for_all()
 
     def run(self) -> None:
         request = self._parse_request()
@@ -77,24 +84,26 @@ class Restore(FileOperation):
             self.dialog,
             self.result if request.all_databases else {request.alias: self.result},
             all_databases=request.all_databases,
-            names_database=request.all_databases or bool(self.options.database),
+            undo_needs_database=request.all_databases or bool(self.options.database),
         )
         with plan_restore(request, printer) as plan:
             printer.confirm_plan(plan)
             execute(plan, printer)
-        printer.say_next_steps(plan)
+        printer.print_next_steps(plan)
         self.dialog.report(self.result)
 
     def _parse_request(self) -> RestoreRequest:
-        """Return the request, or raise `UsageError` if the options are incompatible."""
+        """Build the request from the options. Raise `UsageError` if they are incompatible."""
         options = self.options
         if (options.file is None) == (options.as_of is None):
             raise UsageError(
-                "Name either a backup or a moment: restore FILE, or restore --as-of TIME. Put a "
-                "file before --missing-rows."
+                "Specify either a backup (restore FILE) or a point in time (restore --as-of TIME). "
+                "If you use --missing-rows, the file name must come before that option."
             )
         if options.hold_tasks and options.missing_rows:
-            raise UsageError("--missing-rows restores no tasks. Leave out --hold-tasks.")
+            raise UsageError(
+                "--hold-tasks cannot be combined with --missing-rows, which does not restore tasks."
+            )
         self.check_usage()
         return RestoreRequest(
             source=self.source,
@@ -109,56 +118,67 @@ class Restore(FileOperation):
 
 
 class Adopt(Operation):
-    verb = "adopt"
-    help = "begin a cluster with the database of a Django project"
+    name = "adopt"
+    help = "Bring an existing Django SQLite database into the cluster."
     description = (
-        "Without a file: makes the ordinary database in DATABASES a replicated one, and keeps the "
-        f"original beside it. With a file: {REPLACES}"
+        "Without a file, converts the ordinary SQLite database configured in DATABASES to a "
+        "replicated database, and keeps the original file next to it. With a file, replaces the "
+        "database on all nodes with that file while the cluster is running. In that case, it shows "
+        "a preview of the changes first, and asks for confirmation if data would be lost."
     )
     arguments = (
-        Argument("file", nargs="?", help="its database (default: the one in DATABASES)"),
-        *(HOLD_TASKS, STORAGE, YES),
+        Argument(
+            "file",
+            nargs="?",
+            help="SQLite file to adopt. Defaults to the database configured in DATABASES.",
+        ),
+        HOLD_TASKS,
+        STORAGE,
+        YES,
     )
 
     @property
-    def for_all(self) -> str | None:
+    def command_for_all(self) -> str | None:
         return None if self.options.file is None else ""
 
     def run(self) -> None:
         file = self.options.file
-        storage = self.options.storage
-        restore = self.part(Restore, self.alias)
+        restore = self.sub_operation(Restore, self.alias)
         restore.check_usage()
         if file is None:
             self._adopt_in_place(self.aliases)
-        elif storage is None and is_unadopted_own_file(self.alias, Path(file)):
+        elif self.options.storage is None and is_unadopted_own_file(self.alias, Path(file)):
             self._adopt_in_place([self.alias])
         else:
             restore.run()
-        named = f" --database {shell_word(self.alias)}" if self.options.database else ""
+        command = "manage.py migrate"
+        if self.options.database:
+            command += f" --database {shell_quote(self.alias)}"
         self.dialog.say(
-            "Next, run the migrations that this database lacks, on any machine: "
-            f"manage.py migrate{named}."
+            f"Next, apply any pending migrations by running this on any machine: {command}."
         )
 
     def _adopt_in_place(self, aliases: list[str]) -> None:
         if self.options.hold_tasks:
             raise UsageError(
-                "--hold-tasks works only when another file replaces the database. Leave it out, "
-                "and cancel unwanted tasks with `celery queues --cancel` before you start workers."
+                "--hold-tasks can be used only when the database is replaced with another file. "
+                "Omit it, and cancel unwanted tasks with `celery queues --cancel` before you "
+                "start the workers."
             )
         dialog = self.dialog
-        done = []
+        adopted = []
         for alias in filter(needs_adopting, aliases):
             database, original, old_log = adopt_in_place(alias, dialog.step("Checking the file"))
-            done.append({"database": str(database), "original": str(original)})
-            dialog.say(f"{database} is adopted. The original is kept as {original}.")
+            adopted.append({"database": str(database), "original": str(original)})
+            dialog.say(f"{database} has been adopted. The original file is kept as {original}.")
             if old_log is not None:
-                dialog.say(f"An earlier log is in {old_log}. Delete it when all is well.")
-        dialog.report({"adopted": done})
-        if not done:
+                dialog.say(
+                    f"The old log was moved to {old_log}. Delete it once the cluster is working."
+                )
+        dialog.report({"adopted": adopted})
+        if not adopted:
             files = ", ".join(str(database_path(alias)) for alias in aliases)
             dialog.say(
-                f"There is nothing to adopt in {files}: it is empty, or adopted already. To bring "
-                "in another file, name it: manage.py raftctl adopt FILE."
+                f"There is nothing to adopt in {files}. The database is empty or has already been "
+                "adopted. To adopt a different file, run: manage.py raftctl adopt FILE."
             )

@@ -1,4 +1,4 @@
-"""Formats the view of the site for `raftctl status` and `raftctl members`."""
+"""Output formatting for the `status` and `members` subcommands."""
 
 from __future__ import annotations
 
@@ -22,68 +22,101 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import MemberStatus, Status
 
 
-STATES = {"up": "in step", "not-ready": "not ready", "unknown": "not heard"}
-"""The words for those states of members that are not shown by their names."""
-DATABASES_LISTED = 10
-"""More would push the headline off the screen."""
+STATE_LABELS = {"up": "in sync", "not-ready": "not ready", "unknown": "no contact"}
+"""Display labels for member states. Any other state is displayed under its own name."""
+DATABASES_SHOWN_MAX = 10
+"""Maximum number of databases listed without `--all`. A longer list would push the health summary
+off the screen."""
 
 
 def health_lines(site: Site) -> list[str]:
-    """Return the headline with the first problem, and a line for each further problem."""
+    """Return the headline, which includes the first problem, and a line for each other problem."""
     if not site.problems:
         return [site.headline]
-    first, *others = site.problems
-    return [_line(replace(first, text=site.headline)), *map(_line, others)]
+    first_problem, *other_problems = site.problems
+    headline = _format_problem(replace(first_problem, text=site.headline))
+    return [headline, *map(_format_problem, other_problems)]
 
 
-def _line(problem: Problem) -> str:
+def _format_problem(problem: Problem) -> str:
     return " ".join(filter(None, (problem.text, problem.next_step, problem.scope)))
 
 
 def format_site(site: Site, style: Style, *, lists_all: bool) -> str:
-    """Return the output of `raftctl status`: the health, the machines, and the databases."""
-    paint: dict[str, Callable[[str], str]] = {
-        Health.HEALTHY: style.SUCCESS,
-        Health.DEGRADED: style.WARNING,
-    }
-    headline, *further_problems = health_lines(site)
-    lines = [paint.get(site.state, style.ERROR)(headline), *map(style.WARNING, further_problems)]
-    lines += [style.WARNING(_line(note)) for note in site.notes]
-    if entries := dict.fromkeys(problem.manual for problem in (*site.problems, *site.notes)):
-        lines.append(f"In the manual: {', '.join(entries)}")
-    alias, status, *_ = site.databases[0]
-    is_single = len(site.databases) == 1 and not lists_all
-    if is_single and status["members"]:  # A closed database has none, nor has a lone replica.
-        lines += ["", *_facts(alias, status)]
-    if "replica" in status:
-        lines.append(f"this replica: {describe_location(status)}")
-    if site.machines:
-        lines += ["", format_members(status) if is_single else _format_machines(site)]
-    if shown := site.with_replicas:
-        of = "" if is_single else f" of {shown.alias}"
-        summary = describe_replicas(shown.status["replicas"])
-        lines += ["", f"replicas{of}: {summary}", "", format_tree(shown.status)]
-    if not is_single:
-        lines += ["", *_format_databases(site, None if lists_all else DATABASES_LISTED)]
+    """Format the output of `raftctl status`: the site's health, machines and databases."""
+    lines = _format_health(site, style)
+    if len(site.databases) == 1 and not lists_all:
+        lines += _format_single_database(site)
+    else:
+        lines += _format_several_databases(site, None if lists_all else DATABASES_SHOWN_MAX)
     return "\n".join(lines)
 
 
-def _facts(alias: str, status: Status) -> list[str]:
-    leader = status.get("leader") or "none at the moment: writes wait"
+def _format_health(site: Site, style: Style) -> list[str]:
+    """Return the colored lines for the problems and notes, and the references to the manual."""
+    headline_styles: dict[str, Callable[[str], str]] = {
+        Health.HEALTHY: style.SUCCESS,
+        Health.DEGRADED: style.WARNING,
+    }
+    headline_style = headline_styles.get(site.state, style.ERROR)
+    headline, *other_problems = health_lines(site)
+    lines = [headline_style(headline), *map(style.WARNING, other_problems)]
+    lines += [style.WARNING(_format_problem(note)) for note in site.notes]
+    if references := dict.fromkeys(problem.manual for problem in (*site.problems, *site.notes)):
+        lines.append(f"In the manual: {', '.join(references)}")
+    return lines
+
+
+def _format_single_database(site: Site) -> list[str]:
+    overview = site.databases[0]
+    status = overview.status
+    lines = []
+    # The member list is empty if the database is closed or a replica cannot reach any member.
+    if status["members"]:
+        lines += ["", *_format_database_details(overview.alias, status)]
+    lines += _format_local_replica(status)
+    if site.machines:
+        lines += ["", format_members(status)]
+    if with_replicas := site.with_replicas:
+        lines += _format_replicas("replicas", with_replicas.status)
+    return lines
+
+
+def _format_several_databases(site: Site, limit: int | None) -> list[str]:
+    lines = _format_local_replica(site.databases[0].status)
+    if site.machines:
+        lines += ["", _format_machines(site)]
+    if with_replicas := site.with_replicas:
+        lines += _format_replicas(f"replicas of {with_replicas.alias}", with_replicas.status)
+    return [*lines, "", *_format_databases(site, limit)]
+
+
+def _format_local_replica(status: Status) -> list[str]:
+    if "replica" not in status:
+        return []
+    return [f"this replica: {describe_location(status)}"]
+
+
+def _format_replicas(label: str, status: Status) -> list[str]:
+    return ["", f"{label}: {describe_replicas(status['replicas'])}", "", format_tree(status)]
+
+
+def _format_database_details(alias: str, status: Status) -> list[str]:
+    leader = status.get("leader") or "none (writes wait until a leader is elected)"
+    role = role_name(status.get("role"))
     lines = [
         f"cluster {status.get('cluster_id') or 'not formed yet'}, group {group_of(alias)}",
-        f"asked {status.get('node')}, {role_name(status.get('role'))} in term "
-        f"{status.get('term')}; "
-        f"leader: {leader}",
+        f"reported by {status.get('node')}, {role} in term {status.get('term')}; leader: {leader}",
         f"commit index {format_number(status.get('commit_index'))}, "
         f"applied index {format_number(status.get('applied_index'))}",
     ]
-    if (size := status.get("log_bytes")) is not None:
-        on_disk = status.get("log_disk_bytes") or size
-        begins = format_number(status.get("log_first_index"))
+    log_bytes = status.get("log_bytes")
+    if log_bytes is not None:
+        disk_bytes = status.get("log_disk_bytes") or log_bytes
+        first_index = format_number(status.get("log_first_index"))
         lines.append(
-            f"log {format_size(size)} from entry {begins} on, "
-            f"{format_size(on_disk)} on disk with the space reserved for more"
+            f"log: {format_size(log_bytes)} starting at entry {first_index} "
+            f"({format_size(disk_bytes)} on disk, including preallocated space)"
         )
     if archive := status.get("archive"):
         lines.append(f"archive: {describe_archive(archive)}")
@@ -94,17 +127,20 @@ def _format_machines(site: Site) -> str:
     headings = ["", "machine", "address", "leads", "lag", "free disk", "health"]
     rows = [
         [
-            "*" if row["id"] == get_settings().node_id else "",
-            row["id"],
-            row["address"],
-            "no vote" if row.get("voter") is False else f"{leads} of {len(site.databases)}",
-            format_number(row["lag"]),
-            _size(row.get("free_bytes")),
-            f"{_state_of(row)} {scope}",
+            "*" if member["id"] == get_settings().node_id else "",
+            member["id"],
+            member["address"],
+            "no vote" if member.get("voter") is False else f"{leads} of {len(site.databases)}",
+            format_number(member["lag"]),
+            _format_optional_size(member.get("free_bytes")),
+            f"{_state_label(member)} {scope}",
         ]
-        for row, leads, scope in site.machines
+        for member, leads, scope in site.machines
     ]
-    rows += [["", *each, *[UNKNOWN] * 3, "expected"] for each in site.expected.items()]
+    rows += [
+        ["", name, address, UNKNOWN, UNKNOWN, UNKNOWN, "expected"]
+        for name, address in site.expected.items()
+    ]
     return format_table(headings, rows, right={"leads", "lag", "free disk"})
 
 
@@ -112,55 +148,63 @@ def _format_databases(site: Site, limit: int | None) -> list[str]:
     headings = ["database", "health", "leader", "applied", "size"]
     rows = [
         [
-            each.alias,
-            each.status["health"]["state"],
-            each.status.get("leader") or UNKNOWN,
-            format_number(each.status.get("applied_index")),
-            _size(each.size),
+            overview.alias,
+            overview.status["health"]["state"],
+            overview.status.get("leader") or UNKNOWN,
+            format_number(overview.status.get("applied_index")),
+            _format_optional_size(overview.size),
         ]
-        for each in site.databases[:limit]
+        for overview in site.databases[:limit]
     ]
-    archives = [each.status.get("archive") for each in site.databases]
+    archives = [overview.status.get("archive") for overview in site.databases]
     if any(archives):
         headings.append("archive")
         for row, archive in zip(rows, archives, strict=False):
             row.append(f"{archive['lag_s']:.0f} s behind" if archive else UNKNOWN)
     lines = [format_table(headings, rows, right={"applied", "size"})]
-    if more := len(site.databases) - len(rows):
-        lines.append(f"and {more} more, none of them worse: manage.py raftctl status --all")
-    return [*lines, "", "To see one database: manage.py raftctl status --database ALIAS"]
+    if omitted_count := len(site.databases) - len(rows):
+        lines.append(
+            f"{omitted_count} more not shown (the least healthy databases are listed first). To "
+            "list them all, run: manage.py raftctl status --all"
+        )
+    return [*lines, "", "For details of a database, run: manage.py raftctl status --database ALIAS"]
 
 
-def _size(size: int | None) -> str:
+def _format_optional_size(size: int | None) -> str:
     return UNKNOWN if size is None else format_size(size)
 
 
 def format_members(status: Status) -> str:
-    """Return the table of members, and of the machines that may join."""
+    """Format the table of members, including machines that are allowed to join but have not."""
     headings = ["", "node", "address", "role", "match", "lag", "last contact", "health"]
     rows = [
-        [
-            "*" if member["id"] == status["node"] else "",
-            member["id"],
-            member["address"],
-            role_name(member["role"]) or UNKNOWN,
-            format_number(member["match_index"]),
-            format_number(member["lag"]),
-            "here" if member["id"] == status["node"] else ago(member["heard_ms"]) or UNKNOWN,
-            _state_of(member),
-        ]
+        _member_cells(member, is_local=member["id"] == status["node"])
         for member in status["members"]
     ]
     rows += [
-        ["", name, address, "expected", *[UNKNOWN] * 4]
+        ["", name, address, "expected", UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN]
         for name, address in (status.get("expected") or {}).items()
     ]
     return format_table(headings, rows, right={"match", "lag"})
 
 
+def _member_cells(member: MemberStatus, *, is_local: bool) -> list[str]:
+    last_contact = "here" if is_local else ago(member["heard_ms"])
+    return [
+        "*" if is_local else "",
+        member["id"],
+        member["address"],
+        role_name(member["role"]) or UNKNOWN,
+        format_number(member["match_index"]),
+        format_number(member["lag"]),
+        last_contact or UNKNOWN,
+        _state_label(member),
+    ]
+
+
 def format_tree(status: Status) -> str:
-    """Return the table of replicas, each indented beneath the node that it follows."""
-    headings = ["", "node", "address", "beneath", "lag", "health"]
+    """Format the table of replicas, with each replica indented below its source."""
+    headings = ["", "node", "address", "replicas", "lag", "health"]
     rows = [
         [
             "*" if row["id"] == status["node"] else "",
@@ -168,14 +212,14 @@ def format_tree(status: Status) -> str:
             row["address"] or UNKNOWN,
             format_number(row["replicas"]),
             format_number(row["lag"]),
-            row["problem"].removeprefix("is ") or STATES["up"],
+            row["problem"].removeprefix("is ") or STATE_LABELS["up"],
         ]
         for row in status["replicas"]["tree"]
     ]
-    return format_table(headings, rows, right={"beneath", "lag"})
+    return format_table(headings, rows, right={"replicas", "lag"})
 
 
-def _state_of(member: MemberStatus) -> str:
+def _state_label(member: MemberStatus) -> str:
     if member.get("is_unresponsive"):
         return "not responding"
-    return STATES.get(member["state"], member["state"])
+    return STATE_LABELS.get(member["state"], member["state"])

@@ -34,7 +34,7 @@ from raftdjango.node.status.summary import summarize
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.subcommands import OPERATIONS
-from raftdjango.ops.subcommands.operation import Outcome
+from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.wire.status import MemberState
 from tests.raftdjango.ops.databases import cluster_database, rows
 from tests.support.fake_status import LEADER_STATUS
@@ -215,9 +215,11 @@ class ActionTests(OperatorTestCase):
         super().setUp()
         self.carry_out = mock.Mock(return_value="It is done.")
         for each in OPERATIONS:
-            if each.button and each.verb != "backup":
+            if each.button and each.name != "backup":
                 self.enterContext(
-                    mock.patch.object(each, "run_in_admin", lambda it: Outcome(self.carry_out(it)))
+                    mock.patch.object(
+                        each, "run_in_admin", lambda it: AdminResult(self.carry_out(it))
+                    )
                 )
         self.logged = self.enterContext(mock.patch("raftdjango.admin.log_action"))
 
@@ -237,7 +239,7 @@ class ActionTests(OperatorTestCase):
 
     def test_a_link_only_asks(self) -> None:
         query = {"verb": "transfer", "alias": "default", "node": "n2", "sure": "yes"}
-        self.assertContains(self.client.get(PAGE, query), "n2 becomes the leader")
+        self.assertContains(self.client.get(PAGE, query), "n2 will become the leader")
         assert not self.carry_out.called
 
     def test_a_post_needs_sure_for_what_cannot_be_undone(self) -> None:
@@ -247,7 +249,7 @@ class ActionTests(OperatorTestCase):
         self.assertContains(self.post(verb="transfer"), "It is done.")
         asked_by = f"olivia in the admin on {get_settings().node_id}"
         assert [
-            (each.verb, each.alias, each.options.node, each.options.asked_by)
+            (each.name, each.alias, each.options.node, each.options.asked_by)
             for (each,), _ in self.carry_out.call_args_list
         ] == [(verb, "default", "n2", asked_by) for verb in ("remove", "transfer")]
 

@@ -54,11 +54,11 @@ def test_status_shows_each_replica_beneath_its_source_and_stays_healthy() -> Non
     assert lines[-7:] == [
         "replicas: 1 of 3 is not up to date.",
         "",
-        "  node    address    beneath    lag  health",
-        "  n2      http://n2        3      0  in step",
-        "    r1    http://r1        2      0  in step",
-        "      r2  http://r2        0      0  in step",
-        "      r3  -                0  1,200  behind",
+        "  node    address    replicas    lag  health",
+        "  n2      http://n2         3      0  in sync",
+        "    r1    http://r1         2      0  in sync",
+        "      r2  http://r2         0      0  in sync",
+        "      r3  -                 0  1,200  behind",
     ]
 
 

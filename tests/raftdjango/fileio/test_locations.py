@@ -316,7 +316,7 @@ def test_a_file_that_cannot_be_checked_stays(
 
     with monkeypatch.context() as patch:
         patch.setattr(place, "_open", fail)
-        with pytest.raises(CommandError, match=r"could not be verified|stays there"):
+        with pytest.raises(CommandError, match=r"could not be verified|remains in the storage"):
             back_up()
     assert stored() == shop.states[shop.last.index]
 

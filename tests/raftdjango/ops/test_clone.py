@@ -81,7 +81,7 @@ def copy_disk(cluster, original: str, name: str, nodes=NODES, node_id: str = "")
 def run_clone(cluster, name: str, dialog: Dialog | None = None, **options) -> str:
     dialog = dialog or Dialog()
     run_command(cluster[name], lambda: Clone(GROUP, dialog, **options).run())
-    return "\n".join(dialog.said)
+    return "\n".join(dialog.messages)
 
 
 def await_site(cluster, *names: str) -> None:
@@ -225,7 +225,7 @@ def test_on_a_machine_of_production_it_changes_nothing(cluster):
         assert files_of(machine) == before
 
     machine, settings = cluster["n1"], cluster.settings("n1")
-    with pytest.raises(OperationAborted, match="raftnode of this machine is running"):
+    with pytest.raises(OperationAborted, match="is running on this machine"):
         run_clone(cluster, "n1")
     cluster.stop("n1")
     before = files_of(machine)

@@ -71,7 +71,7 @@ def refusal(status: dict[str, Any], *arguments: str) -> str:
 
 def test_a_new_machine_may_join(proposed: list[Any]) -> None:
     output = raftctl(cluster(), "add", "n4", "http://10.0.0.4:7001/")
-    assert output == "Node n4 may join: start its raftnode."
+    assert output == "Node n4 may now join the cluster. Start its raftnode."
     assert proposed == [ChangeMember("n4@", "http://10.0.0.4:7001", role=MemberRole.EXPECTED)]
 
 
@@ -97,7 +97,7 @@ def test_a_closed_database_proves_nothing_about_the_members(
         return mock.patch.object(FakeClient, "status", side_effect=statuses)
 
     with closing(cluster()):
-        assert "n2 is in step" in refusal(cluster(), "replace", "n2")
+        assert "n2 is running and in sync" in refusal(cluster(), "replace", "n2")
     assert proposed == []
     with closing(cluster()):
         assert raftctl(cluster(), "remove", "n2") == "Node n2 is being removed."
@@ -114,7 +114,7 @@ def test_a_member_goes_by_its_name_whatever_the_consensus_calls_it(proposed: lis
 def test_one_that_is_expected_no_more(proposed: list[Any]) -> None:
     status = {**cluster(), "expected": {"n4": "http://10.0.0.4:7001"}}
     assert "n4" in raftctl(status, "members")
-    assert raftctl(status, "remove", "n4") == "Node n4 may not join any more."
+    assert raftctl(status, "remove", "n4") == "Node n4 is no longer allowed to join."
     assert proposed == [ChangeMember("n4@", role=MemberRole.GONE)]
 
 
@@ -127,22 +127,22 @@ def test_an_observer_gets_a_vote(proposed: list[Any]) -> None:
     ("status", "arguments", "why"),
     [
         (cluster(), ["add", "n3", "http://a:1"], "raftctl replace n3"),
-        (cluster(), ["add", "n 4", "http://a:1"], "cannot be a node id"),
+        (cluster(), ["add", "n 4", "http://a:1"], "not a valid node ID"),
         (cluster(), ["add", "n4", "10.0.0.4"], "not a valid node address"),
-        (cluster(), ["add", "n4", "http://127.0.0.1:7002/"], "is the address of node n2"),
+        (cluster(), ["add", "n4", "http://127.0.0.1:7002/"], "already the address of node n2"),
         (cluster(), ["remove", "n9"], "members are: n1, n2, n3"),
-        (cluster(n3=SILENT), ["remove", "n2"], "no majority, since n3 cannot be reached"),
-        (cluster(n3={"lag": 100_000}), ["remove", "n2"], "or is behind"),
-        (cluster(n3={"last_contact_ms": None}), ["remove", "n2"], "n3 cannot be reached"),
-        (cluster(), ["replace", "n2"], "in step"),
-        (cluster(), ["promote", "n2"], "has a vote already"),
-        (cluster(), ["transfer", "n1"], "leads already"),
+        (cluster(n3=SILENT), ["remove", "n2"], "unreachable or behind: n3."),
+        (cluster(n3={"lag": 100_000}), ["remove", "n2"], "unreachable or behind: n3."),
+        (cluster(n3={"last_contact_ms": None}), ["remove", "n2"], "unreachable or behind: n3."),
+        (cluster(), ["replace", "n2"], "running and in sync"),
+        (cluster(), ["promote", "n2"], "already a voter"),
+        (cluster(), ["transfer", "n1"], "already the leader"),
         (cluster(n2={"voter": False}), ["transfer", "n2"], "raftctl promote n2"),
         (cluster(n2=SILENT), ["transfer", "n2"], "Start its raftnode first"),
         ({**cluster(), "level": 2}, ["remove", "n2"], "newest release"),
         ({**cluster(), "level": 1, **WAITING}, ["replace", "n3"], "it waits to be let in"),
         ({**cluster(), "leader": None, **WAITING}, ["replace", "n3"], "it waits to be let in"),
-        ({**cluster(), "members": cluster()["members"][:1]}, ["remove", "n1"], "only member"),
+        ({**cluster(), "members": cluster()["members"][:1]}, ["remove", "n1"], "only voter"),
     ],
 )
 def test_what_would_do_harm_is_refused(
@@ -158,7 +158,7 @@ def test_a_member_that_only_the_leader_hears_counts_for_the_majority(proposed: l
 
 
 def test_what_does_not_come_in_time_is_said(proposed: list[Any]) -> None:
-    assert "did not take over in time" in refusal(cluster(), "transfer", "n2")
+    assert "Timed out waiting for node n2" in refusal(cluster(), "transfer", "n2")
     assert proposed == [HandOver("n2")]
     assert raftctl(cluster(), "remove", "n2") == "Node n2 is being removed."
 
@@ -170,7 +170,7 @@ def test_members_are_those_of_all_databases(proposed: list[Any]) -> None:
         with raftnode_says(cluster()), raftnode_says(other, alias="other"):
             call_command("raftctl", "remove", "n2", stdout=io.StringIO())
 
-    with pytest.raises(CommandError, match="no majority"):
+    with pytest.raises(CommandError, match="without a majority"):
         remove(cluster(n3=SILENT))
     assert proposed == []
     remove(cluster())

@@ -196,19 +196,19 @@ def test_actions_by_keyboard(sites: Sites, open_page: Open, look: Look) -> None:
     page = open_page(here)
     member(page, chosen).locator("[data-key=transfer]").press("Enter")
     page.press("[name=sure]", "Enter")
-    assert f"{chosen} leads now" in page.inner_text(".messagelist .success")
+    assert f"{chosen} is now the leader" in page.inner_text(".messagelist .success")
     await_logged(sites, here, f"transfer {chosen} (default)")
 
     page.click("[data-key=add]")
     page.fill("[name=name]", "<b>n4</b>")
     page.fill("[name=url]", f"http://127.0.0.1:{free_ports(1)[0]}")
-    assert "'<b>n4</b>' cannot be a node id" in confirm(page)
+    assert "'<b>n4</b>' is not a valid node ID" in confirm(page)
     look(page, "add")
     page.fill("[name=name]", "n4")
-    assert "n4 may join" in confirm(page)
+    assert "n4 may now join" in confirm(page)
     page.wait_for_selector(".raft-history >> text=by olivia in the admin")
     page.click(".raft-expected [data-key=remove]")
-    assert "n4 may not join any more" in confirm(page)
+    assert "n4 is no longer allowed to join" in confirm(page)
 
 
 def test_a_killed_leader(sites: Sites, open_page: Open, look: Look) -> None:

@@ -112,14 +112,14 @@ def test_a_backup_is_made_beside_writers_and_opens_with_stock_django(
     stop.touch()
     result = writer.result()
     assert done.returncode == 0, done.stderr
-    assert "the database as of index" in done.stdout
+    assert "Saved and verified a backup as of index" in done.stdout
     assert not result["failed"]
     found, new_key = map(int, stock_django(backup, USE).split())
     assert count <= found <= count + len(result["acknowledged"])
     assert new_key > key
     assert [path.name for path in tmp_path.glob("backup*")] == ["backup.sqlite3"]
-    assert "replaced" not in done.stdout
-    assert "has replaced the earlier file" in cluster.raftctl(follower, "backup", str(backup))
+    assert "overwritten" not in done.stdout
+    assert "existing file was overwritten" in cluster.raftctl(follower, "backup", str(backup))
 
 
 def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
@@ -133,7 +133,7 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
     there = ["backup", "--storage", "backups", backup]
     made = raftctl(cluster, here, *there)
     assert made.returncode == 0, made.stderr
-    assert f"{backup}: the database as of index" in made.stdout
+    assert f"{backup}: Saved and verified a backup as of index" in made.stdout
     assert "already exists in the storage" in raftctl(cluster, here, *there).stderr
     worker.call("delete_item", "put-removed")
     late = worker.call("create_item", "put-later")
@@ -149,7 +149,7 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
 
     done = raftctl(cluster, here, *restore, "--yes")
     assert done.returncode == 0, done.stderr
-    assert re.search(rf"{away}: not reachable .*. It will take another member.s copy.", done.stdout)
+    assert re.search(rf"{away}: not reachable .*. That node will download a snapshot", done.stdout)
     # The same connections go on.
     assert set(worker.call("items", "put")) == {"put-kept", "put-removed"}
     assert worker.call("create_item", "put-new") > late
@@ -206,7 +206,7 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
     worker.call("create_item", "row-a", 1)
     same = raftctl(cluster, other, "verify")
     assert same.returncode == 0, same.stderr
-    assert same.stdout.count("as the others") == 3
+    assert same.stdout.count("matches the other members") == 3
     with closing(sqlite3.connect(cluster.database(victim))) as shell:
         shell.execute("UPDATE project_item SET value = 7 WHERE name = 'row-a'")
         shell.commit()
@@ -248,7 +248,7 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
     cluster.kill(*gone)
     asked = raftctl(cluster, left, "recover")
     assert asked.returncode == 1
-    assert f"which do not answer: {', '.join(gone)}" in asked.stdout
+    assert f"Unreachable members: {', '.join(gone)}" in asked.stdout
     assert raftctl(cluster, left, "recover", "--yes").returncode == 0
     # And once more, of the database file alone.
     shutil.rmtree(cluster.data_dir(left))

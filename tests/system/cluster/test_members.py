@@ -28,11 +28,11 @@ def test_from_one_machine_to_three_and_back_while_no_write_fails(tmp_path: Path)
         cluster.await_level("n1")
         cluster.worker("n1").call("migrate")
         cluster.start("n2", options=["--join"])
-        assert "n3 may join" in cluster.raftctl("n1", "add", "n3", cluster.urls["n3"])
+        assert "n3 may now join" in cluster.raftctl("n1", "add", "n3", cluster.urls["n3"])
         cluster.start("n3")
         await_three_voters(cluster)
         assert cluster.settle() == "n1"
-        assert "n3 leads now" in cluster.raftctl("n2", "transfer", "n3")
+        assert "n3 is now the leader" in cluster.raftctl("n2", "transfer", "n3")
 
         writers = Writers(cluster, tmp_path, ["n1"])
         writers.progress()
@@ -45,7 +45,7 @@ def test_from_one_machine_to_three_and_back_while_no_write_fails(tmp_path: Path)
         wait_until(lambda: member(cluster.await_status("n1"), "n2")["state"] == "down", "its loss")
         refused = cluster.manage("n1", "raftctl", "remove", "n1", "--timeout=60")
         assert refused.returncode == 1
-        assert "no majority" in refused.stderr
+        assert "without a majority" in refused.stderr
         former = member(cluster.await_status("n1"), "n2")["member"]
         cluster.raftctl("n3", "replace", "n2")
         await_three_voters(cluster, without=former)
@@ -57,7 +57,7 @@ def test_from_one_machine_to_three_and_back_while_no_write_fails(tmp_path: Path)
         cluster.settle()
         cluster.assert_equal()
         for name in ("n2", "n3"):
-            assert "no member any more" in cluster.raftctl("n1", "remove", name)
+            assert "is no longer a member" in cluster.raftctl("n1", "remove", name)
             assert cluster.nodes[name].wait(TIMEOUT_S) == 1
             assert "was removed from the cluster" in cluster.log_of(name)
         worker = cluster.worker("n1")

@@ -152,7 +152,7 @@ def test_a_node_comes_with_the_first_user_and_goes_after_the_last(
     assert on_demand_port(project.data_dir) not in {0, 7001}
     status_url = f"http://127.0.0.1:{on_demand_port(project.data_dir)}/raft/v1/default/status"
     assert requests.get(status_url, timeout=TIMEOUT_S).status_code == 401, "for other local users"
-    assert "n1: as the others" in users[0].call("manage('raftctl', 'verify')")
+    assert "n1: matches the other members" in users[0].call("manage('raftctl', 'verify')")
 
     # Ctrl-C in two terminals. Their pipes close although the node runs.
     for user in users[:2]:

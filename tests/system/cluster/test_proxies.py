@@ -42,7 +42,7 @@ def test_writes_backup_restore_and_copy(
         worker.call("create_item", "after the backup")
 
         printed = cluster.raftctl(follower, "restore", "--yes", str(backup))
-        assert "another member's copy" not in printed
+        assert "will download a snapshot" not in printed
         assert worker.call("count_items") == 1
         cluster.assert_equal()
 

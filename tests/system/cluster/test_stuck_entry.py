@@ -118,7 +118,7 @@ def test_an_entry_that_kills_the_raftnode_can_be_rejected(shared):
         assert "has crashed 3 times in a row" in error
         said = shared.raftctl("n1", "reject", "--yes")
         assert "Restarted since the entry came: n1." in said
-        assert re.search(r"Entry \d+ is rejected", said)
+        assert re.search(r"Entry \d+ was rejected", said)
         worker.result()
     worker.call("create_item", "after")
     assert not worker.call("has_table", "deadly")

@@ -136,7 +136,7 @@ def test_both_releases_give_and_take_files_of_many_chunks(
     for name in cluster.names:
         cluster.await_level(name)
     for name in ("n1", "n2"):
-        assert "another member's copy" not in cluster.raftctl(name, "restore", str(file), "--yes")
+        assert "another member" not in cluster.raftctl(name, "restore", str(file), "--yes")
     cluster.settle()
     for name, other in (("n1", "n[23]"), ("n2", "n1")):
         cluster.raftctl("n3", "resync", name, "--yes")

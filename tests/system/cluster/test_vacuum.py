@@ -49,7 +49,7 @@ def test_a_stopped_node_s_file_shrinks_and_stays_equal(cluster: Cluster) -> None
     cluster.await_ready("n2")
     worker.call("create_item", "after")
     assert worker.call("items") == {"before": 0, "meanwhile": 0, "after": 0}
-    assert cluster.raftctl("n2", "verify").count("as the others") == 3
+    assert cluster.raftctl("n2", "verify").count("matches the other members") == 3
     assert "another program" not in cluster.log_of("n2").lower()
 
 

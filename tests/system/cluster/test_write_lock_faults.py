@@ -105,7 +105,7 @@ def test_a_planned_change_of_leader_fails_no_block(site: Site, case: str, how: s
         assert cluster.stop(leader) == 0
     else:
         for name in (first, second):
-            assert f"{name} leads now" in cluster.raftctl(first, "transfer", name)
+            assert f"{name} is now the leader" in cluster.raftctl(first, "transfer", name)
     progress()
     stop.touch()
     made = sum(writer.result() for writer in writers)

@@ -70,7 +70,7 @@ def test_what_each_verb_covers() -> None:
     for verb, (covers, with_all, on_replica) in told.items():
         kind = SUBCOMMANDS[verb]
         operation = kind("default", Dialog())
-        assert covers.startswith("all") == (operation.for_all is None), verb
+        assert covers.startswith("all") == (operation.command_for_all is None), verb
         assert (with_all != "no") == hasattr(operation.options, "all"), verb
         assert (on_replica == "yes") == (kind.works_on_replica or not kind.needs_settings), verb
 

@@ -45,7 +45,7 @@ def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Pa
         back_up(production, staging)
 
         (count := staging.directory / "n1" / "count").write_text("1")
-        for name, why in (("site", "keys in shard_1"), ("site/default.sqlite3", "FOLDER --all")):
+        for name, why in (("site", "keys in shard_1"), ("site/default.sqlite3", "DIRECTORY --all")):
             assert why in staging.manage("n1", "raftctl", "clone", name, *STORAGE).stderr
         count.write_text("2")
         staging.raftctl("n1", "clone", "site", *STORAGE)
@@ -66,4 +66,4 @@ def test_one_database_comes_from_a_storages_folder_or_file(tmp_path: Path) -> No
         production.start_and_migrate()
         back_up(production, staging)
         for name in ("site", "site/default.sqlite3"):
-            assert "of site/default.sqlite3" in staging.raftctl("n1", "clone", name, *STORAGE)
+            assert "from site/default.sqlite3" in staging.raftctl("n1", "clone", name, *STORAGE)

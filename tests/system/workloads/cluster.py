@@ -116,7 +116,7 @@ class WorkloadCluster(Cluster):
         def last(name: str) -> tuple[int, int]:
             """Return the term and index of a node's last entry, as `raftctl recover` shows them."""
             said = self.manage(name, "raftctl", "recover").stdout
-            found = re.search(r"up to entry ([\d,]+) of term ([\d,]+)", said)
+            found = re.search(r"last entry is ([\d,]+) in term ([\d,]+)", said)
             assert found, said
             index, term = (int(text.replace(",", "")) for text in found.groups())
             return term, index

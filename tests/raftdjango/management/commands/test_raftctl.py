@@ -79,14 +79,14 @@ def test_table_shows_all_facts() -> None:
     assert behind.startswith("n2 is behind.")
     assert manual == "In the manual: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
     assert lines[0] == "cluster 5f0c7d1e9a, group default"
-    assert lines[1] == "asked n1, leader in term 7; leader: n1"
+    assert lines[1] == "reported by n1, leader in term 7; leader: n1"
     assert lines[2] == "commit index 123,456, applied index 123,450"
     assert lines[3] == (
-        "log 3.0 MB from entry 100,001 on, 32.0 MB on disk with the space reserved for more"
+        "log: 3.0 MB starting at entry 100,001 (32.0 MB on disk, including preallocated space)"
     )
     first, second, third = (line.split() for line in lines[-3:])
     assert first[:4] == ["*", "n1", "http://127.0.0.1:7001", "leader"]
-    assert first[-2:] == ["in", "step"]
+    assert first[-2:] == ["in", "sync"]
     assert second[2:5] == ["follower", "120,000", "3,456"]
     assert second[-1] == "behind"
     assert "65 seconds ago" in " ".join(third)
@@ -116,13 +116,13 @@ def test_a_follower_of_an_earlier_release_does_not_pretend_to_know() -> None:
     with raftnode_says(FOLLOWER_STATUS):
         lines = raftctl("status", "--database=default").splitlines()
     assert lines[0].startswith("Degraded: ")
-    assert "asked n2, follower in term 7; leader: n1" in lines
-    assert lines[-1].split()[3:] == ["-", "-", "-", "not", "heard"]
+    assert "reported by n2, follower in term 7; leader: n1" in lines
+    assert lines[-1].split()[3:] == ["-", "-", "-", "no", "contact"]
 
 
 def test_no_leader_is_said() -> None:
     with raftnode_says({**LEADER_STATUS, "leader": None, "role": "candidate"}):
-        assert "leader: none at the moment: writes wait" in raftctl("status", "--database=default")
+        assert "leader: none (writes wait" in raftctl("status", "--database=default")
 
 
 def test_node_that_is_not_ready_says_why() -> None:
@@ -231,7 +231,7 @@ def test_a_rejection_is_awaited_while_the_database_is_closed() -> None:
         mock.patch.object(FakeClient, "status", side_effect=statuses),
         mock.patch.multiple(reject, Caller=mock.DEFAULT, note=mock.DEFAULT),
     ):
-        assert "Entry 9 is rejected" in raftctl("reject", "--yes")
+        assert "Entry 9 was rejected" in raftctl("reject", "--yes")
 
 
 def test_the_resync_that_reject_advises_is_of_the_same_database() -> None:
@@ -246,7 +246,7 @@ def test_the_resync_that_reject_advises_is_of_the_same_database() -> None:
 def test_members_says_that_it_shows_one_database(capsys: Any) -> None:
     with raftnode_says(LEADER_STATUS):
         raftctl("members")
-    assert "For all: manage.py raftctl status" in capsys.readouterr().err
+    assert "all of them, run: manage.py raftctl status" in capsys.readouterr().err
 
 
 def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -256,7 +256,7 @@ def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> No
     with pytest.raises(CommandError, match="Nothing was changed") as caught:
         raftctl("verify")
     assert caught.value.returncode == 1
-    with pytest.raises(CommandError, match="may still be done"):
+    with pytest.raises(CommandError, match="may still complete"):
         raftctl("remove", "n3")
 
 

@@ -99,7 +99,7 @@ def test_a_steady_delay_gives_a_steady_state_at_any_load(writes_a_second, delay_
 
 def actions(status, local_problem=""):
     found = available_offers(Overview("default", status, "n1", local_problem))
-    return {f"{action.verb} {action.node}".strip() for action in found} - {"backup"}
+    return {f"{action.subcommand} {action.node}".strip() for action in found} - {"backup"}
 
 
 def test_a_healthy_cluster_offers_no_replacement():

@@ -22,7 +22,7 @@ from raftdjango.ops.health import overview
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.health.site_view import Site, view_of
 from raftdjango.ops.subcommands.members import Transfer
-from raftdjango.ops.subcommands.operation import Outcome
+from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.ops.subcommands.repairs import Resync
 from tests.raftdjango.admin.test_activity import QUIET
 from tests.raftdjango.admin.test_cluster_page import PAGE, OperatorTestCase, member, status, text_of
@@ -167,7 +167,7 @@ def test_the_command_fits_a_screen_unless_all_are_asked_for() -> None:
         assert json.loads(raftctl("status", "--json")) == status(DOWN)
     assert len(text.splitlines()) < 24
     assert text.count("n3 is down") == text.count("http://n3") == 1
-    order = ["Degraded: n2 is not", "n3 is down", "http://n1", "\nshard_31 ", "and 24 more"]
+    order = ["Degraded: n2 is not", "n3 is down", "http://n1", "\nshard_31 ", "\n24 more not shown"]
     assert sorted(order, key=text.index) == order
     assert all(f"\n{alias} " in whole for alias in ALIASES)
 
@@ -180,7 +180,7 @@ def test_a_second_database_without_a_status_is_shown_and_fails_only_those_who_as
                 raftctl("status", option)
             assert caught.value.returncode == 2
     assert re.fullmatch(r"Down: .* gives no status.* In database other\.", first)
-    assert sum(line.endswith("in step") for line in lines) == 3
+    assert sum(line.endswith("in sync") for line in lines) == 3
 
 
 def test_a_raftnode_gets_more_time_for_many_databases() -> None:
@@ -193,7 +193,7 @@ def test_a_machine_leads_all_databases_only_if_that_is_asked_for() -> None:
     with raftnode_says(status()), raftnode_says(status(), "other"), refuse as plan:
         with pytest.raises(CommandError, match="No"):
             raftctl("transfer", "n2", "--all")
-        with pytest.raises(CommandError, match="--all is for all"):
+        with pytest.raises(CommandError, match="--all cannot be combined"):
             raftctl("transfer", "n2", "--all", "--database=other")
     assert [call.args[0] for call in plan.call_args_list] == ["default", "other"]
 
@@ -271,7 +271,7 @@ class PageTests(OperatorTestCase):
     def test_a_card_acts_on_all_databases_and_an_alarm_or_a_page_on_its_own(self) -> None:
         done: list[str] = []
         run = mock.patch.object(
-            Resync, "run_in_admin", lambda it: done.append(it.alias) or Outcome("It copies.")
+            Resync, "run_in_admin", lambda it: done.append(it.alias) or AdminResult("It copies.")
         )
         self.enterContext(run)
         statuses = site(files=status(DIFFERS), shard_1=status(DIFFERS))
@@ -303,7 +303,7 @@ class PageTests(OperatorTestCase):
         statuses = site(default=awaited)
         for page in ("", "&database=default"):
             form = self.get(statuses, f"?verb=remove&node=n2{page}")
-            assert "n2 is removed from all databases" in form
+            assert "n2 will be removed from all databases" in form
             assert "This cannot be undone." in form
 
     def test_a_page_of_one_database_replaces_no_machine_that_another_still_needs(self) -> None:
@@ -318,10 +318,10 @@ class PageTests(OperatorTestCase):
             fields = {"verb": verb, "node": "n2", "sure": "yes", "alias": "files"}
             with site_is(site()):
                 answer = self.client.post(PAGE, fields, follow=True)
-            self.assertContains(answer, f"is a replica, and raftctl {verb} needs a member")
+            self.assertContains(answer, f"is a replica, but raftctl {verb} must be run on a member")
 
     def test_a_refusal_halfway_says_what_was_done(self) -> None:
-        results = [Outcome("It copies."), OperationAborted("Not now.")]
+        results = [AdminResult("It copies."), OperationAborted("Not now.")]
         with mock.patch.object(Resync, "run_in_admin", side_effect=results):
             answer = self.click(site(), self.get(site()), "resync")
         self.assertContains(

@@ -33,13 +33,13 @@ def test_a_file_is_told_by_its_name_and_clearing_is_no_deletion(shop: Shop) -> N
     shop.flush()
 
     assert lines()[:-2] == [
-        "index time machine what inserted updated deleted",
+        "index time machine object inserted updated deleted",
         *["file a\\x1b (bucket private) 1", "file cv.pdf 1"],
         *[f"file {n:02} 1" for n in range(10)],
         *["more files 2", "file cv.pdf 1"],
-        "2 did only raftdjango's bookkeeping, for uploads, tasks or locks.",
-        f"The most rows were deleted or overwritten at index {deletion}.",
-        "To bring back the deleted rows, and keep all later writes:",
+        "Transactions that only updated raftdjango's internal records of uploads, tasks or locks: 2.",
+        f"The change at index {deletion} deleted or overwrote the most rows.",
+        "To restore the deleted rows and keep all later writes, run:",
         f"manage.py raftctl restore --as-of {deletion - 1} --missing-rows raft_file",
     ]
     found = history()
@@ -67,6 +67,6 @@ def test_sent_tasks_and_released_locks_are_not_to_be_brought_back(shop: Shop) ->
 
     assert lines("--limit", "2")[1:] == [
         *["shard key acme in shard_1 1", "task shop.mail 2"],
-        "3 did only raftdjango's bookkeeping, for uploads, tasks or locks.",
+        "Transactions that only updated raftdjango's internal records of uploads, tasks or locks: 3.",
     ]
     assert lines("--table", "raft_outbox")[1:3] == ["raft_outbox 2", "raft_outbox 2"]

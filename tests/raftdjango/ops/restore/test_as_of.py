@@ -89,11 +89,12 @@ def test_history_finds_the_deletion_among_other_writes_and_says_how_to_go_back(s
         "   12  14:03:00.250  n2       shop_line                          200",
         "                              shop_order                       3,660",
         "",
-        "6 smaller ones are left out. To see them, narrow the time, name a --table, or raise --limit.",
-        "The most rows were deleted or overwritten at index 12.",
-        "To bring back the deleted rows, and keep all later writes:",
+        "Smaller transactions not shown: 6. To see them, choose a shorter period, filter with "
+        "--table, or increase --limit.",
+        "The change at index 12 deleted or overwrote the most rows.",
+        "To restore the deleted rows and keep all later writes, run:",
         "    manage.py raftctl restore --as-of 11 --missing-rows shop_order",
-        "To put the whole database back to just before it:",
+        "To restore the whole database to its state just before that change, run:",
         "    manage.py raftctl restore --as-of 11",
     ]
     assert list(counts(history("--table", "shop_line", "--since", str(bad)))) == [bad]
@@ -168,12 +169,12 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
     backup = ["backup", target, "--archive", moved, "--as-of"]
 
     assert raftctl(*backup, "2025-06-02 14:02:59").splitlines()[0] == (
-        '"2025-06-02 14:02:59" is 2025-06-02 14:02:59+02:00. The last entry up to then is log '
-        f"index {before}, of 2025-06-02 14:02:58.500+02:00."
+        '"2025-06-02 14:02:59" is 2025-06-02 14:02:59+02:00. The last entry up to that time is log '
+        f"index {before}, written at 2025-06-02 14:02:58.500+02:00."
     )
     assert contents_of(target) == shop.states[before]
     for text in ("now", "latest", last):
-        assert "The archive ends there." in raftctl(*backup, text)
+        assert "This is the last entry in the archive." in raftctl(*backup, text)
         assert contents_of(target) == shop.states[last]
     assert json.loads(raftctl(*backup, before, "--json"))["as_of"]["index"] == before
     for text, why in [
@@ -225,7 +226,9 @@ def test_a_damaged_piece_is_named_with_the_last_moment_before_it(
     assert list(counts(found)) == [3, sound, later, later + 1]
     assert piece.name in found["problems"][0]
     backup = ["backup", tmp_path / "then", "--as-of"]
-    assert "is corrupt: its checksum does not match. Other pieces" in raftctl(*backup, "latest")
+    assert "is corrupt: its checksum does not match. Other archive files" in raftctl(
+        *backup, "latest"
+    )
     shop.timeline.refresh()
     damage(shop, shop.timeline.bases[1])
     with pytest.raises(CommandError, match=f"(?s){piece.name} is corrupt.*is entry {sound} "):
@@ -240,7 +243,7 @@ def test_an_archive_that_lags_is_not_taken_for_a_quiet_site(shop: Shop, tmp_path
     backup = ["backup", tmp_path / "then", "--as-of"]
     with pytest.raises(CommandError, match=f"ends with entry {archived} .* has later entries"):
         raftctl(*backup, "2025-06-02 12:00")
-    assert f"as of index {archived}," in raftctl(*backup, "latest")
+    assert f"as of index {archived} (" in raftctl(*backup, "latest")
     assert "later entries that are not in the archive" in history()["notes"][0]
 
     (tmp_path / "raft" / "default").mkdir(parents=True)
@@ -274,7 +277,7 @@ def test_a_cluster_that_was_never_archived_is_not_taken_for_the_one_before_it(
     backup = ["backup", tmp_path / "then", "--as-of", "10 minutes ago"]
     with pytest.raises(CommandError, match=f"no data from this .*--timeline {shop.timeline.name}"):
         raftctl(*backup)
-    assert f"as of index {last}," in raftctl(*backup, "--timeline", shop.timeline.name)
+    assert f"as of index {last} (" in raftctl(*backup, "--timeline", shop.timeline.name)
 
 
 def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Path) -> None:
@@ -286,8 +289,8 @@ def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Pat
     old = shop.timeline.name
 
     told = raftctl("backup", tmp_path / "b", "--as-of", index)
-    assert f"This is {new.timeline.name} (" in told
-    assert f"With --timeline you can choose {old} (" in told
+    assert f"The selected timeline is {new.timeline.name} (" in told
+    assert f"Use --timeline to select another: {old} (" in told
     assert "This cluster's timeline begins" in history()["notes"][1]
     assert f"add: --timeline {old}" in history()["notes"][0]
     assert f"restore --timeline {old} --as-of {index - 1}" in raftctl("history", "2025-06-02 9:00")

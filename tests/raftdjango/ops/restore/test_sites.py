@@ -136,7 +136,7 @@ def test_the_other_sites_are_listed_once(site, tmp_path):
     site("a", "09:00").use("09:10")
     site("b", "10:00").use("10:10")
     told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "latest")
-    assert told.count("With --timeline") == 1
+    assert told.count("Use --timeline to select") == 1
 
 
 def test_timelines_without_marks_are_matched_by_time_where_that_is_certain(site, saved):
@@ -245,7 +245,7 @@ def test_a_restore_says_that_it_leaves_the_files_of_its_rows(
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "tests.raftdjango.ops.store"]
     table = "store_scan" if has_files else "note"
     file = stock_database(tmp_path / "backup", f"CREATE TABLE {table} (id integer PRIMARY KEY)")
-    said = restore_one(alias, stock_database(tmp_path / "live"), file=str(file)).dialog.said
+    said = restore_one(alias, stock_database(tmp_path / "live"), file=str(file)).dialog.messages
     assert ("restore --all" in said[-1]) == (has_files and alias == "default")
 
 
@@ -268,7 +268,7 @@ def test_a_time_needs_no_quotes(site, tmp_path):
 def test_the_end_of_a_time_is_not_taken_for_the_backups_name(site, tmp_path, monkeypatch, time):
     site("a", "00:00").use("09:10").use("09:20")
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(CommandError, match="Name the backup's file"):
+    with pytest.raises(CommandError, match="Specify where to write the backup"):
         raftctl("backup", "--as-of", *time.split())
     assert backups.Backup("default", Dialog(), as_of=["0:00", "2025-06-02"]).options.file
 
@@ -284,7 +284,9 @@ def test_a_verb_for_one_database_names_the_command_for_all(site, tmp_path, verb)
     site("a", "09:00").use("09:10")
     arguments = [verb, *[tmp_path / "one", "--as-of", "2025-06-02 09:15"] * (verb == "backup")]
     assert warned(*arguments, "--database", "other") == warned(*arguments, "-v0") == ""
-    command = re.fullmatch(r".* default alone, .* manage.py raftctl (.*)\n", warned(*arguments))[1]
-    words = shlex.split(command.replace("FOLDER", str(tmp_path / "all")))
+    command = re.fullmatch(
+        r".* only to database default, .* manage.py raftctl (.*)\n", warned(*arguments)
+    )[1]
+    words = shlex.split(command.replace("DIRECTORY", str(tmp_path / "all")))
     assert tuple(json.loads(raftctl(*words, "--json"))) == ALIASES
     assert warned(*words) == ""

@@ -36,8 +36,8 @@ from raftdjango.admin.log import log_action
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.consistency.cluster_page import URL_NAME
 from raftdjango.models import Cluster
-from raftdjango.ops.health.overview import get_overview, side_by_side
-from raftdjango.ops.health.site_view import view_of
+from raftdjango.ops.health.overview import get_overview, run_concurrently
+from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.subcommands import OPERATIONS
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
 
     def _render_confirmation(self, request: HttpRequest, form: _ActionForm) -> HttpResponse:
         """Render the confirmation page, or redirect back if the action is unavailable."""
-        site = view_of(side_by_side((get_overview, alias) for alias in form.aliases))
+        site = build_site_view(run_concurrently((get_overview, alias) for alias in form.aliases))
         for action in site_actions(site):
             offer = action.offer
             if offer.subcommand != form.subcommand or offer.node not in {form.node, ""}:

@@ -11,8 +11,8 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.node.problems import Severity
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.overview import patience_s
-from raftdjango.ops.health.site_view import scope_of
+from raftdjango.ops.health.overview import status_timeout_s
+from raftdjango.ops.health.site_view import describe_scope
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, check_node_can_run
 from raftdjango.ops.subcommands.members import MemberChange, Transfer
@@ -116,16 +116,16 @@ def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple
     for alias in aliases:
         try:
             check_node_can_run(operation_class)
-            operation = operation_class(alias, Dialog(), timeout=patience_s(), **options)
+            operation = operation_class(alias, Dialog(), timeout=status_timeout_s(), **options)
             outcomes.append(operation.run_in_admin())
         except (OperationAborted, Unreachable, ReplicationError) as error:
             sentences = [str(error)]
             if len(aliases) > 1:
-                sentences.append(scope_of([alias]))
+                sentences.append(describe_scope([alias]))
             if outcomes:
                 completed = join_names(aliases[: len(outcomes)])
                 sentences.append(gettext("The action was completed only for %s.") % completed)
             return AdminResult(" ".join(sentences)), True
     if len(aliases) > 1:
-        return AdminResult(f"{outcomes[0].text} {scope_of(aliases)}"), False
+        return AdminResult(f"{outcomes[0].text} {describe_scope(aliases)}"), False
     return outcomes[0], False

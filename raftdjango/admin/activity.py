@@ -10,7 +10,7 @@ from raftdjango.ops.health.lock_advice import advise
 
 if TYPE_CHECKING:
     from raftdjango.node.status.activity.meter import Tally
-    from raftdjango.ops.health.activity import Activity, Locking
+    from raftdjango.ops.health.activity import Activity, LockingTransaction
 
 WAITERS_MAX = 8
 OTHER_CALLERS_MAX = 5
@@ -44,7 +44,7 @@ def context_from_activity(activity: Activity) -> dict[str, Any]:
     }
 
 
-def _transaction_context(transaction: Locking) -> dict[str, Any]:
+def _transaction_context(transaction: LockingTransaction) -> dict[str, Any]:
     return transaction._asdict() | {"time": format_duration(transaction.seconds)}
 
 

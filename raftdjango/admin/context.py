@@ -21,9 +21,9 @@ from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.audit_trail import read_audit_trail
-from raftdjango.ops.health.overview import get_overview, side_by_side
+from raftdjango.ops.health.overview import get_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
-from raftdjango.ops.health.site_view import view_of
+from raftdjango.ops.health.site_view import build_site_view
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -63,8 +63,8 @@ def page_context(aliases: Sequence[str], subcommands: Collection[str]) -> dict[s
     queries: list[Query] = [(get_overview, alias) for alias in aliases]
     if len(aliases) == 1:
         queries.append((_render_activity, aliases[0]))
-    results = side_by_side(queries)
-    site = view_of(results[: len(aliases)])
+    results = run_concurrently(queries)
+    site = build_site_view(results[: len(aliases)])
     actions = [action for action in site_actions(site) if action.offer.subcommand in subcommands]
     now = datetime.now(UTC)
     members = [_member_context(machine, actions, now) for machine in site.machines]
@@ -179,7 +179,7 @@ def _member_context(machine: Machine, actions: Sequence[Action], now: datetime) 
 
 def _replicas_context(site: Site) -> dict[str, Any] | None:
     """Return the replica tree as nested lists, or None if the site has no replicas."""
-    overview = site.with_replicas
+    overview = site.replica_tree_database
     if overview is None:
         return None
     replicas = overview.status["replicas"]

@@ -436,7 +436,7 @@ QUEUES: dict[Metric, Callable[[Queue], float]] = {
         "queue_age_seconds", _no_samples, "Time since the oldest waiting task in the queue was due."
     ): attrgetter("age_s"),
     Metric("queue_aside", _no_samples, "Number of dead-lettered tasks from the queue."): attrgetter(
-        "aside"
+        "dead_lettered"
     ),
 }
 

@@ -23,7 +23,7 @@ from django.utils.translation import ngettext
 from raftdjango.celery.broker import broker_alias, cancelling, queues
 from raftdjango.celery.models import Message, QueuedTask
 from raftdjango.models import LockPlace
-from raftdjango.ops.health.queues import Queue, count_tasks, format_age, queued_tasks, total
+from raftdjango.ops.health.queues import Queue, count_tasks, format_age, queued_tasks, sum_counts
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet
@@ -221,7 +221,9 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
 def _summarize() -> list[SummaryRow]:
     rows = []
     for queue, tasks in count_tasks(queued_tasks(_queues_alias())).items():
-        rows.append(SummaryRow(total(queue, tasks), urlencode({"queue": queue}), is_queue=True))
+        rows.append(
+            SummaryRow(sum_counts(queue, tasks), urlencode({"queue": queue}), is_queue=True)
+        )
         for task in tasks:
             query = urlencode({"queue": queue, "task": task.name})
             rows.append(SummaryRow(task, query, is_queue=False))

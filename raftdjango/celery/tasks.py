@@ -12,7 +12,7 @@ from raftdjango.conf import database_path, get_settings, group_of, replicated_al
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups import backup
-from raftdjango.ops.health.audit_trail import note_backup
+from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.restore import rehearsal
 from raftdjango.ops.restore.nightly_files import nightly_files
@@ -41,7 +41,7 @@ def back_up(folder: str, keep: int = 14) -> list[str]:
         index = backup.back_up(database_path(alias), target, no_progress)
         with begin_restore(alias, timeout_s=TIMEOUT_S) as restore:
             restore.prepare(target, no_progress)
-        note_backup(alias, index, str(target), asked_by="the nightly maintenance")
+        record_backup(alias, index, str(target), asked_by="the nightly maintenance")
         written.append(str(target))
         # Old backups are deleted only after a new one is known to be restorable.
         for old_backup in nightly_files(Path(folder), name)[:-keep]:
@@ -72,11 +72,11 @@ def verify() -> dict[str, int]:
     problems = []
     for alias in replicated_aliases():
         indexes[alias], comparisons = compare_members(alias, timeout_s=TIMEOUT_S)
-        for node, differing_tables, error in comparisons:
-            if differing_tables:
+        for node, diverged_tables, error in comparisons:
+            if diverged_tables:
                 problems.append(
                     f"The database {alias!r} has diverged on node {node} in these tables: "
-                    f"{', '.join(differing_tables)}."
+                    f"{', '.join(diverged_tables)}."
                 )
             elif error:
                 # The text may come from the OS or a 0.4 node, so it may not end with a period.

@@ -1,7 +1,7 @@
 """The operations behind `raftctl`, the admin page and the maintenance tasks.
 
-`verbs/` declares each subcommand once, parses its options and prints its result. The other modules
-do the work, and are grouped by subject:
+`subcommands/` declares each subcommand, parses its options and prints its result. The other modules
+implement the operations and are grouped by subject:
 
     adoption/        adopt
     backups/         backup, and the replay of the archive
@@ -12,11 +12,11 @@ do the work, and are grouped by subject:
     repair/          verify, resync, reject, vacuum and recover
     restore/         restore, and the choice of a timeline for --as-of
     systemd/         systemd
-    text/            times and values as operators type and read them
+    text/            parsing and formatting of times and values
     certificates.py  raftcerts
     clone.py         clone
     media.py         raftfiles
 
-These modules run in the command's own process, beside this machine's raftnode. They print nothing,
-and raise `OperationAborted` with a message for the operator.
+These modules run in the command's own process, not in the raftnode. They print nothing, and report
+failures by raising `OperationAborted` with a message for the operator.
 """

@@ -1,9 +1,10 @@
-"""`manage.py raftcerts`: makes a certificate authority, and certificates for the nodes.
+"""`manage.py raftcerts`: create a certificate authority (CA) and certificates for the nodes.
 
-A folder holds `ca.crt` and `ca.key`, and `<node id>.crt` and `<node id>.key` for each node. A key
-that exists is used, never replaced. So a renewal changes one file only, and cannot be half done.
+The output directory contains `ca.crt` and `ca.key`, plus `<node id>.crt` and `<node id>.key` for
+each node. Existing keys are reused and never replaced. Renewing a certificate therefore changes
+only one file, so a node never sees a key and a certificate that don't match.
 
-This module needs the package `cryptography`, which is optional.
+This module requires the optional `cryptography` package.
 """
 
 from __future__ import annotations
@@ -29,87 +30,95 @@ if TYPE_CHECKING:
 
     PrivateKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
-AUTHORITY = "ca"
-AUTHORITY_DAYS = 20 * 365
-BACKDATED = timedelta(days=1)
-"""A certificate is valid from this long ago, because another machine's clock may be behind."""
+CA_NAME = "ca"
+CA_VALIDITY_DAYS = 20 * 365
+CLOCK_SKEW_ALLOWANCE = timedelta(days=1)
+"""Certificates are backdated by this amount in case another machine's clock is behind."""
 
 
-class Written(NamedTuple):
-    """A file that was written, and a description of it."""
+class WrittenFile(NamedTuple):
+    """A file that was written, with a description for the command's output."""
 
     path: Path
-    what: str
+    description: str
 
 
 class Authority(NamedTuple):
-    """The certificate that all nodes trust, and the key that signs theirs."""
+    """The CA certificate that all nodes trust, and the key that signs the node certificates."""
 
     certificate: x509.Certificate
     key: PrivateKey
 
 
-def make_certificates(directory: Path, hosts: Mapping[str, str], days: int) -> Iterator[Written]:
-    """Write a certificate for each node's host, and first the authority and keys that are missing.
+def make_certificates(
+    directory: Path, hosts: Mapping[str, str], days: int
+) -> Iterator[WrittenFile]:
+    """Write a certificate for each node, first creating the CA and any keys that are missing.
 
-    Raise `OperationAborted` or `OSError`.
+    `hosts` maps node ids to host names or IP addresses. Raise `OperationAborted` or `OSError` on
+    failure.
     """
-    if AUTHORITY in map(str.lower, hosts):
+    if CA_NAME in map(str.lower, hosts):
         raise OperationAborted(
-            f"The files of a node {AUTHORITY!r} would be those of the authority."
+            f"A node cannot be named {CA_NAME!r}, because its files would overwrite the files of "
+            "the certificate authority."
         )
     authority = _read_authority(directory)
     for name in hosts:
-        _check_is_ours(directory / f"{name}.crt", authority)
+        _check_issuer(directory / f"{name}.crt", authority)
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for name in (AUTHORITY, *hosts):
-        if not (path := directory / f"{name}.key").exists():
-            _write_new_key(path)
-            yield Written(path, "a new private key")
+    for name in (CA_NAME, *hosts):
+        key_path = directory / f"{name}.key"
+        if not key_path.exists():
+            _write_new_key(key_path)
+            yield WrittenFile(key_path, "new private key")
     if authority is None:
-        authority = _new_authority(_read_key(directory / f"{AUTHORITY}.key"))
+        authority = _create_authority(_read_key(directory / f"{CA_NAME}.key"))
         yield _write_certificate(
-            directory / f"{AUTHORITY}.crt", authority.certificate, "the authority"
+            directory / f"{CA_NAME}.crt", authority.certificate, "CA certificate"
         )
     for name, host in hosts.items():
-        certificate = _issue(authority, name, host, _read_key(directory / f"{name}.key"), days)
-        yield _write_certificate(directory / f"{name}.crt", certificate, f"for {host}")
+        key = _read_key(directory / f"{name}.key")
+        certificate = _issue_certificate(authority, name, host, key, days)
+        yield _write_certificate(directory / f"{name}.crt", certificate, f"certificate for {host}")
 
 
-# -- certificates ----------------------------------------------------------------------------------
+# -- Certificates ----------------------------------------------------------------------------------
 
 
-def _new_authority(key: PrivateKey) -> Authority:
-    # The name is unique, so that `CA_FILE` can hold an old and a new authority side by side.
-    name = _name(f"raftdjango authority {secrets.token_hex(4)}")
-    until = datetime.now(UTC) + timedelta(days=AUTHORITY_DAYS)
-    builder = _builder(name, key, until, is_authority=True).issuer_name(name)
+def _create_authority(key: PrivateKey) -> Authority:
+    # Use a unique name so that `CA_FILE` can contain both an old and a new CA certificate.
+    name = _x509_name(f"raftdjango authority {secrets.token_hex(4)}")
+    expires_at = datetime.now(UTC) + timedelta(days=CA_VALIDITY_DAYS)
+    builder = _certificate_builder(name, key, expires_at, is_authority=True).issuer_name(name)
     return Authority(builder.sign(key, hashes.SHA256()), key)
 
 
-def _issue(
+def _issue_certificate(
     authority: Authority, name: str, host: str, key: PrivateKey, days: int
 ) -> x509.Certificate:
-    until = min(datetime.now(UTC) + timedelta(days=days), authority.certificate.not_valid_after_utc)
+    expires_at = min(
+        datetime.now(UTC) + timedelta(days=days), authority.certificate.not_valid_after_utc
+    )
     try:
         address: x509.GeneralName = x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         address = x509.DNSName(host.encode("idna").decode())
-    signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
+    issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
     return (
-        _builder(_name(name), key, until, is_authority=False)
+        _certificate_builder(_x509_name(name), key, expires_at, is_authority=False)
         .issuer_name(authority.certificate.subject)
-        .add_extension(signer, critical=False)
+        .add_extension(issuer_key_id, critical=False)
         .add_extension(x509.SubjectAlternativeName([address]), critical=False)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .sign(authority.key, hashes.SHA256())
     )
 
 
-def _builder(
-    subject: x509.Name, key: PrivateKey, until: datetime, *, is_authority: bool
+def _certificate_builder(
+    subject: x509.Name, key: PrivateKey, expires_at: datetime, *, is_authority: bool
 ) -> x509.CertificateBuilder:
-    """Begin a certificate with the extensions that Python demands from version 3.13 on."""
+    """Return a certificate builder with the extensions that Python 3.13 and later require."""
     usage = x509.KeyUsage(
         digital_signature=not is_authority,
         content_commitment=False,
@@ -127,59 +136,69 @@ def _builder(
         .subject_name(subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - BACKDATED)
-        .not_valid_after(until)
+        .not_valid_before(datetime.now(UTC) - CLOCK_SKEW_ALLOWANCE)
+        .not_valid_after(expires_at)
         .add_extension(constraints, critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
 
-def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
+def _x509_name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-# -- files -----------------------------------------------------------------------------------------
+# -- Files -----------------------------------------------------------------------------------------
 
 
 def _read_authority(directory: Path) -> Authority | None:
-    path, key_path = directory / f"{AUTHORITY}.crt", directory / f"{AUTHORITY}.key"
+    path = directory / f"{CA_NAME}.crt"
+    key_path = directory / f"{CA_NAME}.key"
     if not path.exists():
         return None
     if not key_path.exists():
         raise OperationAborted(
-            f"{path} is there, but not its key, {key_path.name}. Run this command where the "
-            "authority was made, or name an empty folder to make a new one."
+            f"The CA certificate {path} exists, but its key {key_path.name} is missing. Run this "
+            "command on the machine where the CA was created, or specify an empty directory to "
+            "create a new CA."
         )
     authority = Authority(_read_certificate(path), _read_key(key_path))
     if authority.certificate.public_key() != authority.key.public_key():
-        raise OperationAborted(f"{key_path} is not the key of {path}. Put the right one there.")
+        raise OperationAborted(
+            f"The key {key_path} does not match the certificate {path}. Replace it with the "
+            "correct key."
+        )
     if authority.certificate.not_valid_after_utc < datetime.now(UTC):
-        raise OperationAborted(f"{path} has expired. Name an empty folder to make a new authority.")
+        raise OperationAborted(
+            f"The CA certificate {path} has expired. Specify an empty directory to create a new CA."
+        )
     return authority
 
 
-def _check_is_ours(path: Path, authority: Authority | None) -> None:
-    """Refuse to replace a certificate that another authority has signed."""
+def _check_issuer(path: Path, authority: Authority | None) -> None:
+    """Raise `OperationAborted` if `path` contains a certificate that a different CA has signed."""
     if not path.exists():
         return
-    refusal = OperationAborted(
-        f"{path} was not signed by this folder's {AUTHORITY}.crt, so it is not replaced. Move it "
-        "away, or name another folder."
+    wrong_issuer = OperationAborted(
+        f"The certificate {path} cannot be replaced, because it was not signed by the "
+        f"{CA_NAME}.crt in this directory. Move the certificate elsewhere, or specify a different "
+        "directory."
     )
     if authority is None:
-        raise refusal
+        raise wrong_issuer
     try:
         _read_certificate(path).verify_directly_issued_by(authority.certificate)
     except (ValueError, TypeError, InvalidSignature):
-        raise refusal from None
+        raise wrong_issuer from None
 
 
 def _read_certificate(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except ValueError:
-        raise OperationAborted(f"{path} is no certificate as PEM. Move it away.") from None
+        raise OperationAborted(
+            f"{path} is not a certificate in PEM format. Move the file out of this directory."
+        ) from None
 
 
 def _read_key(path: Path) -> PrivateKey:
@@ -189,20 +208,22 @@ def _read_key(path: Path) -> PrivateKey:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise OperationAborted(
-            f"{path} is no EC or RSA key as PEM without a password. Move it away."
+            f"{path} is not an unencrypted EC or RSA key in PEM format. Move the file out of this "
+            "directory."
         )
     return key
 
 
 def _write_new_key(path: Path) -> None:
-    text = ec.generate_private_key(ec.SECP256R1()).private_bytes(
+    pem = ec.generate_private_key(ec.SECP256R1()).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(text)
+        file.write(pem)
 
 
-def _write_certificate(path: Path, certificate: x509.Certificate, what: str) -> Written:
-    """Replace the file in one step, because a running node may read it at any moment."""
+def _write_certificate(path: Path, certificate: x509.Certificate, description: str) -> WrittenFile:
+    """Write a certificate atomically, because a running node may read the file at any time."""
     write_atomically(path, certificate.public_bytes(serialization.Encoding.PEM), sync=False)
-    return Written(path, f"{what}, valid until {certificate.not_valid_after_utc:%Y-%m-%d}")
+    expires_at = certificate.not_valid_after_utc
+    return WrittenFile(path, f"{description}, valid until {expires_at:%Y-%m-%d}")

@@ -1,11 +1,13 @@
-"""`raftctl clone`: makes this machine one of a new site, which has only the rows of another.
+"""`raftctl clone`: make this machine part of a new site that shares only another site's rows.
 
-Copies of several disks are of different moments, so one machine, the first, gives the data of all
-databases. It becomes a cluster of one, as by `adopt`. The others become empty, and join it.
+The disks of different machines are cloned at different times, so their data may not agree. A single
+machine, called the first machine, therefore provides the data for all databases. It becomes a
+single-node cluster, as it would after `adopt`. The other machines are emptied and then join it.
 
-Nothing is changed until all new databases are made. Then the folders of all groups are replaced,
-and only then the databases. A raftnode refuses a database that does not fit its folder, so no old
-group ever runs beside a new one. Whatever is replaced is kept, and a later run finds it.
+Nothing is changed until all new databases have been built. The directories of all groups are then
+replaced before any database is. A raftnode refuses to start if a database does not match its group
+directory, so an interrupted clone can never run an old group alongside a new group. All replaced
+files are kept, and running the command again finds them.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.remote import Caller
+from raftdjango.node.problems import sentence
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.adoption.in_place import make_cluster_database
 from raftdjango.ops.errors import OperationAborted
@@ -62,80 +65,112 @@ if TYPE_CHECKING:
 
     from raftdjango.fileio.progress import Progress
 
-KEPT = "before-clone"
-INTERRUPTED = "raftctl clone was interrupted on this machine, or restore --all was. Run it again."
-UNDER_WAY = (LockPlace._meta.db_table, *TASK_TABLES)
-"""The tables of locks that the other site's processes hold, and of tasks that it sends itself."""
+QUARANTINE_LABEL = "before-clone"
+INTERRUPTED_MESSAGE = (
+    "The command raftctl clone or raftctl restore --all was interrupted on this machine. Run it "
+    "again."
+)
+PENDING_WORK_TABLES = (LockPlace._meta.db_table, *TASK_TABLES)
+"""Tables that a clone must empty, because their locks and tasks belong to the original site."""
 
 
-def find_copy(alias: str) -> Path | None:
-    """Return this machine's file with a cluster's data, which an earlier run may have set aside."""
-    database = database_path(alias).resolve()
-    kept = database.parent.glob(f"{glob.escape(database.name)}.{KEPT}-*-[12]")
-    files = [database, *sorted(kept, reverse=True)]
-    return next((each for each in files if read_stored_state(each)[0].cluster_id), None)
+def find_cloned_database(alias: str) -> Path | None:
+    """Return the path of the local database that contains a cluster's data, or None.
 
-
-def check_has_data(copies: Mapping[str, Path | None]) -> None:
-    """Refuse unless the first machine has each database, but for those that are new."""
-    settings = get_settings()
-    for alias, copy in copies.items():
-        has_had = recorded_database(settings.group_dir(group_of(alias)))
-        if copy is None and (has_had or not any(copies.values())):
-            raise OperationAborted(
-                f"Nothing was changed. The new site gets its data from {settings.node_id}, but "
-                f"{database_path(alias)} is missing, damaged or no database of a cluster. Name a "
-                "backup, or a moment with --as-of. Or, if another machine has a copy of a disk, "
-                "run on each machine, with that one's id: manage.py raftctl clone --first ID"
-            )
-
-
-def check_is_apart(copies: Mapping[str, Path | None], *, is_first: bool) -> list[str]:
-    """Refuse while `NODES` leads to another site, and return the addresses of the copies' site.
-
-    One of the two would take the other out of service.
+    The search includes files that an earlier run of the command moved to quarantine.
     """
-    settings, old_ids, old_urls = get_settings(), set(), set()
-    listed = {url.rstrip("/") for url in settings.nodes.values()}
-    alone = {settings.nodes.get(settings.node_id, "").rstrip("/")}
-    for copy in filter(None, copies.values()):
-        state, members = read_stored_state(copy)
-        old_ids.add(state.cluster_id)
-        known = {row.url for row in members if row.url}
-        old_urls |= known
-        # Raftnodes that were started before the data came have formed a cluster without tables.
-        if known & listed and known != alone and state.schema_version:
+    database = database_path(alias).resolve()
+    quarantined = database.parent.glob(f"{glob.escape(database.name)}.{QUARANTINE_LABEL}-*-[12]")
+    for path in [database, *sorted(quarantined, reverse=True)]:
+        state, _ = read_stored_state(path)
+        if state.cluster_id:
+            return path
+    return None
+
+
+def check_has_data(cloned_databases: Mapping[str, Path | None]) -> None:
+    """Raise `OperationAborted` if a database is missing on the first machine.
+
+    A database that the machine never had may be missing, provided that another database exists.
+    """
+    settings = get_settings()
+    for alias, path in cloned_databases.items():
+        existed_before = recorded_database(settings.group_dir(group_of(alias)))
+        if path is None and (existed_before or not any(cloned_databases.values())):
             raise OperationAborted(
-                f"Nothing was changed, since RAFTDJANGO['NODES'] has addresses of the cluster of "
-                f"{copy}: {', '.join(sorted(known & listed))}. A new site needs addresses of its "
-                "own: correct NODES, and run the command again. To replace the data of this "
-                "cluster instead, start its raftnodes, and use: manage.py raftctl restore"
+                f"Nothing was changed. The new site takes its data from {settings.node_id}, but "
+                f"{database_path(alias)} is missing, is corrupt or does not belong to a cluster. "
+                "Specify a backup, or a restore point with --as-of. Alternatively, if another "
+                "machine has a cloned disk, run this command on every machine with that machine's "
+                "id: manage.py raftctl clone --first ID"
             )
-    # Without `NODES` the node takes a free port, and the usual one may be another project's.
-    for name, url in settings.nodes.items() if listed != {DEFAULT_URL} else ():
-        # The first machine may have begun the new site already.
-        if (found := _cluster_at(name, url)) and (is_first or found in old_ids):
+
+
+def check_site_is_separate(
+    cloned_databases: Mapping[str, Path | None], *, is_first: bool
+) -> list[str]:
+    """Check that `NODES` does not point to another site, and return the original site's addresses.
+
+    Raise `OperationAborted` if it does, because one site would take the other out of service.
+    """
+    settings = get_settings()
+    configured_urls = {url.rstrip("/") for url in settings.nodes.values()}
+    own_url = settings.nodes.get(settings.node_id, "").rstrip("/")
+    old_cluster_ids = set()
+    old_urls: set[str] = set()
+    for path in filter(None, cloned_databases.values()):
+        state, members = read_stored_state(path)
+        old_cluster_ids.add(state.cluster_id)
+        member_urls = {row.url for row in members if row.url}
+        old_urls |= member_urls
+        shared_urls = member_urls & configured_urls
+        # Ignore a cluster without tables. The new site's raftnodes form such a cluster if they are
+        # started before the data is copied.
+        if shared_urls and member_urls != {own_url} and state.schema_version:
             raise OperationAborted(
-                f"Nothing was changed, since {name} runs at {url} as a member of the cluster "
-                f"{found.hex()[:8]}. If that is another site, correct RAFTDJANGO['NODES']. If that "
-                "machine is to be one of the new site, stop its raftnode, and run the command on "
-                "both."
+                "Nothing was changed, because RAFTDJANGO['NODES'] contains addresses of the "
+                f"cluster that {path} belongs to: {', '.join(sorted(shared_urls))}. A new site "
+                "needs its own addresses, so correct NODES and run the command again. To replace "
+                "the data of the existing cluster instead, start its raftnodes and run: "
+                "manage.py raftctl restore"
             )
+    # If `NODES` is not set, the node picks a free port, and another project may use the default.
+    if configured_urls != {DEFAULT_URL}:
+        _check_running_nodes(old_cluster_ids, is_first=is_first)
     return sorted(old_urls)
 
 
-def _cluster_at(name: str, url: str) -> bytes:
-    """Return the id of the cluster that a machine of `NODES` serves, or b""."""
-    settings, group = get_settings(), group_of(replicated_aliases()[0])
+def _check_running_nodes(old_cluster_ids: set[bytes | None], *, is_first: bool) -> None:
+    """Raise `OperationAborted` if a machine in `NODES` is running as a member of another site."""
+    for name, url in get_settings().nodes.items():
+        cluster_id = _probe_cluster_id(name, url)
+        # The first machine may already be running the new site, so the other machines reject only
+        # the original site's cluster ids.
+        if cluster_id and (is_first or cluster_id in old_cluster_ids):
+            raise OperationAborted(
+                f"Nothing was changed, because {name} is running at {url} as a member of cluster "
+                f"{cluster_id.hex()[:8]}. If that machine belongs to another site, correct "
+                "RAFTDJANGO['NODES']. If it should be part of the new site, stop its raftnode and "
+                "run this command on both machines."
+            )
+
+
+def _probe_cluster_id(name: str, url: str) -> bytes | None:
+    """Return the cluster id that a machine in `NODES` reports, or None if the request fails."""
+    settings = get_settings()
+    group = group_of(replicated_aliases()[0])
     caller = Caller.of_machine(settings, group, Identity(group, settings.node_id, bytes(16)))
     with suppress(OSError), caller.at(name, [url], PROBE_TIMEOUT_S) as remote:
         return remote.call_blocking(CompareClusters(ClusterInfo())).id
-    return b""
+    return None
 
 
 @contextmanager
-def work_folder() -> Iterator[Path]:
-    """Yield a folder for the new databases, and turn the faults of files into refusals."""
+def work_directory() -> Iterator[Path]:
+    """Yield a temporary directory in which to build the new databases.
+
+    File and database errors in the `with` block are converted to `OperationAborted`.
+    """
     directory = get_settings().data_dir / layout.CLONE_WORK_DIR
     try:
         shutil.rmtree(directory, ignore_errors=True)
@@ -143,105 +178,137 @@ def work_folder() -> Iterator[Path]:
         yield directory
     except (sqlite3.Error, Error, EnvironmentFault, StorageError, OSError) as error:
         raise OperationAborted(
-            f"The site was not made: {f'{error}'.rstrip('.')}. Nothing is lost; mend that and "
-            "run the command again."
+            f"The new site could not be created: {sentence(error)} No data was lost. Fix the "
+            "problem and run the command again."
         ) from error
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def read_copy(alias: str, copy: Path | None, path: Path, progress: Progress) -> str:
-    """Write the copied database to `path`, with the entries that only its log has.
+def copy_cloned_database(
+    alias: str, cloned_database: Path | None, destination: Path, progress: Progress
+) -> str | None:
+    """Copy a cloned database to `destination`, and apply the log entries that it is missing.
 
-    A copy of a running machine is like a disk after a power cut, on which each database lags by
-    itself. Return why the log is of no use, or "".
+    A disk that was cloned from a running machine resembles a disk after a power failure: each
+    database may lag behind its log by a different amount. Return the text of the error if the log
+    cannot be applied, and None otherwise.
     """
     group_dir = get_settings().group_dir(group_of(alias))
-    with closing(connect_read_only(copy) if copy else sqlite3.connect(":memory:")) as source:
-        copy_database(source, path, progress=progress)
+    source = connect_read_only(cloned_database) if cloned_database else sqlite3.connect(":memory:")
+    with closing(source):
+        copy_database(source, destination, progress=progress)
     try:
-        if copy == database_path(alias).resolve():
-            # Applying a restore would use up its uploaded file, so none is offered.
-            apply_whole_log(group_dir, path, uploads_in=path.parent)
+        if cloned_database == database_path(alias).resolve():
+            # Applying a restore entry would consume its uploaded file, so point the applier to a
+            # directory that contains no uploads.
+            apply_whole_log(group_dir, destination, uploads_in=destination.parent)
     except (OperationAborted, IndexError, StorageError, EnvironmentFault) as error:
-        return f"{error.__cause__ or error}".rstrip(".")
-    return ""
+        return str(error.__cause__ or error).rstrip(".")
+    return None
 
 
 def make_database(
     alias: str, source: Path, directory: Path, progress: Progress, *, is_same_site: bool = False
 ) -> Path:
-    """Return a new cluster's database with the rows of `source`, and nothing else of it.
+    """Build a database for a new cluster from the rows of `source`, and return its path.
 
-    Only the same site goes on with the work that was under way, such as the outbox's tasks.
+    Pending work, such as the tasks in the outbox, is discarded unless `is_same_site` is true.
     """
-    prepared, new = directory / "prepared", directory / f"{group_of(alias)}.sqlite3"
+    prepared = directory / "prepared"
+    new_database = directory / f"{group_of(alias)}.sqlite3"
     prepare_file(source, prepared, alias, progress)
     connections[alias].close()
     check_source_shard(alias, prepared)
     if alias == KEYS_ALIAS:
         check_has_shards(prepared)
     if not is_same_site:
-        with open_for_editing(prepared) as copy:
-            copy.executescript(
-                "".join(f"DELETE FROM {t};" for t in UNDER_WAY if has_table(copy, t))
-            )
+        with open_for_editing(prepared) as connection:
+            tables = [table for table in PENDING_WORK_TABLES if has_table(connection, table)]
+            connection.executescript("".join(f"DELETE FROM {table};" for table in tables))
     with closing(sqlite3.connect(":memory:")) as pages:
-        make_cluster_database(new, prepared, pages, group_of(alias))
+        make_cluster_database(new_database, prepared, pages, group_of(alias))
     remove_database(prepared)
-    return new
+    return new_database
 
 
-def replace_files(new: Mapping[str, Path]) -> list[Path]:
-    """Give the first machine these databases, and leave any other empty. Return what is kept."""
-    settings = get_settings()
-    timestamp = f"{datetime.now(UTC):%Y%m%d-%H%M%S%f}"
-    label = f"{KEPT}-{timestamp}"
-    data_dir, aliases = settings.data_dir, replicated_aliases()
-    is_member = settings.node_id in settings.nodes
-    old = {settings.group_dir(group_of(alias)) for alias in aliases}
-    old |= {each.parent for each in data_dir.glob(f"*/{layout.IDENTITY}")}
-    old.add(data_dir / layout.KNOWN_ADDRESSES)
-    if is_member:
-        old.add(data_dir / layout.REPLICA_MARKER)
-    kept: list[Path | None] = []
-    known_addresses.mark_as_clone(data_dir, known_addresses.BEING_CLONED, INTERRUPTED)
-    if present := sorted(filter(os.path.lexists, old)):
-        (directory := data_dir / layout.BEFORE_CLONE_DIR.format(timestamp)).mkdir(mode=0o700)
-        for path in present:
-            shutil.move(path, directory)
-        sync_directory(directory)
-        sync_directory(data_dir)
-        kept.append(directory)
-    for alias in aliases:
-        if new:
-            start_new_cluster(settings, group_of(alias), new[alias])
-        elif is_member:
-            _await_cluster(group_of(alias))
-    kept += [_replace_database(database_path(alias), new.get(alias), label) for alias in aliases]
-    (data_dir / layout.CLONE_MARKER).unlink()
-    sync_directory(data_dir)
-    return list(filter(None, kept))
+def replace_files(new_databases: Mapping[str, Path]) -> list[Path]:
+    """Replace this machine's data, and return the paths to which the old files were moved.
 
-
-def _await_cluster(group: str) -> None:
-    """Make a group's folder that of a node which was told of a cluster, and so forms none.
-
-    Otherwise two such machines would form an empty one if they started before the first. The id
-    counts only until the node has joined: see `Roster`.
+    The first machine installs `new_databases`. Any other machine passes an empty mapping and is
+    left without data.
     """
     settings = get_settings()
-    open_identity(directory := settings.group_dir(group), group=group, node_id=settings.node_id)
+    timestamp = f"{datetime.now(UTC):%Y%m%d-%H%M%S%f}"
+    label = f"{QUARANTINE_LABEL}-{timestamp}"
+    data_dir = settings.data_dir
+    aliases = replicated_aliases()
+    is_member = settings.node_id in settings.nodes
+    old_paths = _old_site_paths(is_member=is_member)
+
+    known_addresses.mark_as_clone(data_dir, known_addresses.BEING_CLONED, INTERRUPTED_MESSAGE)
+    quarantined_paths = [_quarantine_paths(old_paths, timestamp)]
+    for alias in aliases:
+        if new_databases:
+            start_new_cluster(settings, group_of(alias), new_databases[alias])
+        elif is_member:
+            _prepare_to_join(group_of(alias))
+    for alias in aliases:
+        old_database = _replace_database(database_path(alias), new_databases.get(alias), label)
+        quarantined_paths.append(old_database)
+    (data_dir / layout.CLONE_MARKER).unlink()
+    sync_directory(data_dir)
+    return [path for path in quarantined_paths if path is not None]
+
+
+def _old_site_paths(*, is_member: bool) -> set[Path]:
+    """Return the paths in `DATA_DIR` that may tie this machine to the original site."""
+    settings = get_settings()
+    data_dir = settings.data_dir
+    paths = {settings.group_dir(group_of(alias)) for alias in replicated_aliases()}
+    paths |= {identity_file.parent for identity_file in data_dir.glob(f"*/{layout.IDENTITY}")}
+    paths.add(data_dir / layout.KNOWN_ADDRESSES)
+    if is_member:
+        paths.add(data_dir / layout.REPLICA_MARKER)
+    return paths
+
+
+def _quarantine_paths(paths: set[Path], timestamp: str) -> Path | None:
+    """Move the paths into a new directory and return it, or return None if none of them exist."""
+    existing_paths = sorted(filter(os.path.lexists, paths))
+    if not existing_paths:
+        return None
+    data_dir = get_settings().data_dir
+    directory = data_dir / layout.BEFORE_CLONE_DIR.format(timestamp)
+    directory.mkdir(mode=0o700)
+    for path in existing_paths:
+        shutil.move(path, directory)
+    sync_directory(directory)
+    sync_directory(data_dir)
+    return directory
+
+
+def _prepare_to_join(group: str) -> None:
+    """Record that a cluster already exists, so that this node joins it instead of forming another.
+
+    Otherwise, two empty machines that started before the first machine would form an empty cluster.
+    The placeholder cluster id is used only until the node has joined (see `Roster`).
+    """
+    settings = get_settings()
+    directory = settings.group_dir(group)
+    open_identity(directory, group=group, node_id=settings.node_id)
     write_atomically(directory / layout.PEERS, json.dumps({"seen": {}, "told": bytes(16).hex()}))
 
 
-def _replace_database(database: Path, new: Path | None, label: str) -> Path | None:
+def _replace_database(database: Path, new_database: Path | None, label: str) -> Path | None:
+    """Quarantine a database, install its replacement if any, and return the quarantine path."""
     if not is_lost(database):
-        # What is kept must be whole without its `-wal`, which is moved after it.
-        with suppress(sqlite3.Error), closing(sqlite3.connect(database)) as old:
-            old.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-    kept = quarantine_database(database, label)
-    if new is not None:
-        with closing(open_database(database)) as live, open_for_editing(new) as source:
+        # Checkpoint first. The database is moved before its `-wal` file, so it must be complete on
+        # its own in case the command is interrupted.
+        with suppress(sqlite3.Error), closing(sqlite3.connect(database)) as connection:
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+    quarantine_path = quarantine_database(database, label)
+    if new_database is not None:
+        with closing(open_database(database)) as live, open_for_editing(new_database) as source:
             copy_into(live, source, BUSY_TIMEOUT_S)
-    return kept
+    return quarantine_path

@@ -1,11 +1,11 @@
-"""The errors by which an operation tells the operator that it cannot go on."""
+"""The exceptions that an operation raises when it cannot continue."""
 
 from __future__ import annotations
 
 
 class OperationAborted(Exception):
-    """An operation was refused or has failed. The message says why, and what to do next."""
+    """An operation was rejected or has failed. The message gives the reason and the next step."""
 
 
 class UsageError(Exception):
-    """The arguments of an operation do not go together. Nothing was tried."""
+    """An operation was not started because its arguments are incompatible with each other."""

@@ -1,4 +1,4 @@
-"""Reaches this machine's raftnode through the client of a database connection."""
+"""Access to this machine's raftnode through the client of a database connection."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
 
 
 def node_client(alias: str) -> NodeClient:
-    """Return the client through which this thread's connection commits."""
+    """Return the raftnode client that belongs to this thread's connection to the database."""
     return replication_of(connections[alias]).client
 
 
 def propose(alias: str, body: Body) -> int:
-    """Commit one entry and return its log index, or raise the error of its verdict."""
+    """Commit an entry and return its log index. Raise an exception if applying the entry fails."""
     outcome = replication_of(connections[alias]).proposer.propose(body)
     raise_apply_error(outcome)
     return int(outcome.log_index)

@@ -1,4 +1,4 @@
-"""`manage.py raftfiles`: copies files between a folder and a `ReplicatedStorage`."""
+"""`manage.py raftfiles`: copy files between a directory and a `ReplicatedStorage`."""
 
 from __future__ import annotations
 
@@ -24,78 +24,88 @@ if TYPE_CHECKING:
 
 
 class Outcome(Enum):
-    """What has become of one file. The values are what the command counts."""
+    """The outcome of copying one file. The values are the labels in the command's summary."""
 
     COPIED = "copied"
-    SAME = "were there already"
-    LEFT_OUT = "left out"
+    UNCHANGED = "unchanged"
+    SKIPPED = "skipped"
 
 
-class LeftOut(Exception):
-    """A file is not copied, for the reason in the message."""
+class FileSkipped(Exception):
+    """A file cannot be copied. The message gives the reason."""
 
 
-Result = tuple[str, Outcome, str]
-"""A file's name, what has become of it, and why it was left out."""
+Result = tuple[str, Outcome, str | None]
+"""A file's name, the outcome of copying the file, and the reason if the file was skipped."""
 
 
-def import_folder(directory: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:
-    """Copy all files below a folder into the storage, under the names that they have there."""
-    unreadable: list[OSError] = []
-    for parent, directories, files in os.walk(directory, onerror=unreadable.append):
+def import_directory(directory: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:
+    """Copy a directory tree into the storage, using each file's relative path as its name."""
+    walk_errors: list[OSError] = []
+    for parent, directories, files in os.walk(directory, onerror=walk_errors.append):
         links = [name for name in directories if Path(parent, name).is_symlink()]
         directories.sort()
         for path in sorted(Path(parent, name) for name in files + links):
             name = path.relative_to(directory).as_posix()
-            yield _attempt(name, _import_file, path, name, bucket, overwrite=overwrite)
-    for error in unreadable:
-        yield str(error.filename), Outcome.LEFT_OUT, str(error.strerror)
+            yield _try_copy(name, _import_file, path, name, bucket, overwrite=overwrite)
+    for error in walk_errors:
+        yield str(error.filename), Outcome.SKIPPED, str(error.strerror)
 
 
 def _import_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> Outcome:
     if path.is_symlink() or not path.is_file():
-        raise LeftOut("it is a link or a special file; copy what it stands for in its place")
+        raise FileSkipped(
+            "Symbolic links and special files are not supported. Replace the file with a regular "
+            "copy of its contents."
+        )
     if normalize_name(name) != name:
-        raise LeftOut("a name in the storage cannot have a backslash")
+        raise FileSkipped("File names in the storage cannot contain a backslash.")
     if bucket.exists(name):
         if bucket.find(name).sha256 == digest_of(path, no_progress).hex():
-            return Outcome.SAME
+            return Outcome.UNCHANGED
         if not overwrite:
-            raise LeftOut("the storage has another file of this name; --overwrite replaces it")
+            raise FileSkipped(
+                "A different file with this name already exists in the storage. Use --overwrite "
+                "to replace it."
+            )
     with path.open("rb") as file:
         bucket.store(name, File(file), modified=path.stat().st_mtime)
     return Outcome.COPIED
 
 
-def export_folder(directory: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:
-    """Copy all files of the storage into a folder."""
+def export_directory(directory: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:
+    """Copy all files from the storage into a directory."""
+    # Perform a consistent read so that the local database catches up before the files are listed.
     with linearizable(bucket.database):
-        bucket.tables.is_directory("")  # This machine catches up.
+        bucket.tables.is_directory("")
     for name in bucket.tables.names("", recursive=True):
-        yield _attempt(name, _export_file, directory / name, name, bucket, overwrite=overwrite)
+        yield _try_copy(name, _export_file, directory / name, name, bucket, overwrite=overwrite)
 
 
 def _export_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> Outcome:
     file = bucket.find(name)
     if path.exists():
         if digest_of(path, no_progress).hex() == file.sha256:
-            return Outcome.SAME
+            return Outcome.UNCHANGED
         if not overwrite:
-            raise LeftOut("the folder has another file of this name; --overwrite replaces it")
+            raise FileSkipped(
+                "A different file with this name already exists in the directory. Use --overwrite "
+                "to replace it."
+            )
     path.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(path, path.with_name(f".{file.content}.part"), sync=False) as part:
-        with part.open("wb") as target:
+    with replacing(path, path.with_name(f".{file.content}.part"), sync=False) as temporary_path:
+        with temporary_path.open("wb") as target:
             shutil.copyfileobj(bucket.read(file), target)
-        os.utime(part, (file.modified, file.modified))
+        os.utime(temporary_path, (file.modified, file.modified))
     return Outcome.COPIED
 
 
-def _attempt(
+def _try_copy(
     name: str, copy: Callable[..., Outcome], *arguments: object, overwrite: bool
 ) -> Result:
     try:
-        return name, copy(*arguments, overwrite=overwrite), ""
+        return name, copy(*arguments, overwrite=overwrite), None
     except OSError as error:
-        return name, Outcome.LEFT_OUT, error.strerror or str(error)
-    except (LeftOut, SuspiciousFileOperation) as error:
-        return name, Outcome.LEFT_OUT, str(error)
+        return name, Outcome.SKIPPED, error.strerror or str(error)
+    except (FileSkipped, SuspiciousFileOperation) as error:
+        return name, Outcome.SKIPPED, str(error)

@@ -1,4 +1,4 @@
-"""Calls several members at the same time."""
+"""Thread helpers for sending requests to several members concurrently."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ R = TypeVar("R")
 
 
 def map_in_threads(function: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Call `function` for each item in a thread of its own, and return the results in order.
+    """Call `function` for each item in a separate thread, and return the results in order.
 
-    The threads are daemons, so Ctrl-C ends the process at once. A thread pool would wait for a
-    member that does not answer.
+    Daemon threads are used so that Ctrl-C exits the process immediately. A thread pool would block
+    the exit while it waits for an unresponsive member.
     """
     return [future.result() for future in start_threads(function, items)]
 
 
 def start_threads(function: Callable[[T], R], items: Iterable[T]) -> list[Future[R]]:
-    """Begin to call `function` for each item in a daemon thread, and return the futures."""
+    """Start a daemon thread that calls `function` for each item, and return the futures."""
 
     def run(future: Future[R], item: T) -> None:
         try:
@@ -33,6 +33,7 @@ def start_threads(function: Callable[[T], R], items: Iterable[T]) -> list[Future
 
     futures = []
     for item in items:
-        futures.append(future := Future[R]())
+        future = Future[R]()
+        futures.append(future)
         Thread(target=run, args=(future, item), daemon=True).start()
     return futures

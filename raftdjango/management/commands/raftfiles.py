@@ -12,7 +12,7 @@ from django.core.management.base import CommandError
 
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.operator_command import OperatorCommand
-from raftdjango.ops.media import Outcome, export_folder, import_folder
+from raftdjango.ops.media import Outcome, export_directory, import_directory
 from raftdjango.storage.backend import bucket_of
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class Command(OperatorCommand):
             raise CommandError("MEDIA_ROOT is not set. Specify a directory.", returncode=2)
         if subcommand == "import" and not Path(directory).is_dir():
             raise CommandError(f"{directory} is not a directory.", returncode=2)
-        copy_files = import_folder if subcommand == "import" else export_folder
+        copy_files = import_directory if subcommand == "import" else export_directory
         counts: Counter[Outcome] = Counter()
         for name, outcome, reason in copy_files(Path(directory), bucket, overwrite=overwrite):
             counts[outcome] += 1
@@ -91,7 +91,7 @@ class Command(OperatorCommand):
                 self.stdout.write(name)
         summary = ", ".join(f"{counts[outcome]:,} {outcome.value}" for outcome in Outcome)
         self.stdout.write(f"Files: {summary}.")
-        if counts[Outcome.LEFT_OUT]:
+        if counts[Outcome.SKIPPED]:
             raise CommandError(
                 "Some files were skipped. Fix the problems listed above and run the command again."
             )

@@ -17,7 +17,7 @@ code `no_status`, and a replica has no `raftdjango_problems` metric.
 
 Two groups of rows are detected elsewhere. Problems that a member cannot report about itself, such
 as being down, are derived in `node/status/summary.py`. Rows with `Severity.NOTE` are derived by
-`notes_of()` in `ops/health/status.py`, and appear neither in `health` nor in the metric.
+`collect_notes()` in `ops/health/status.py`, and appear neither in `health` nor in the metric.
 
 The test suite requires each kind to have an entry in docs/troubleshooting.md and a test case that
 follows its advice.

@@ -1,1 +1,1 @@
-"""`manage.py raftonce`: runs a job on one machine, although every machine starts it."""
+"""`manage.py raftonce`: run a job on only one machine, even though every machine schedules it."""

@@ -1,4 +1,4 @@
-"""Runs a job's program so that it cannot outlive the process that holds the job's lock."""
+"""Run a job's program so that it cannot outlive the process that holds the job's lock."""
 
 from __future__ import annotations
 
@@ -13,15 +13,19 @@ if TYPE_CHECKING:
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 WATCHDOG = "trap '' HUP INT TERM; echo; read line || kill -s KILL 0"
-"""Kills its process group if its input ends without a line, as it does when its parent dies."""
+"""A shell script that kills its process group if its input is closed before a line arrives.
+
+This happens when the parent process dies.
+"""
 
 
 def run_program(command: Sequence[str]) -> int:
-    """Run a program with this process's output streams, and return its status as a shell would.
+    """Run a program with this process's output streams, and return its exit status.
 
-    Raise `OSError` if the program cannot be started.
+    As in a shell, the status is 128 + N if the program is killed by signal N. Raise `OSError` if
+    the program cannot be started.
     """
-    # Outside the foreground process group, a read from the terminal would suspend the program.
+    # The program runs in a background process group, so reading from a terminal would suspend it.
     stdin = subprocess.DEVNULL if os.isatty(0) else None
     with _watched_process_group() as group, _forwarding_signals(group):
         status = subprocess.call(command, stdin=stdin, process_group=group)  # noqa: S603
@@ -30,7 +34,7 @@ def run_program(command: Sequence[str]) -> int:
 
 @contextmanager
 def _watched_process_group() -> Iterator[int]:
-    """Yield the id of a new process group, which is killed unless the block ends normally."""
+    """Yield the id of a new process group, which is killed unless the block exits normally."""
     with subprocess.Popen(  # noqa: S603
         ["/bin/sh", "-c", WATCHDOG],
         stdin=subprocess.PIPE,
@@ -40,25 +44,25 @@ def _watched_process_group() -> Iterator[int]:
     ) as watchdog:
         assert watchdog.stdin is not None
         assert watchdog.stdout is not None
-        watchdog.stdout.readline()  # From now on, it ignores the forwarded signals.
+        watchdog.stdout.readline()  # Wait until the watchdog ignores the forwarded signals.
         yield watchdog.pid
-        with suppress(BrokenPipeError):  # The job has killed its own process group.
+        with suppress(BrokenPipeError):  # The job may have killed its own process group.
             watchdog.stdin.write(b"\n")
 
 
 @contextmanager
 def _forwarding_signals(group: int) -> Iterator[None]:
-    def forward(number: int, frame: object) -> None:
+    def forward(signal_number: int, frame: object) -> None:
         with suppress(ProcessLookupError):
-            os.killpg(group, number)
+            os.killpg(group, signal_number)
 
-    previous = {
-        number: signal.signal(number, forward)
-        for number in FORWARDED_SIGNALS
-        if signal.getsignal(number) != signal.SIG_IGN  # For example, `nohup` ignores SIGHUP.
-    }
+    previous_handlers = {}
+    for signal_number in FORWARDED_SIGNALS:
+        # Leave ignored signals alone, such as SIGHUP when the command runs under `nohup`.
+        if signal.getsignal(signal_number) != signal.SIG_IGN:
+            previous_handlers[signal_number] = signal.signal(signal_number, forward)
     try:
         yield
     finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
+        for signal_number, handler in previous_handlers.items():
+            signal.signal(signal_number, handler)

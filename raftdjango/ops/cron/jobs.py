@@ -1,15 +1,15 @@
-"""Runs a job on one machine, although the scheduler of every machine starts it.
+"""Run a job on only one machine, even though the scheduler on every machine starts it.
 
-Two separate mechanisms are needed:
+This requires two separate mechanisms:
 
-* A `JobRun` row claims a due time. A lock could not, because a short job may release it before the
-  next machine's cron has even started. Two starts belong to the same due time if they are less than
-  half the job's interval apart. Each start is measured by its own machine's clock, which is the
-  clock that its cron follows, so differences between the clocks cancel out.
-* A named lock keeps the runs of successive due times from overlapping.
+* A machine claims a scheduled run by inserting a `JobRun` row. A lock would not be enough, because
+  a short job may release it before cron has even started the job on the next machine. Two starts
+  belong to the same scheduled run if they are less than half the job's interval apart. Each machine
+  records the start time with the same clock that its cron uses, so clock skew cancels out.
+* A named lock prevents successive runs from overlapping.
 
-The claim is committed before the job starts, and is never withdrawn. So a due time runs at most
-once, even if its machine dies.
+The claim is committed before the job starts and is never withdrawn. Each scheduled run is therefore
+executed at most once, even if the machine that claimed it crashes.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ if TYPE_CHECKING:
     from raftdjango.locks import HeldLock
 
 NOT_RUN = 75
-"""The exit status if the job could not be started. It is `EX_TEMPFAIL` of sysexits.h."""
+"""The exit status for a job that could not be started (`EX_TEMPFAIL` in sysexits.h)."""
 LOCK_WAIT_S = LEASE_S + 5
-"""How long to wait for the previous run. The lease of a dead machine expires within this time."""
+"""How long to wait for the previous run's lock. This allows a crashed machine's lease to expire."""
 RUNS_KEPT = 100
-"""Older claims matter to a machine whose clock is several intervals behind."""
+"""Number of claims to keep per job. A machine whose clock is far behind needs the older claims."""
 
 
 class JobNotRun(Exception):
@@ -46,7 +46,10 @@ class JobNotRun(Exception):
 
 
 class Job:
-    """A job that is due every `interval_s` seconds, or less often. `warn` receives diagnostics."""
+    """A job that is scheduled at most once every `interval_s` seconds.
+
+    `warn` is called with the text of each warning.
+    """
 
     def __init__(self, name: str, interval_s: float, warn: Callable[[str], None]) -> None:
         self._name = name
@@ -55,33 +58,33 @@ class Job:
         self._using = lock_database_alias()
 
     def run_once(self, started_at: float, work: Callable[[], int]) -> int | None:
-        """Return the exit status of `work`, or None if the due time has already been claimed."""
+        """Call `work` and return its exit status, or return None if the run is already claimed."""
         run = self._claim(int(started_at * 1000))
         if run is None:
             return None
         with ExitStack() as stack:
             try:
-                held = stack.enter_context(lock(f"raftonce {self._name}", timeout=LOCK_WAIT_S))
+                held_lock = stack.enter_context(lock(f"raftonce {self._name}", timeout=LOCK_WAIT_S))
             except LockNotAcquired:
-                self._record_end(run, NOT_RUN)
+                self._record_exit_status(run, NOT_RUN)
                 raise JobNotRun(
                     f"The job {self._name!r} was skipped, because its previous run has not "
-                    "finished. It will run at the first due time after that."
+                    "finished. It will run at the first scheduled time after that run finishes."
                 ) from None
             except ReplicationError as error:
                 raise JobNotRun(
-                    f"The job {self._name!r} was skipped until its next due time, because its "
-                    f"lock could not be taken: {error}"
+                    f"The job {self._name!r} was skipped until its next scheduled time, because "
+                    f"its lock could not be acquired: {error}"
                 ) from error
             self._report_unfinished_run(run)
             status = work()
-            self._record_end(run, status)
-            self._report_lost_lock(held)
+            self._record_exit_status(run, status)
+            self._report_lost_lock(held_lock)
         return status
 
     def _claim(self, started_ms: int) -> JobRun | None:
-        """Claim the due time for this machine, or return None if it has already been claimed."""
-        rivals = self._runs().filter(
+        """Claim the scheduled run for this machine, or return None if it is already claimed."""
+        existing_claims = self._runs().filter(
             started_ms__gt=started_ms - self._tolerance_ms,
             started_ms__lt=started_ms + self._tolerance_ms,
         )
@@ -91,7 +94,7 @@ class Job:
         def claim() -> None:
             nonlocal run
             run = None
-            if rivals.exists():
+            if existing_claims.exists():
                 return
             run = self._runs().create(
                 job=self._name, started_ms=started_ms, machine=get_settings().node_id
@@ -100,49 +103,53 @@ class Job:
             self._runs().filter(pk__in=old_keys).delete()
 
         try:
-            if not rivals.exists():  # This read is local, so it needs no majority.
+            if not existing_claims.exists():  # This read is local and works without a majority.
                 claim()
         except CommitUncertain as error:
             if not error.resolve():
                 raise JobNotRun(
                     f"The job {self._name!r} was not started on this machine, because the cluster "
-                    "did not confirm its claim. It may not run anywhere until its next due time. "
-                    "Check 'manage.py raftctl status'."
+                    "did not confirm this machine's claim to run it. The job might not run on any "
+                    "machine until its next scheduled time. Check 'manage.py raftctl status'."
                 ) from error
         except ReplicationError as error:
             raise JobNotRun(
-                f"The job {self._name!r} was not started on this machine. It runs only if another "
-                f"machine can reach a majority of the cluster. {error}"
+                f"The job {self._name!r} was not started on this machine. It will run only if "
+                f"another machine can reach a majority of the cluster. {error}"
             ) from error
         return run
 
     def _report_unfinished_run(self, run: JobRun) -> None:
-        """Warn if the previous run never ended. The lock is held, so that run no longer has it."""
-        earlier = self._runs().filter(pk__lt=run.pk).exclude(exit_status=NOT_RUN)
-        previous = earlier.order_by("pk").last()
-        if previous is not None and previous.exit_status is None:
-            started = datetime.fromtimestamp(previous.started_ms / 1000, UTC)
+        """Warn if the previous run has no exit status.
+
+        The caller holds the job's lock, so the previous run has either crashed or lost the lock.
+        """
+        earlier_runs = self._runs().filter(pk__lt=run.pk).exclude(exit_status=NOT_RUN)
+        previous_run = earlier_runs.order_by("pk").last()
+        if previous_run is not None and previous_run.exit_status is None:
+            started_at = datetime.fromtimestamp(previous_run.started_ms / 1000, UTC)
             self._warn(
-                f"The previous run of {self._name!r}, started on {previous.machine} at "
-                f"{started:%Y-%m-%d %H:%M:%S} UTC, did not report its end. It may be incomplete."
+                f"The previous run of {self._name!r}, started on {previous_run.machine} at "
+                f"{started_at:%Y-%m-%d %H:%M:%S} UTC, did not record an exit status and may be "
+                "incomplete."
             )
 
-    def _report_lost_lock(self, held: HeldLock) -> None:
+    def _report_lost_lock(self, held_lock: HeldLock) -> None:
         try:
-            held.renew()
+            held_lock.renew()
         except LockLost:
             self._warn(
-                f"The job {self._name!r} lost its lock while it ran, so a later run may have "
-                "overlapped with it."
+                f"The job {self._name!r} lost its lock while it was running, so a later run may "
+                "have overlapped with it."
             )
         except Error:
-            pass  # Without a majority, this machine cannot know.
+            pass  # Without a majority, there is no way to find out whether the lock was lost.
 
-    def _record_end(self, run: JobRun, status: int) -> None:
+    def _record_exit_status(self, run: JobRun, status: int) -> None:
         try:
             self._runs().filter(pk=run.pk, started_ms=run.started_ms).update(exit_status=status)
         except Error as error:
-            self._warn(f"The end of the job {self._name!r} could not be recorded: {error}")
+            self._warn(f"The exit status of the job {self._name!r} could not be recorded: {error}")
 
     def _runs(self) -> QuerySet[JobRun]:
         return JobRun.objects.using(self._using).filter(job=self._name)

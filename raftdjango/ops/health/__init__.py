@@ -1,1 +1,1 @@
-"""Collects what `raftctl status` and the admin page show about the cluster."""
+"""Collect the cluster information that `raftctl status` and the admin page display."""

@@ -1,4 +1,4 @@
-"""Fetches what all machines have written in the last hour, and who has kept the others waiting."""
+"""Fetch the cluster's write statistics for the last hour, including its use of the write lock."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.db import DatabaseError
 
 from raftdjango.node.link.calls import GetActivity
 from raftdjango.node.status.activity.meter import Tally
-from raftdjango.ops.health.overview import ask_other_members, local_timeout_s
+from raftdjango.ops.health.overview import local_timeout_s, query_other_members
 from raftdjango.ops.local_node import node_client
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Point(NamedTuple):
-    """One step of the plots. A duration is None if there was nothing to measure."""
+    """The measurements for one time step of the plots. A duration is None if it has no samples."""
 
     writes: int
     commit_mean_us: int | None
@@ -26,70 +26,78 @@ class Point(NamedTuple):
     wait_mean_us: int | None
     wait_longest_us: int | None
     lag: int | None
-    """The most entries by which a member was behind."""
+    """The largest lag of any member, in log entries."""
     is_leaderless: bool
-    """Whether no leader was known at some time in this step."""
+    """Whether the cluster had no known leader at any time during this step."""
 
 
-class Locking(NamedTuple):
-    """A transaction that has the write lock now, or waits for a lock."""
+class LockingTransaction(NamedTuple):
+    """A transaction that currently holds the write lock or is waiting for a lock.
+
+    The field names must match the JSON keys in the raftnode's response.
+    """
 
     node: str
     caller: str
     process: str
     state: str
-    """One of "holds", "waits" and "waits_for_rows"."""
+    """Either "holds", "waits" or "waits_for_rows"."""
     seconds: float
 
 
 class Activity(NamedTuple):
-    """The writes of all machines, as one raftnode has heard of them."""
+    """The write activity of all machines, as collected by one raftnode."""
 
     source: str
     step_s: int
     last_step_s: float
-    """How much of the last point's step has passed."""
+    """The elapsed part of the last time step, which is still in progress."""
     points: list[Point]
-    holder: Locking | None
-    waiters: list[Locking]
-    """Those that have waited longest come first."""
+    holder: LockingTransaction | None
+    waiters: list[LockingTransaction]
+    """The waiting transactions, with the longest wait first."""
     unnamed_waiters: int
     callers: dict[str, Tally]
-    """The views, tasks and commands that matter most, in that order."""
+    """The statistics for each view, task or command, in descending order of `Tally.weight`."""
 
     @property
     def seconds(self) -> float:
-        """The time that the figures cover."""
+        """The length of the period that the statistics cover."""
         return self.step_s * (len(self.points) - 1) + self.last_step_s
 
 
 def get_activity(alias: str) -> Activity | None:
-    """Return what this machine's raftnode gives, or else another member's, or else None."""
+    """Fetch the write activity from the local raftnode, falling back to the other members.
+
+    Return None if no raftnode provides it.
+    """
     with suppress(DatabaseError, OSError):
-        facts = node_client(alias).activity(timeout_s=local_timeout_s(alias))
-        if activity := activity_of(facts):
+        response = node_client(alias).activity(timeout_s=local_timeout_s(alias))
+        if activity := parse_activity(response):
             return activity
-    return activity_of(ask_other_members(alias, GetActivity()) or {})
+    return parse_activity(query_other_members(alias, GetActivity()) or {})
 
 
-def activity_of(facts: Mapping[str, Any]) -> Activity | None:
-    """Read a raftnode's answer. That of a node that is healing has no figures."""
-    if "points" not in facts:
+def parse_activity(response: Mapping[str, Any]) -> Activity | None:
+    """Parse a raftnode's response. Return None if it has no statistics, as during healing."""
+    if "points" not in response:
         return None
-    locking = sorted((Locking(**each) for each in facts["locking"]), key=lambda each: -each.seconds)
-    holders = [each for each in locking if each.state == "holds"]
+    transactions = [LockingTransaction(**fields) for fields in response["locking"]]
+    transactions.sort(key=lambda transaction: -transaction.seconds)
+    holders = [transaction for transaction in transactions if transaction.state == "holds"]
     callers = {
-        name: Tally(**each | {"events": Counter(each["events"])})
-        for name, each in facts["callers"].items()
+        name: Tally(**fields | {"events": Counter(fields["events"])})
+        for name, fields in response["callers"].items()
     }
     return Activity(
-        source=facts["node"],
-        step_s=facts["step_s"],
-        last_step_s=facts["last_step_s"],
-        points=[Point(*each) for each in facts["points"]],
-        # Of two holders, one has passed the lock on since its machine's last report.
+        source=response["node"],
+        step_s=response["step_s"],
+        last_step_s=response["last_step_s"],
+        points=[Point(*values) for values in response["points"]],
+        # If several machines report a lock holder, only the most recent holder is current. The
+        # other transactions have released the lock since their machines last reported.
         holder=holders[-1] if holders else None,
-        waiters=[each for each in locking if each.state != "holds"],
-        unnamed_waiters=facts["unnamed_waiters"],
-        callers=dict(sorted(callers.items(), key=lambda each: -each[1].weight)),
+        waiters=[transaction for transaction in transactions if transaction.state != "holds"],
+        unnamed_waiters=response["unnamed_waiters"],
+        callers=dict(sorted(callers.items(), key=lambda item: -item[1].weight)),
     )

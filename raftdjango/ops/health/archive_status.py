@@ -1,4 +1,4 @@
-"""Says how far back the archive reaches and how far it lags, for `raftctl status` and the admin."""
+"""Describe the archive's coverage and lag for `raftctl status` and the admin page."""
 
 from __future__ import annotations
 
@@ -14,21 +14,33 @@ if TYPE_CHECKING:
 
 
 def describe_archive(archive: ArchiveStatus) -> str:
-    """Return one line for the key `archive` of a status."""
-    oldest, complete = archive["oldest_time"], archive["complete_since"]
-    if oldest is None:
-        parts = [gettext("no moment yet")]
-    else:
-        parts = [gettext("back to %(time)s") % {"time": local_time(round(1000 * oldest))}]
-        if complete is None:
-            parts.append(gettext("no base copy for the latest writes yet"))
-        elif complete > oldest:
-            since = local_time(round(1000 * complete))
-            parts.append(gettext("without a gap since %(time)s") % {"time": since})
-    parts.append(gettext("%(seconds)d s behind") % {"seconds": round(archive["lag_s"])})
-    if abs(ahead_s := archive.get("clock_ahead_s", 0)) > SKEW_MS / 1000:
-        text = gettext("not dated by this machine's clock, which is off by %(seconds)+d s")
-        parts.append(text % {"seconds": ahead_s})
+    """Return a one-line description of the `archive` section of a status."""
+    sentences = _describe_coverage(archive)
+    lag_s = round(archive["lag_s"])
+    sentences.append(gettext("Archiving is %(seconds)d s behind.") % {"seconds": lag_s})
+    clock_ahead_s = archive.get("clock_ahead_s", 0)
+    if abs(clock_ahead_s) > SKEW_MS / 1000:
+        text = gettext(
+            "This machine's clock is off by %(seconds)+d s and is not used for the archive's "
+            "timestamps."
+        )
+        sentences.append(text % {"seconds": clock_ahead_s})
     if archive["writer"]:
-        parts.append(gettext("written by %(writer)s to %(place)s") % archive)
-    return f"{', '.join(parts)}. {archive['error']}".rstrip()
+        sentences.append(gettext("The archive is written by %(writer)s to %(place)s.") % archive)
+    return f"{' '.join(sentences)} {archive['error']}".rstrip()
+
+
+def _describe_coverage(archive: ArchiveStatus) -> list[str]:
+    """Return sentences that describe the available restore points."""
+    oldest_time = archive["oldest_time"]
+    complete_since = archive["complete_since"]
+    if oldest_time is None:
+        return [gettext("There are no restore points yet.")]
+    oldest = local_time(round(1000 * oldest_time))
+    sentences = [gettext("Restore points go back to %(time)s.") % {"time": oldest}]
+    if complete_since is None:
+        sentences.append(gettext("There is no base backup for the latest writes yet."))
+    elif complete_since > oldest_time:
+        since = local_time(round(1000 * complete_since))
+        sentences.append(gettext("There have been no gaps since %(time)s.") % {"time": since})
+    return sentences

@@ -1,4 +1,4 @@
-"""Reads the cluster's audit trail, and adds what operators do to it. Neither needs a raftnode."""
+"""Read the audit trail and record operator actions in it. This works without a running raftnode."""
 
 from __future__ import annotations
 
@@ -15,38 +15,39 @@ from raftdjango.ops.health.status import polling
 if TYPE_CHECKING:
     from raftdjango.node.status.audit_trail.files import Event
 
-WAIT_S = 2.0
-"""A raftnode takes a note within a second."""
+PICKUP_TIMEOUT_S = 2.0
+"""How long to wait for the raftnode to pick up a new event, which takes up to a second."""
 
 
 def read_audit_trail(alias: str) -> list[Event]:
-    """Return the events that this machine knows, newest first."""
+    """Return the events that are stored on this machine, newest first."""
     return read_all_events(get_settings().group_dir(group_of(alias)))
 
 
-def note(
+def record_event(
     alias: str, kind: str, text: str, *, node: str = "", asked_by: str = "", wait: bool = False
 ) -> None:
-    """Add an event about `node`, by default this machine. A failure to do so is ignored.
+    """Add an event to the audit trail, ignoring any failure to write it.
 
-    `asked_by` is the user of this process by default. With `wait`, return once the raftnode has
-    sent the event to the other members.
+    `node` defaults to this machine, and `asked_by` defaults to the user who runs this process. If
+    `wait` is true, wait briefly for the raftnode to send the event to the other members.
     """
     settings = get_settings()
-    if is_replica(settings.data_dir):  # Only members keep the audit trail.
+    if is_replica(settings.data_dir):  # Only members store the audit trail.
         return
     asked_by = asked_by or f"{_system_user()} on {settings.node_id}"
     event = new_event(kind, node or settings.node_id, text, asked_by=asked_by)
-    with suppress(OSError):  # The disk is full, or no raftnode has ever run here.
+    with suppress(OSError):  # The disk may be full, or no raftnode has ever run on this machine.
         path = submit_event(settings.group_dir(group_of(alias)), event)
-        for _ in polling(WAIT_S if wait else 0):
+        for _ in polling(PICKUP_TIMEOUT_S if wait else 0):
             if not path.exists():
                 break
 
 
-def note_backup(alias: str, index: int, target: str, *, asked_by: str = "") -> None:
-    """Record a finished backup, which the status then shows as the last one."""
-    note(alias, "backup", f"A backup as of entry {index:,} went to {target}.", asked_by=asked_by)
+def record_backup(alias: str, index: int, target: str, *, asked_by: str = "") -> None:
+    """Record a completed backup, so that the status reports it as the most recent backup."""
+    text = f"A backup as of entry {index:,} was written to {target}."
+    record_event(alias, "backup", text, asked_by=asked_by)
 
 
 def _system_user() -> str:

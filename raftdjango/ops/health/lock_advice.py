@@ -1,4 +1,8 @@
-"""Says what the author of a view, task or command can do about its use of the write lock."""
+"""Advice on how a view, task or command can reduce contention for the write lock.
+
+The advice is derived from the caller's statistics: how long it held the lock, how much of that time
+it spent outside SQL, and how often it lost the lock or ran into a conflict.
+"""
 
 from __future__ import annotations
 
@@ -11,80 +15,102 @@ if TYPE_CHECKING:
 
     from raftdjango.node.status.activity.meter import Tally
 
-LONG_S = 0.2
-"""Others notice a hold of this length."""
-CROWDING_SHARE = 0.2
-"""A caller that has the lock for this share of the time limits all others, however briefly."""
-WHOLE_BY_DESIGN = frozenset({"command migrate", "command loaddata"})
+LONG_HOLD_S = 0.2
+"""Holding the write lock for this long causes a noticeable delay for other writers."""
+HEAVY_USE_FRACTION = 0.2
+"""A caller that holds the write lock for this fraction of the time limits the throughput of all
+other writers, even if each of its transactions is short."""
+LONG_BY_DESIGN = frozenset({"command migrate", "command loaddata"})
+"""Callers that are expected to hold the write lock until they finish."""
 
 BY_DESIGN = _(
-    "It keeps the lock until it is done, and all other writes wait. Run it when the site is quiet."
+    "This command holds the write lock until it finishes, which blocks all other writes. Run it "
+    "when traffic is low."
 )
 IDLE = _(
-    "It does other work inside a transaction. Move calls to other services and long computations "
-    "out of atomic(), or into transaction.on_commit()."
+    "This code does non-database work inside a transaction. Move calls to other services and long "
+    "computations out of atomic(), or into transaction.on_commit()."
 )
 BUSY = _(
-    "It executes SQL for a long time in one transaction. Split that into several, use "
-    "bulk_create() and update() in place of loops, and check its queries for missing indexes."
+    "This code executes SQL for a long time in a single transaction. Split the transaction, use "
+    "bulk_create() and update() instead of loops, and check the queries for missing indexes."
 )
 FREQUENT = _(
-    "Its transactions are short, but so many that they fill the lock's time. Write several rows "
-    'in each, and give those that mostly read transaction_mode("DEFERRED").'
+    "This code runs so many short transactions that it holds the write lock much of the time. "
+    'Write several rows per transaction, and use transaction_mode("DEFERRED") for transactions '
+    "that mostly read."
 )
 BY_EVENT = {
     "lost_waiting": _(
-        "It gave the lock up to wait for locked rows, another database or the local file. Write to "
-        "the databases in the order of DATABASES, and keep select_for_update() blocks short."
+        "A transaction released the write lock to wait for locked rows, another database or the "
+        "local database file. Write to databases in the order in which they appear in DATABASES, "
+        "and keep select_for_update() blocks short."
     ),
     "conflict_deferred": _(
-        "It read without the lock, and another write came first. Give it "
-        'transaction_mode("IMMEDIATE"), or write on POST only: with ATOMIC_REQUESTS, a GET reads '
-        "without the lock."
+        "A transaction read data without holding the write lock, and another write committed "
+        'first. Use transaction_mode("IMMEDIATE"), or write only in POST requests. With '
+        "ATOMIC_REQUESTS, GET requests read without the lock."
     ),
     "conflict_no_mode": _(
-        "What it had read was changed while it was without the lock. With "
-        'transaction_mode("IMMEDIATE") the others wait; with atomic_retry it runs again.'
+        "Data that a transaction had read was changed while the transaction did not hold the write "
+        'lock. Use transaction_mode("IMMEDIATE") to make other writers wait, or atomic_retry to '
+        "retry the transaction."
     ),
     "conflict_immediate": _(
-        'What it had read was changed after it had yielded the lock, although it is "IMMEDIATE". '
-        "Shorten it, give transaction_mode() a longer timeout, or run it with atomic_retry."
+        'An "IMMEDIATE" transaction had to yield the write lock, and data that it had read was '
+        "then changed. Shorten the transaction, pass a longer timeout to transaction_mode(), or "
+        "use atomic_retry."
     ),
     "conflict_local_file": _(
-        "Another program had locked the database file on its machine. Write to that file only "
-        "through Django."
+        "Another program had locked the local database file. Write to that file only through "
+        "Django."
     ),
     "gave_up": _(
-        "It waited for the lock in vain. The cause is another transaction that kept it, or an "
-        "outage."
+        "A transaction timed out waiting for the write lock, either because another transaction "
+        "held the lock for too long or because of an outage."
     ),
 }
 OUTAGE = _(
-    "It lost the lock because the leader changed, a raftnode restarted or its process stood "
-    "still. With atomic_retry or RetryMiddleware it survives a conflict that follows."
+    "A transaction lost the write lock because the leader changed, a raftnode restarted or the "
+    "application process stalled. Use atomic_retry or RetryMiddleware to recover from the "
+    "conflicts that this can cause."
 )
 
 
 def advise(name: str, tally: Tally, period_s: float) -> list[_StrPromise]:
-    """Return the advice that fits what a caller has done in a period. It may need none."""
-    events, advice = tally.events, []
-    is_long = tally.longest_s >= LONG_S
-    is_crowding = tally.held_s >= CROWDING_SHARE * max(period_s, 60)
-    # Short holds have no pauses that could be seen, so many of them must not hide a long one's.
-    is_idle = (is_long and tally.idle_s >= tally.longest_s / 2) or (
-        is_crowding and tally.idle_s >= tally.held_s / 2
-    )
-    if name in WHOLE_BY_DESIGN:
-        advice += [BY_DESIGN] * is_long
-    else:
-        is_busy = events["lost_busy"] or events["conflict_too_long"]
-        if is_idle or events["lost_idle"]:
-            advice.append(IDLE)
-        if is_busy or (is_long and not advice):
-            advice.append(BUSY)
-        if is_crowding and not advice:
-            advice.append(FREQUENT)
-    advice += [text for event, text in BY_EVENT.items() if events[event]]
-    if events["lost_outage"] or events["conflict_outage"]:
+    """Return advice for a caller, based on its statistics for the last `period_s` seconds."""
+    advice = []
+    if name not in LONG_BY_DESIGN:
+        advice.extend(_hold_time_advice(tally, period_s))
+    elif tally.longest_s >= LONG_HOLD_S:
+        advice.append(BY_DESIGN)
+    advice.extend(text for event, text in BY_EVENT.items() if tally.events[event])
+    if tally.events["lost_outage"] or tally.events["conflict_outage"]:
         advice.append(OUTAGE)
     return advice
+
+
+def _hold_time_advice(tally: Tally, period_s: float) -> list[_StrPromise]:
+    """Return advice for a caller that holds the write lock for too long or too often."""
+    has_long_hold = tally.longest_s >= LONG_HOLD_S
+    is_heavy_user = tally.held_s >= HEAVY_USE_FRACTION * max(period_s, 60)
+    advice = []
+    if _is_idle(tally, has_long_hold=has_long_hold, is_heavy_user=is_heavy_user):
+        advice.append(IDLE)
+    is_busy = tally.events["lost_busy"] or tally.events["conflict_too_long"]
+    if is_busy or (has_long_hold and not advice):
+        advice.append(BUSY)
+    if is_heavy_user and not advice:
+        advice.append(FREQUENT)
+    return advice
+
+
+def _is_idle(tally: Tally, *, has_long_hold: bool, is_heavy_user: bool) -> bool:
+    """Return whether a caller spends too much time outside SQL while it holds the write lock."""
+    # Idle time cannot be measured in short transactions. Compare it with the longest transaction as
+    # well as the total, so that many short transactions don't mask a single long, idle transaction.
+    if has_long_hold and tally.idle_s >= tally.longest_s / 2:
+        return True
+    if is_heavy_user and tally.idle_s >= tally.held_s / 2:
+        return True
+    return bool(tally.events["lost_idle"])

@@ -1,4 +1,9 @@
-"""Finds the best status that this machine can get, also while its own raftnode gives none."""
+"""Fetch the best available status of a database, even if the local raftnode is unavailable.
+
+The local raftnode is queried first. If it does not respond, the other members are queried
+concurrently and the first response is used. If no member responds, a placeholder status is built
+that reports the cluster as down.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ from raftdjango.fileio.unix import IS_UNIX, may_be_alive
 from raftdjango.models import Member
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.link.remote import Caller
+from raftdjango.node.problems import join_sentences
 from raftdjango.node.status.reports import unreported_row
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.health.status import Unreachable, get_status
@@ -38,28 +44,29 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 TIMEOUT_S = 0.7
-"""How long this machine's raftnode may take to answer, and after it the other members."""
-ONE_TRY_S = 0.02
+"""Base timeout for a status request to the local raftnode or to the other members."""
+SINGLE_ATTEMPT_TIMEOUT_S = 0.02
+"""Timeout for a request to a raftnode that is known to have exited."""
 
 
 class Overview(NamedTuple):
-    """A status that always has `health` and `members`, and where it comes from."""
+    """The status of a database and its source. The status always has `health` and `members`."""
 
     alias: str
     status: Status
     source: str | None
-    """The node that gave the status, or None if none has."""
+    """The node that provided the status, or None if no node responded."""
     local_problem: str = ""
-    """Why this machine's raftnode did not give it, and what to do."""
+    """The reason why the local raftnode did not provide the status, followed by the next step."""
 
     @property
     def is_local(self) -> bool:
-        """Whether this machine's raftnode gave the status."""
+        """Whether the local raftnode provided the status."""
         return self.source is not None and not self.local_problem
 
     @property
     def members(self) -> list[MemberStatus]:
-        """The members on which this machine can act, which are none on a replica."""
+        """The members that can be managed from this machine. The list is empty on a replica."""
         status = self.status
         if self.source is None or not status.get("cluster_id") or "replica" in status:
             return []
@@ -67,131 +74,153 @@ class Overview(NamedTuple):
 
     @property
     def size(self) -> int | None:
-        """The bytes of the largest member's file."""
-        return max(
-            filter(None, (r.get("database_bytes") for r in self.status["members"])), default=None
-        )
+        """The size in bytes of the largest database file of any member, or None if unknown."""
+        sizes = (row.get("database_bytes") for row in self.status["members"])
+        return max(filter(None, sizes), default=None)
 
     @property
     def reaches_leader(self) -> bool:
-        """Whether this machine is a member whose raftnode knows a leader."""
+        """Whether this machine is a member and its raftnode reports a leader."""
         return bool(self.members) and self.is_local and self.status["leader"] is not None
 
-    def can_commit(self, level: int) -> bool:
-        """Return whether this machine can commit an entry that needs this level."""
+    def can_commit(self, format_version: int) -> bool:
+        """Return whether this machine can commit an entry that requires this format version."""
         status = self.status
         return (
             self.reaches_leader
             and status.get("stuck_entry") is None
             and status.get("ready", False)
             and status["health"]["state"] != Health.READ_ONLY
-            and status["level"] >= level
+            and status["level"] >= format_version
         )
 
 
 def get_overview(alias: str) -> Overview:
-    """Return the status of this machine's raftnode, or else of the member that answers first."""
+    """Return the local raftnode's status, falling back to the first member that responds."""
     try:
         status = get_status(alias, timeout_s=local_timeout_s(alias), may_start=True)
         if status["members"]:
-            return Overview(alias, status, status.get("reported_by", status["node"]))
+            return Overview(alias, status, source=status.get("reported_by", status["node"]))
         problems = status["health"]["problems"]
-        problem = problems[0]["text"] if problems else "No member answers this replica."
+        problem = problems[0]["text"] if problems else "This replica cannot reach any member."
     except Unreachable as error:
         problem = str(error)
-    if is_replica(get_settings().data_dir):  # Its workers reach members only through its raftnode.
-        problem += " To see the cluster, ask a member."
-        return Overview(alias, _without_node(alias, problem, MemberState.UNKNOWN), None, problem)
-    if (answer := ask_other_members(alias, GetStatus())) is not None:
-        return Overview(alias, answer, answer["node"], problem)
-    has_others = _known_members(alias).keys() - {get_settings().node_id}
-    reason = f"{problem} No other member answers." if has_others else problem
-    return Overview(alias, _without_node(alias, reason, MemberState.DOWN), None, problem)
+
+    # On a replica, application processes can reach the members only through the local raftnode.
+    if is_replica(get_settings().data_dir):
+        problem = join_sentences(problem, "To see the state of the cluster, check on a member.")
+        status = _placeholder_status(alias, problem, MemberState.UNKNOWN)
+        return Overview(alias, status, source=None, local_problem=problem)
+
+    peer_status = query_other_members(alias, GetStatus())
+    if peer_status is not None:
+        return Overview(alias, peer_status, source=peer_status["node"], local_problem=problem)
+
+    reason = problem
+    if _known_members(alias).keys() - {get_settings().node_id}:
+        reason = join_sentences(problem, "No other member is responding.")
+    status = _placeholder_status(alias, reason, MemberState.DOWN)
+    return Overview(alias, status, source=None, local_problem=problem)
 
 
-def look_at(alias: str, *, timeout_s: float, asks_others: bool) -> Overview:
-    """Return the overview for a command, which waits longer than a page and starts no raftnode."""
+def get_command_overview(alias: str, *, timeout_s: float, query_peers: bool) -> Overview:
+    """Return the overview for a management command.
+
+    Unlike `get_overview()`, this function uses the caller's timeout and never starts a raftnode.
+    """
     try:
         status = get_status(alias, timeout_s=timeout_s)
-        return Overview(alias, status, status["node"])
+        return Overview(alias, status, source=status["node"])
     except Unreachable as error:
         problem = str(error)
-    may_ask = asks_others and not starter_for(alias) and _is_member(alias)
-    if may_ask and (answer := ask_other_members(alias, GetStatus())) is not None:
-        return Overview(alias, answer, answer["node"], problem)
-    return Overview(alias, {"members": [], "health": down_health(problem)}, None, problem)
+    if query_peers and not starter_for(alias) and _is_member(alias):
+        peer_status = query_other_members(alias, GetStatus())
+        if peer_status is not None:
+            return Overview(alias, peer_status, source=peer_status["node"], local_problem=problem)
+    status = {"members": [], "health": down_health(problem)}
+    return Overview(alias, status, source=None, local_problem=problem)
 
 
-def side_by_side(questions: Iterable[tuple[Callable[[str], T], str]]) -> list[T]:
-    """Call each function with its alias in a thread, so that a hung raftnode costs one timeout."""
-    language, zone = translation.get_language(), timezone.get_current_timezone()
+def run_concurrently(calls: Iterable[tuple[Callable[[str], T], str]]) -> list[T]:
+    """Run each `(function, alias)` call in a separate thread, and return the results in order.
 
-    def answer(question: tuple[Callable[[str], T], str]) -> T:
-        ask, alias = question
+    An unresponsive raftnode therefore causes a single timeout rather than one per database.
+    """
+    language = translation.get_language()
+    time_zone = timezone.get_current_timezone()
+
+    def run(call: tuple[Callable[[str], T], str]) -> T:
+        function, alias = call
         try:
-            with local(), translation.override(language), timezone.override(zone):
-                return ask(alias)
+            with local(), translation.override(language), timezone.override(time_zone):
+                return function(alias)
         finally:
             connections.close_all()
-            # Django skips a connection that has made no query, although it has a socket.
+            # `close_all()` skips a connection that has never run a query, but its client may still
+            # have an open socket.
             node_client(alias).close()
 
-    return map_in_threads(answer, questions)
+    return map_in_threads(run, calls)
 
 
 def local_timeout_s(alias: str) -> float:
-    """Return how long to wait for this machine's raftnode: hardly at all if it has ended."""
-    return ONE_TRY_S if _has_ended(alias) else patience_s()
+    """Return the timeout for requests to the local raftnode, which is minimal if it has exited."""
+    return SINGLE_ATTEMPT_TIMEOUT_S if _has_raftnode_exited(alias) else status_timeout_s()
 
 
-def patience_s() -> float:
-    """Return `TIMEOUT_S`, or more for many databases, since a raftnode is asked for all at once.
+def status_timeout_s() -> float:
+    """Return the timeout for a status request.
 
-    The page gives an update six seconds, in which this may pass twice.
+    The timeout grows with the number of databases, because a raftnode receives the requests for all
+    of them at once. It is capped because the admin page allows six seconds for an update, during
+    which the timeout can expire twice.
     """
     return TIMEOUT_S * min(1 + len(replicated_aliases()) // 8, 3)
 
 
-def _has_ended(alias: str) -> bool:
+def _has_raftnode_exited(alias: str) -> bool:
     if not IS_UNIX or starter_for(alias):
         return False
     settings = get_settings()
-    # Both must be gone: the socket closes while a database is reopened, and the id of a process in
-    # another container means nothing here.
+    # Check both the process and its socket. The socket is also closed while a database is being
+    # reopened, and the process id is meaningless if the raftnode runs in another container.
     with suppress(OSError, ValueError), socket.socket(socket.AF_UNIX) as probe:
-        if not may_be_alive(int((settings.data_dir / layout.LOCK).read_bytes())):
+        pid = int((settings.data_dir / layout.LOCK).read_bytes())
+        if not may_be_alive(pid):
             probe.setblocking(False)  # noqa: FBT003
             path = settings.socket_path(group_of(alias))
             return probe.connect_ex(str(path)) in {errno.ECONNREFUSED, errno.ENOENT}
     return False
 
 
-def ask_other_members(alias: str, call: Call[Result]) -> Result | None:
-    """Return the answer of the first other member that gives one, or None if none does."""
-    addresses, timeout_s = _known_members(alias), patience_s()
-    asked = start_threads(
-        lambda name: _ask_member(alias, name, addresses[name], call, timeout_s),
+def query_other_members(alias: str, call: Call[Result]) -> Result | None:
+    """Send a request to all other members. Return the first response, or None if there is none."""
+    addresses = _known_members(alias)
+    timeout_s = status_timeout_s()
+    futures = start_threads(
+        lambda name: _query_member(alias, name, addresses[name], call, timeout_s),
         [name for name in addresses if name != get_settings().node_id],
     )
     with suppress(TimeoutError):
-        for answer in as_completed(asked, timeout_s):
+        for future in as_completed(futures, timeout_s):
             with suppress(OSError):
-                return answer.result()
+                return future.result()
     return None
 
 
-def status_of_member(alias: str, name: str, address: str, *, timeout_s: float) -> Status:
-    """Ask another member's raftnode for its status, or raise `OSError`."""
-    return _ask_member(alias, name, address, GetStatus(), timeout_s)
+def get_member_status(alias: str, name: str, address: str, *, timeout_s: float) -> Status:
+    """Return the status of another member. Raise `OSError` if the request fails."""
+    return _query_member(alias, name, address, GetStatus(), timeout_s)
 
 
-def _ask_member(
+def _query_member(
     alias: str, name: str, address: str, call: Call[Result], timeout_s: float
 ) -> Result:
-    settings, group = get_settings(), group_of(alias)
-    # Without this check the client would give the machine a new identity.
+    settings = get_settings()
+    group = group_of(alias)
+    # Without this check, creating the caller would give this machine a new identity.
     if not _is_member(alias):
-        raise OSError("this machine is no member")
+        raise OSError("This machine is not a member of the cluster.")
     try:
         caller = Caller.of_machine(settings, group)
     except StartupError as error:
@@ -201,27 +230,34 @@ def _ask_member(
 
 
 def _is_member(alias: str) -> bool:
-    with suppress(OSError):  # The folder is another user's.
+    with suppress(OSError):  # The directory may belong to another user.
         return (get_settings().group_dir(group_of(alias)) / layout.IDENTITY).exists()
     return False
 
 
 def _known_members(alias: str) -> dict[str, str]:
-    """Return the members' addresses as the local database has them, or else as `NODES` does."""
-    with suppress(DatabaseError):  # No entry has been applied yet, or the file is damaged.
+    """Return the members' addresses from the local database, falling back to `NODES`."""
+    # The query fails if no entry has been applied yet or if the database is corrupt.
+    with suppress(DatabaseError):
         with local():
             rows = Member.objects.using(alias).values_list("node_id", "url")
-            found = {member_name(member): url for member, url in rows if not member.endswith("@")}
-        if found:
-            return found
+            addresses = {
+                member_name(node_id): url for node_id, url in rows if not node_id.endswith("@")
+            }
+        if addresses:
+            return addresses
     return dict(get_settings().nodes)
 
 
-def _without_node(alias: str, reason: str, state: MemberState) -> Status:
-    """Return the status of a cluster of which no member has answered, with all in this state."""
-    unknown = dict.fromkeys(("role", "match_index", "lag", "last_contact_ms", "wanted", "voter"))
+def _placeholder_status(alias: str, reason: str, state: MemberState) -> Status:
+    """Return the status to show if no member responds. Every member is given the same `state`."""
+    unknown_fields = dict.fromkeys(
+        ("role", "match_index", "lag", "last_contact_ms", "wanted", "voter")
+    )
     members = [
-        cast("MemberStatus", {"id": name, "address": url, **unknown, **unreported_row(state)})
+        cast(
+            "MemberStatus", {"id": name, "address": url, **unknown_fields, **unreported_row(state)}
+        )
         for name, url in sorted(_known_members(alias).items())
     ]
     return {

@@ -1,6 +1,7 @@
-"""Counts the tasks in each queue of Celery's broker, for the admin, `celery queues` and the metrics.
+"""Count the tasks in the Celery broker's queues for the admin, `celery queues` and the metrics.
 
-The raftnode serves the metrics, and must run without Celery. So the model is found by its name.
+The broker's model is looked up by name instead of being imported, because the raftnode serves the
+metrics and must be able to run without Celery.
 """
 
 from __future__ import annotations
@@ -25,32 +26,34 @@ if TYPE_CHECKING:
 
 @dataclass
 class Queue:
-    """The numbers of one queue, or of the tasks of one name in a queue."""
+    """The task counts for a whole queue, or for a single task name within a queue."""
 
     name: str
     depth: int = 0
-    """The tasks that are due and have not begun, including those that workers have prefetched."""
+    """Number of tasks that are due but have not started, including prefetched tasks."""
     oldest: datetime | None = None
-    """Since when the oldest of them is due."""
+    """The time at which the oldest waiting task became due."""
     scheduled: int = 0
     running: int = 0
-    aside: int = 0
+    dead_lettered: int = 0
 
     def add_due(self, count: int, oldest: datetime | None) -> None:
-        """Count further tasks that are due, the oldest of them since `oldest`."""
+        """Add `count` due tasks, the oldest of which became due at the time `oldest`."""
         if count and oldest:
             self.depth += count
             self.oldest = min(self.oldest or oldest, oldest)
 
     @property
     def age_s(self) -> float:
-        """For how long the oldest task has waited."""
-        # The sender's clock may be ahead of this machine's.
-        return max(0.0, (timezone.now() - self.oldest).total_seconds()) if self.oldest else 0.0
+        """How long the oldest due task has been waiting."""
+        if not self.oldest:
+            return 0.0
+        # The difference can be negative if the sender's clock is ahead of this machine's clock.
+        return max(0.0, (timezone.now() - self.oldest).total_seconds())
 
 
 def format_age(seconds: float) -> str:
-    """Return a duration in its two largest units, such as "3 h 5 min"."""
+    """Format a duration using its two largest units, for example "3 h 5 min"."""
     minutes, seconds = divmod(int(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
@@ -58,72 +61,86 @@ def format_age(seconds: float) -> str:
         return f"{days} d {hours} h"
     if hours:
         return f"{hours} h {minutes} min"
-    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
+    if minutes:
+        return f"{minutes} min {seconds} s"
+    return f"{seconds} s"
 
 
 def queued_tasks(using: str) -> QuerySet[Any]:
-    """Return the broker's rows, without the results of `rpc://`, which share their table."""
+    """Return the broker's tasks, excluding the `rpc://` results that are in the same table."""
     rows: QuerySet[Any] = apps.get_model("raftdjango_celery", "QueuedTask").objects.using(using)
-    # Unlike a filter on the column, the subquery lets counts be read from indexes alone.
+    # Use a subquery rather than a filter on the column, so that SQLite can count from the indexes
+    # without reading the table.
     return rows.exclude(pk__in=rows.filter(expires_ms__gt=0).values("pk"))
 
 
 def count_queues(using: str) -> list[Queue]:
-    """Return the queues of a database that have tasks, by name. Only indexes are read."""
-    counted = _count(queued_tasks(using), "state", "queue")
-    return [counted[key] for key in sorted(counted)]
+    """Return the counts for each nonempty queue, sorted by name. The query reads only indexes."""
+    counts = _count_by(queued_tasks(using), "state", "queue")
+    return [counts[key] for key in sorted(counts)]
 
 
 def count_tasks(rows: QuerySet[Any]) -> dict[str, list[Queue]]:
-    """Return the numbers of each task name, by queue. Queues and names are sorted."""
-    counted = _count(rows, "task", "state", "queue")
-    by_queue: dict[str, list[Queue]] = {}
-    for key in sorted(counted):
-        by_queue.setdefault(key[0], []).append(counted[key])
-    return by_queue
+    """Return the counts for each task name, grouped by queue and sorted by queue and task name."""
+    counts = _count_by(rows, "task", "state", "queue")
+    counts_by_queue: dict[str, list[Queue]] = {}
+    for key in sorted(counts):
+        counts_by_queue.setdefault(key[0], []).append(counts[key])
+    return counts_by_queue
 
 
-def total(name: str, parts: Iterable[Queue]) -> Queue:
-    """Add up the numbers of a queue's task names."""
+def sum_counts(name: str, task_counts: Iterable[Queue]) -> Queue:
+    """Return the totals for a queue, given the counts for each of its task names."""
     queue = Queue(name)
-    for part in parts:
-        queue.add_due(part.depth, part.oldest)
-        queue.scheduled += part.scheduled
-        queue.running += part.running
-        queue.aside += part.aside
+    for counts in task_counts:
+        queue.add_due(counts.depth, counts.oldest)
+        queue.scheduled += counts.scheduled
+        queue.running += counts.running
+        queue.dead_lettered += counts.dead_lettered
     return queue
 
 
-def _count(rows: QuerySet[Any], *columns: str) -> dict[tuple[str, ...], Queue]:
-    """Count rows by queue, and by task name if `columns` has it. They are an index's first ones."""
+def _count_by(rows: QuerySet[Any], *columns: str) -> dict[tuple[str, ...], Queue]:
+    """Count rows by queue, and also by task name if `columns` includes "task".
+
+    For the query to be efficient, `columns` must be the leading columns of an index.
+    """
     state = rows.model.State
     groups = rows.values(*columns).annotate(
         count=Count("pk"),
         future=Count("pk", filter=Q(due_at__gt=timezone.now())),
         oldest=Min("due_at"),
     )
-    counted: dict[tuple[str, ...], Queue] = {}
+    counts_by_key: dict[tuple[str, ...], Queue] = {}
     for group in groups.order_by(*columns):
         key = tuple(group[column] for column in ("queue", "task") if column in columns)
-        counts = counted.setdefault(key, Queue(key[-1]))
+        counts = counts_by_key.setdefault(key, Queue(key[-1]))
         if group["state"] == state.ASIDE:
-            counts.aside += group["count"]
+            counts.dead_lettered += group["count"]
         elif group["state"] in {state.RUNNING, state.STARTING}:
             counts.running += group["count"]
         elif group["state"] == state.SCHEDULED:
-            # Only workers turn scheduled tasks into ready ones, and none may be running.
+            # Only a Celery worker marks scheduled tasks as ready. If no worker is running, a task
+            # can be due while its state is still `SCHEDULED`.
             counts.scheduled += group["future"]
             counts.add_due(group["count"] - group["future"], group["oldest"])
         else:
             counts.add_due(group["count"], group["oldest"])
-    return counted
+    return counts_by_key
 
 
 def queues_by_group(groups: Collection[str]) -> dict[str, list[Queue]]:
-    """Count the queues of these groups. Only Celery's app knows which of them is the broker."""
-    found = {}
-    for alias in replicated_aliases() if apps.is_installed("raftdjango.celery") else ():
+    """Return the queue counts for each of the given groups, except for shards.
+
+    Every group is queried, because only the Celery app specifies which database is the broker.
+    """
+    if not apps.is_installed("raftdjango.celery"):
+        return {}
+    queues = {}
+    for alias in replicated_aliases():
         if group_of(alias) in groups and not is_shard(alias):
-            with suppress(Error):  # It lacks the table, or is damaged, which other metrics show.
-                found[group_of(alias)] = count_queues(alias)
-    return found
+            # Skip a database that has no broker table or is corrupt. Corruption is reported by
+            # other metrics.
+            with suppress(Error):
+                queues[group_of(alias)] = count_queues(alias)
+    return queues

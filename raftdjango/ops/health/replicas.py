@@ -1,4 +1,4 @@
-"""Words what the status says of replicas, for `raftctl status` and the admin."""
+"""Describe the state of the replicas for `raftctl status` and the admin page."""
 
 from __future__ import annotations
 
@@ -12,54 +12,70 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import ReplicasStatus, Status
 
 CLUSTER_KEYS = (
-    *("health", "members", "expected", "replicas", "term", "leader"),
-    *("last_backup", "last_comparison", "archive"),
+    "health",
+    "members",
+    "expected",
+    "replicas",
+    "term",
+    "leader",
+    "last_backup",
+    "last_comparison",
+    "archive",
 )
-"""The keys of a member's status that are about the whole cluster."""
+"""The keys of a member's status that describe the whole cluster."""
 
 
-def with_cluster(own: Status, member: Status) -> Status:
-    """Return a replica's status with what a member says of the cluster."""
-    cluster = cast("Status", {key: member.get(key) for key in CLUSTER_KEYS})
-    return {**own, **cluster, "reported_by": member["node"]}
+def with_cluster_status(replica_status: Status, member_status: Status) -> Status:
+    """Return a replica's status combined with the cluster-wide fields of a member's status."""
+    cluster_fields = cast("Status", {key: member_status.get(key) for key in CLUSTER_KEYS})
+    return {**replica_status, **cluster_fields, "reported_by": member_status["node"]}
 
 
 def replica_problem(status: Status) -> str:
-    """Return why the replica that gave this status is not ready, unless `health` says that."""
+    """Return the problem detail for a replica that is not ready, and "" for any other status.
+
+    The result is also "" if no member contributed to the status, because `health` then describes
+    the replica itself and already includes the problem.
+    """
     if "reported_by" not in status or status["ready"]:
         return ""
     return describe_not_ready(status["node"], status["not_ready_reason"])
 
 
 def describe_replicas(replicas: ReplicasStatus) -> str:
-    """Return how many replicas there are and how they are, in one or two sentences."""
-    count, behind = replicas["count"], replicas["behind"]
-    if behind:
+    """Return a short summary of how many replicas exist and how many are not up to date."""
+    count = replicas["count"]
+    behind_count = replicas["behind"]
+    if behind_count:
         text = ngettext(
             "%(behind)d of %(count)d is not up to date.",
             "%(behind)d of %(count)d are not up to date.",
-            behind,
+            behind_count,
         )
     else:
-        text = ngettext("%(count)d is in step.", "All %(count)d are in step.", count)
-    listed = sum(row["depth"] > 0 for row in replicas["tree"])
-    if listed < count:
-        text += " " + gettext(
-            "The tree shows %(listed)d: first those with a problem, then those nearest to a member."
+        text = ngettext(
+            "%(count)d replica is in sync.", "All %(count)d replicas are in sync.", count
         )
-    return text % {"count": count, "behind": behind, "listed": listed}
+    listed_count = sum(row["depth"] > 0 for row in replicas["tree"])
+    if listed_count < count:
+        text += " " + gettext(
+            "The tree shows only %(listed)d of the replicas, giving priority to replicas that have "
+            "a problem and then to replicas that are closest to a member."
+        )
+    return text % {"count": count, "behind": behind_count, "listed": listed_count}
 
 
 def describe_location(status: Status) -> str:
-    """Return where in the tree the replica is that gave this status, and how it is."""
-    place = status["replica"]
-    words = {**place, "node": status["node"], "path": " > ".join(place["path"])}
-    if place["source"] is None:
+    """Describe the position in the tree and the state of the replica that provided this status."""
+    replica = status["replica"]
+    values = {**replica, "node": status["node"], "path": " > ".join(replica["path"])}
+    if replica["source"] is None:
         text = gettext("%(node)s has no source.")
-        if place["last_failure"]:
-            text += " " + gettext("The last that failed: %(last_failure)s")
+        if replica["last_failure"]:
+            text += " " + gettext("The last source that failed was %(last_failure)s")
     else:
-        text = gettext("%(node)s gets its entries by way of %(path)s, with a lag of %(lag)d.")
-        if place["problem"]:
-            text += " " + gettext("It %(problem)s.")
-    return text % words
+        text = gettext("%(node)s receives entries via %(path)s, with a lag of %(lag)d.")
+        if replica["problem"]:
+            # Nodes report a replica's problem as a verb phrase, such as "is behind".
+            text += " " + gettext("The replica %(problem)s.")
+    return text % values

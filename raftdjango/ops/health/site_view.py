@@ -1,11 +1,11 @@
-"""Combines the statuses of all databases into one view, for `raftctl status` and the admin page.
+"""Combine the statuses of all databases into one view for `raftctl status` and the admin page.
 
-Each database is a separate cluster, so a machine that is down is a problem in every one of them.
-The operator sees one headline, one problem for each cause, and one row for each machine.
+Each database has its own Raft group, so a machine that is down causes a problem in every database.
+The view merges these reports into one headline, one problem per cause and one row per machine.
 
-Problems that put data at risk come first. Next come the problems that explain an outage, and then
-all others in the order of `Kind.rank`. The problems of one database always keep the order that its
-raftnode gave them.
+Problems that put data at risk come first, followed by the problems that explain an outage, and then
+by all other problems in the order of `Kind.rank`. The problems of a single database always stay in
+the order in which its raftnode reported them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from django.utils.translation import gettext
 
 from raftdjango.node.problems import Kind, Problem, Severity
 from raftdjango.node.status.summary import join_names
-from raftdjango.ops.health.status import notes_of
+from raftdjango.ops.health.status import collect_notes
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
@@ -33,60 +33,66 @@ if TYPE_CHECKING:
 
 UNKNOWN: HealthStatus = {"state": "unknown", "survives": 0, "summary": "", "problems": []}
 HEALTH_WORST_FIRST: list[str] = [*reversed(Health), UNKNOWN["state"]]
-ALIASES_NAMED = 3
+OTHER_ALIASES_MAX = 3
+"""Maximum number of additional databases that `describe_scope()` lists by name."""
 
 
 class Machine(NamedTuple):
-    """One member of the site's databases."""
+    """The state of one member across all databases."""
 
     row: MemberStatus
-    """Its row in the database where it fares worst, with the lag and the sizes of all."""
+    """The member's row from the database in which its state is worst. The lag is the maximum over
+    all databases, and the sizes are totals."""
     leads: int
-    """How many databases it leads."""
+    """Number of databases for which this member is the leader."""
     scope: str
-    """In how many databases it is in that state, unless in all."""
+    """A phrase such as "in 2 of 5 databases", or "" if the state applies to all databases."""
 
 
 class Site(NamedTuple):
-    """The state of some databases, usually all of the project's."""
+    """The combined state of several databases, usually all databases of the project."""
 
     state: str
     headline: str
-    """The site's health, with the text of the first problem if there is one."""
+    """The site's health, followed by the text of the most urgent problem, if any."""
     problems: list[Problem]
-    """One problem for each cause, the most urgent first."""
+    """One problem per cause, with the most urgent problem first."""
     notes: list[Problem]
-    """What the operator should know, although it does not affect the health."""
+    """Information for the operator that does not affect the site's health."""
     machines: list[Machine]
     expected: dict[str, str]
-    """The addresses of the machines that may join."""
+    """The addresses of the machines that are allowed to join, by node id."""
     databases: list[Overview]
-    """Those that need attention come first."""
+    """The overview of each database. Databases that need attention come first."""
 
     @property
-    def with_replicas(self) -> Overview | None:
-        """The database whose tree stands for the site's replicas: that in which most lag."""
-        trees = [(tree, each) for each in self.databases if (tree := each.status.get("replicas"))]
+    def replica_tree_database(self) -> Overview | None:
+        """The database whose replica tree is displayed, or None if there are no replicas.
+
+        The database with the most lagging replicas is chosen.
+        """
+        trees = [
+            (tree, overview)
+            for overview in self.databases
+            if (tree := overview.status.get("replicas"))
+        ]
         if not any(tree["count"] for tree, _ in trees):
             return None
-        return max(trees, key=lambda pair: (pair[0]["behind"], pair[0]["count"]))[1]
+        _, database = max(trees, key=lambda pair: (pair[0]["behind"], pair[0]["count"]))
+        return database
 
 
-def view_of(overviews: Sequence[Overview]) -> Site:
-    """Return the view of one or more databases."""
-    # Where no raftnode has answered, the members' states are only a guess.
-    answered = [each for each in overviews if each.source]
-    if answered and not any(each.is_local for each in overviews):
-        # Other members had to answer for all. That some answers were late proves no outage.
-        overviews = [
-            each if each.source else each._replace(status={"members": [], "health": UNKNOWN})
-            for each in overviews
-        ]
+def build_site_view(overviews: Sequence[Overview]) -> Site:
+    """Return the combined view of one or more databases."""
+    # If no raftnode responded for a database, the states of its members are only a guess.
+    reported = [overview for overview in overviews if overview.source]
+    if reported and not any(overview.is_local for overview in overviews):
+        # The other members had to respond for all databases at once, so a missing response may
+        # only have been late. It does not prove an outage.
+        overviews = [_unknown_if_unreported(overview) for overview in overviews]
     databases = sorted(overviews, key=_database_rank)
-    # Unlike sorting, merging keeps the order that each raftnode gave its own problems.
-    ranked = heapq.merge(*map(_ranked_problems, databases), key=itemgetter(0))
-    problems = _combine((problem for _, problem in ranked), len(databases))
-    notes = _combine((note for overview in overviews for note in _notes(overview)), len(databases))
+    problems = _site_problems(databases)
+    notes = _site_notes(overviews)
     health = databases[0].status["health"]
     headline = health["summary"]
     if problems:
@@ -96,59 +102,88 @@ def view_of(overviews: Sequence[Overview]) -> Site:
         headline=headline,
         problems=problems,
         notes=notes,
-        machines=_machines(answered or overviews),
-        expected={
-            k: v for each in answered for k, v in (each.status.get("expected") or {}).items()
-        },
+        machines=_machines(reported or overviews),
+        expected=_expected_machines(reported),
         databases=databases,
     )
 
 
-def scope_of(aliases: Sequence[str]) -> str:
-    """Return a sentence that follows words about the first of these databases."""
+def describe_scope(aliases: Sequence[str]) -> str:
+    """Return a sentence that names the affected databases.
+
+    The sentence is meant to follow a message that was written for the first database.
+    """
     first, *others = aliases
     if not others:
-        return gettext("In database %s.") % first
+        return gettext("This applies to database %s.") % first
     names = join_names(others)
-    if len(others) > ALIASES_NAMED:
+    if len(others) > OTHER_ALIASES_MAX:
         names = gettext("%d others") % len(others)
-    return gettext("In database %(first)s, and likewise in %(others)s.") % {
+    return gettext("This applies to database %(first)s, and similarly to %(others)s.") % {
         "first": first,
         "others": names,
     }
 
 
-def _problems_of(overview: Overview) -> list[Problem]:
+def _unknown_if_unreported(overview: Overview) -> Overview:
+    if overview.source:
+        return overview
+    return overview._replace(status={"members": [], "health": UNKNOWN})
+
+
+def _site_problems(databases: Sequence[Overview]) -> list[Problem]:
+    # Merge instead of sorting, to preserve the order in which each raftnode reported its problems.
+    ranked_problems = heapq.merge(*map(_ranked_problems, databases), key=itemgetter(0))
+    return _combine((problem for _, problem in ranked_problems), len(databases))
+
+
+def _site_notes(overviews: Sequence[Overview]) -> list[Problem]:
+    notes = (note for overview in overviews for note in _database_notes(overview))
+    return _combine(notes, len(overviews))
+
+
+def _expected_machines(overviews: Sequence[Overview]) -> dict[str, str]:
+    addresses: dict[str, str] = {}
+    for overview in overviews:
+        addresses.update(overview.status.get("expected") or {})
+    return addresses
+
+
+def _database_problems(overview: Overview) -> list[Problem]:
     listed_problems = overview.status["health"]["problems"]
     return [Problem.from_health_json(data, overview.alias) for data in listed_problems]
 
 
 def _database_rank(overview: Overview) -> tuple[int, tuple[int, int], int, int]:
-    """Return a sort key that puts the database which needs attention most urgently first."""
+    """Return a sort key that orders databases by how urgently they need attention."""
     health = overview.status["health"]
-    problems = _problems_of(overview)
+    problems = _database_problems(overview)
     most_urgent = min((problem.kind.rank for problem in problems), default=(0, 0))
     health_rank = HEALTH_WORST_FIRST.index(health["state"])
     return health_rank, most_urgent, -len(problems), health["survives"]
 
 
+def _distinct_problems(overview: Overview) -> list[Problem]:
+    """Return the problems of a database, omitting voters that `NO_MAJORITY` reports as down."""
+    problems = _database_problems(overview)
+    if not any(problem.kind is Kind.NO_MAJORITY for problem in problems):
+        return problems
+    voters = {row["id"] for row in overview.status["members"] if row.get("voter")}
+    return [
+        problem
+        for problem in problems
+        if problem.kind is not Kind.DOWN or problem.machine not in voters
+    ]
+
+
 def _ranked_problems(overview: Overview) -> Iterator[tuple[SortKey, Problem]]:
     """Yield the problems of one database, each with its sort key."""
-    problems = _problems_of(overview)
-    if any(problem.kind is Kind.NO_MAJORITY for problem in problems):
-        # That problem already names the voters that are down.
-        voters = {row["id"] for row in overview.status["members"] if row.get("voter")}
-        problems = [
-            problem
-            for problem in problems
-            if problem.kind is not Kind.DOWN or problem.machine not in voters
-        ]
-
+    problems = _distinct_problems(overview)
     unexplained_states = {row["id"]: row["state"] for row in overview.members}
     health = overview.status["health"]["state"]
     for problem in problems:
-        # The first problem of a machine explains its state. The remedy for that state, such as a
-        # resync, is not safe while the machine may have the last copy of a write.
+        # A machine's first problem explains its state. The usual remedy for that state, such as a
+        # resync, is unsafe if the machine may have the last copy of a write.
         state = unexplained_states.pop(problem.machine or "", "")
         is_data_safe = problem.severity is not Severity.DATA_AT_RISK
         key = (is_data_safe, HEALTH_WORST_FIRST.index(health), problem.kind.rank)
@@ -156,25 +191,25 @@ def _ranked_problems(overview: Overview) -> Iterator[tuple[SortKey, Problem]]:
         health = Health.DEGRADED  # Only the first problem counts as the cause of an outage.
 
 
-def _notes(overview: Overview) -> Iterator[Problem]:
-    if overview.source is None:  # The health already says why there is no status.
+def _database_notes(overview: Overview) -> Iterator[Problem]:
+    if overview.source is None:  # The `health` section already explains why there is no status.
         return
     if overview.local_problem:
         yield Problem.create(Kind.LOCAL, overview.local_problem, database=overview.alias)
-    yield from notes_of(overview.status, overview.alias)
+    yield from collect_notes(overview.status, overview.alias)
 
 
 def _combine(problems: Iterable[Problem], database_count: int) -> list[Problem]:
     """Combine the problems that have the same cause in different databases.
 
-    A cause is identified by its code and its machine, because the texts contain paths and figures
-    that differ between databases. The combined problem has the wording of the first database.
+    A cause is identified by its code and its machine, because the texts contain paths and numbers
+    that differ between databases. The combined problem uses the text from the first database.
     """
     groups: dict[Hashable, list[Problem]] = {}
     occurrences: Counter[Hashable] = Counter()
     for problem in problems:
         machine = None if problem.kind.row.is_cluster_wide else problem.machine
-        cause = (problem.code or problem.text, machine)  # Release 0.3 sends no codes.
+        cause = (problem.code or problem.text, machine)  # Release 0.3 does not send codes.
         # One database can have several problems of the same kind, such as one for each peer.
         occurrences[cause, problem.databases] += 1
         number = occurrences[cause, problem.databases]
@@ -185,33 +220,46 @@ def _combine(problems: Iterable[Problem], database_count: int) -> list[Problem]:
         aliases = tuple(alias for problem in group for alias in problem.databases)
         wordings = {(problem.text, problem.next_step) for problem in group}
         applies_to_all = len(group) == database_count and len(wordings) == 1
-        scope = "" if applies_to_all else scope_of(aliases)
+        scope = "" if applies_to_all else describe_scope(aliases)
         combined.append(replace(group[0], databases=aliases, scope=scope))
     return combined
 
 
 def _machines(overviews: Sequence[Overview]) -> list[Machine]:
-    rows: dict[tuple[str, int], list[MemberStatus]] = {}
+    # A member that is leaving may have the same name as its replacement, so the rows are keyed by
+    # name and occurrence. The leaving member is sorted last.
+    rows_by_member: dict[tuple[str, int], list[MemberStatus]] = {}
     for overview in overviews:
-        # A member that is leaving may share its name with its successor.
-        seen: Counter[str] = Counter()
-        for row in sorted(overview.status["members"], key=lambda r: r.get("wanted") == "leaving"):
-            seen[row["id"]] += 1
-            rows.setdefault((row["id"], seen[row["id"]]), []).append(row)
-    leaders = Counter((each.status.get("leader"), 1) for each in overviews)
-    return [_machine(rows[key], leaders[key], len(overviews)) for key in sorted(rows)]
+        occurrences: Counter[str] = Counter()
+        rows = sorted(overview.status["members"], key=lambda row: row.get("wanted") == "leaving")
+        for row in rows:
+            name = row["id"]
+            occurrences[name] += 1
+            rows_by_member.setdefault((name, occurrences[name]), []).append(row)
+    leader_counts = Counter((overview.status.get("leader"), 1) for overview in overviews)
+    return [
+        _combine_rows(rows_by_member[key], leader_counts[key], len(overviews))
+        for key in sorted(rows_by_member)
+    ]
 
 
-def _machine(rows: Sequence[MemberStatus], leads: int, databases: int) -> Machine:
-    row = min(rows, key=lambda candidate: Severity.of_state(candidate["state"])).copy()
-    row["lag"] = max((lag for each in rows if (lag := each.get("lag")) is not None), default=None)
-    row["database_bytes"] = _total([each.get("database_bytes") for each in rows])
-    row["log_bytes"] = _total([each.get("log_bytes") for each in rows])
-    count = sum(each["state"] == row["state"] for each in rows)
-    scope = gettext("in %(count)d of %(all)d databases") % {"count": count, "all": databases}
-    return Machine(row, leads, scope if count < databases else "")
+def _combine_rows(rows: Sequence[MemberStatus], leads: int, database_count: int) -> Machine:
+    """Combine the status rows of one member from all databases."""
+    combined = min(rows, key=lambda row: Severity.of_state(row["state"])).copy()
+    lags = [row.get("lag") for row in rows]
+    combined["lag"] = max((lag for lag in lags if lag is not None), default=None)
+    combined["database_bytes"] = _total_size([row.get("database_bytes") for row in rows])
+    combined["log_bytes"] = _total_size([row.get("log_bytes") for row in rows])
+    count = sum(row["state"] == combined["state"] for row in rows)
+    scope = ""
+    if count < database_count:
+        scope = gettext("in %(count)d of %(all)d databases") % {
+            "count": count,
+            "all": database_count,
+        }
+    return Machine(row=combined, leads=leads, scope=scope)
 
 
-def _total(sizes: Sequence[int | None]) -> int | None:
-    known = [size for size in sizes if size is not None]
-    return sum(known) if known else None
+def _total_size(sizes: Sequence[int | None]) -> int | None:
+    known_sizes = [size for size in sizes if size is not None]
+    return sum(known_sizes) if known_sizes else None

@@ -1,4 +1,4 @@
-"""Fetches the status of this machine's raftnode, or says why there is none."""
+"""Fetch the status of the local raftnode, and explain the cause if the status is unavailable."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.members.versions import mixed_releases_warning
-from raftdjango.node.problems import Kind, Problem
+from raftdjango.node.problems import Kind, Problem, with_reason
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.replicas import replica_problem, with_cluster
+from raftdjango.ops.health.replicas import replica_problem, with_cluster_status
 from raftdjango.ops.local_node import node_client
 
 if TYPE_CHECKING:
@@ -28,38 +28,40 @@ if TYPE_CHECKING:
 
 POLL_S = 0.1
 MEMBER_TIMEOUT_S = 2.0
-"""The longest that a replica's status waits for a member's."""
+"""Maximum time to wait on a replica for a member's status."""
 START_COMMAND = "manage.py raftnode"
 
 
 class Unreachable(Exception):
-    """This machine's raftnode gave no status. The message says what to do."""
+    """The local raftnode did not return a status. The message gives the next step."""
 
 
 def get_status(alias: str, *, timeout_s: float, may_start: bool = False) -> Status:
-    """Return the status of this machine's raftnode, or raise `Unreachable`.
+    """Return the status of the local raftnode, or raise `Unreachable`.
 
-    With `may_start`, a project without `NODES` gets a raftnode, which stays while this process uses
-    it. A replica's status has what a member says of the cluster, if one answers.
+    If `may_start` is true and the project does not set `NODES`, start a raftnode on demand. That
+    raftnode keeps running while this process uses it. On a replica, the status includes the
+    cluster-wide fields from a member, provided that a member responds.
     """
     try:
         client = node_client(alias)
         if may_start:
             with suppress(NotRunning):
-                return _ask(client, timeout_s)
+                return _request_status(client, timeout_s)
             _start_node(alias)
-        return _ask(client, timeout_s)
+        return _request_status(client, timeout_s)
     except (ReplicationError, OSError) as error:
-        raise Unreachable(_why_unreachable(error)) from error
+        raise Unreachable(_describe_unreachable(error)) from error
 
 
-def _ask(client: NodeClient, timeout_s: float) -> Status:
+def _request_status(client: NodeClient, timeout_s: float) -> Status:
     status = client.status(timeout_s=timeout_s)
     if "replica" in status:
         with suppress(ReplicationError):
-            theirs = client.status(timeout_s=min(timeout_s, MEMBER_TIMEOUT_S), of_member=True)
-            if theirs["members"]:
-                return with_cluster(status, theirs)
+            member_timeout_s = min(timeout_s, MEMBER_TIMEOUT_S)
+            member_status = client.status(timeout_s=member_timeout_s, of_member=True)
+            if member_status["members"]:
+                return with_cluster_status(status, member_status)
     return status
 
 
@@ -71,24 +73,24 @@ def _start_node(alias: str) -> None:
         raise Unreachable(str(error)) from error
 
 
-def _why_unreachable(error: Exception) -> str:
-    """Return a message that says why there is no status, and what to try next."""
-    start = gettext("Start it with: %(command)s.") % {"command": START_COMMAND}
-    if explanation := last_exit_reason(get_settings().data_dir):
-        text = gettext("The raftnode of this machine had to end: %(explanation)s") % {
-            "explanation": explanation
+def _describe_unreachable(error: Exception) -> str:
+    """Return a message that explains why the status is unavailable and what to try next."""
+    start_advice = gettext("If the raftnode is not running, start it with: %(command)s.") % {
+        "command": START_COMMAND
+    }
+    if exit_reason := last_exit_reason(get_settings().data_dir):
+        text = gettext("The raftnode on this machine exited with an error: %(reason)s") % {
+            "reason": exit_reason
         }
-        return text if START_COMMAND in explanation else f"{text} {start}"
-    reason, has_remedy = failure_reason(error)
-    text = gettext("The raftnode of this machine gives no status: %(reason)s.")
-    text %= {"reason": reason.rstrip(".")}
-    if not has_remedy:
-        text += " " + gettext("Is it running?") + " " + start
-    return text
+        has_remedy = START_COMMAND in exit_reason
+    else:
+        reason, has_remedy = failure_reason(error)
+        text = with_reason(gettext("The raftnode on this machine did not return a status."), reason)
+    return text if has_remedy else f"{text} {start_advice}"
 
 
 def polling(seconds: float, pause_s: float = POLL_S) -> Iterator[None]:
-    """Yield at once, and again after each pause until `seconds` have passed."""
+    """Yield immediately, and then every `pause_s` seconds until `seconds` have elapsed."""
     deadline = time.monotonic() + seconds
     yield
     while time.monotonic() < deadline:
@@ -97,15 +99,16 @@ def polling(seconds: float, pause_s: float = POLL_S) -> Iterator[None]:
 
 
 def is_open(status: Status) -> bool:
-    """Return False for the short status of a member whose database is closed.
+    """Return whether the status comes from a replica or from a member whose database is open.
 
-    Such a member is joining, healing or reopening its database. It knows nothing of the others.
+    While a member is joining, healing or reopening its database, it returns a reduced status with
+    no information about the other members.
     """
     return bool(status["members"]) or "replica" in status
 
 
 def wait_until_open(alias: str, *, timeout_s: float) -> Status:
-    """Return the status once the database is open. After `timeout_s`, raise `Unreachable`."""
+    """Wait until the database is open and return the status. Raise `Unreachable` on timeout."""
     for _ in polling(timeout_s):
         status = get_status(alias, timeout_s=timeout_s)
         if is_open(status):
@@ -113,81 +116,87 @@ def wait_until_open(alias: str, *, timeout_s: float) -> Status:
     raise Unreachable(status["health"]["summary"])
 
 
-def wait_for_leader(alias: str, *, timeout_s: float, level: int) -> Status:
-    """Return the status once there is a leader and the cluster works at `level` or higher.
+def wait_for_leader(alias: str, *, timeout_s: float, format_version: int) -> Status:
+    """Wait until the cluster has a leader and supports `format_version`, and return the status.
 
-    A new cluster takes a few seconds to raise its level. After `timeout_s`, raise `OperationAborted`.
+    A new cluster needs a few seconds to upgrade its format version. Raise `OperationAborted` on
+    timeout.
     """
     for _ in polling(timeout_s):
         status = get_status(alias, timeout_s=timeout_s, may_start=True)
-        if status["leader"] is not None and status["level"] >= level:
+        if status["leader"] is not None and status["level"] >= format_version:
             return status
-    if status["cluster_id"] and not is_open(status):
-        raise OperationAborted(
-            gettext("Nothing was changed, since this machine is not ready: %(reason)s.")
-            % {"reason": status["not_ready_reason"].rstrip(".")}
-        )
-    if status["leader"] is None and status["cluster_id"]:
-        raise OperationAborted(
-            gettext(
-                "No leader is known, so most likely no majority of the members can be reached, "
-                "and nothing can be changed. See which ones have to be started: manage.py "
-                "raftctl status."
-            )
-        )
+    raise OperationAborted(_describe_cannot_commit(status, format_version))
+
+
+def _describe_cannot_commit(status: Status, format_version: int) -> str:
+    """Return a message that explains why `wait_for_leader()` timed out."""
     if not status["cluster_id"]:
-        raise OperationAborted(
-            gettext("Nothing was changed, since this machine is in no cluster yet: %(reason)s.")
-            % {"reason": status["not_ready_reason"].rstrip(".")}
+        return with_reason(
+            gettext("Nothing was changed, because this machine has not joined a cluster yet."),
+            status["not_ready_reason"],
         )
-    raise OperationAborted(
-        gettext(
-            "The members work at level %(level)d, and this command needs level %(needed)d. "
-            "Install the newest release on all members, start them all, and try again after a "
-            "few seconds. If a member has lost its DATA_DIR, the level cannot rise: stop all "
-            "raftnodes, and go on from one with manage.py raftctl recover."
+    if not is_open(status):
+        return with_reason(
+            gettext("Nothing was changed, because this machine is not ready."),
+            status["not_ready_reason"],
         )
-        % {"level": status["level"], "needed": level}
-    )
+    if status["leader"] is None:
+        return gettext(
+            "Nothing can be changed, because no leader is known. A majority of the members is "
+            "probably unreachable. To see which members need to be started, run: "
+            "manage.py raftctl status."
+        )
+    return gettext(
+        "The cluster uses format version %(current)d, but this command requires format version "
+        "%(required)d. Install the latest release on all members, start them all, and try again "
+        "after a few seconds. If a member has lost its DATA_DIR, the format version cannot be "
+        "upgraded. In that case, stop all raftnodes and run manage.py raftctl recover on one "
+        "machine."
+    ) % {"current": status["level"], "required": format_version}
 
 
 def role_name(role: str | None) -> str:
-    """Return a role as operators see it, with hyphens for underscores."""
+    """Return the display name of a role, in which underscores are replaced with hyphens."""
     return (role or "").replace("_", "-")
 
 
-def notes_of(status: Status, alias: str) -> list[Problem]:
-    """Return what an operator should know about a node, although it does not affect the health."""
+def collect_notes(status: Status, alias: str) -> list[Problem]:
+    """Return information about a node that is useful to the operator but doesn't affect health."""
     node = status.get("node")
     details = {
         Kind.REPLICA: replica_problem(status),
         Kind.RELEASES: mixed_releases_warning(status.get("members") or ()),
     }
-    if held_up_by := status.get("log_held_up_by"):
-        text = gettext("The log is long, since part of it is kept for %(members)s to catch up.")
-        details[Kind.LOG] = text % {"members": ", ".join(held_up_by)}
+    if lagging_members := status.get("log_held_up_by"):
+        text = gettext(
+            "The log is longer than usual, because old entries are kept so that %(members)s can "
+            "catch up."
+        )
+        details[Kind.LOG] = text % {"members": ", ".join(lagging_members)}
     if entry := status.get("long_entry"):
+        tables = ", ".join(entry["tables"]) or "unknown"
         details[Kind.LONG_ENTRY] = (
             f"{node} has been applying entry {entry['index']} for {entry['seconds']} s "
-            f"(tables: {', '.join(entry['tables']) or 'unknown'}); later writes wait for it."
+            f"(tables: {tables}). Later writes must wait until it finishes."
         )
     if healed := status.get("healed"):
+        # In every release, the `healed` value begins with the words "healed itself".
         details[Kind.HEALED] = f"{node} has {healed}"
     return [
         Problem.create(kind, detail, database=alias) for kind, detail in details.items() if detail
     ]
 
 
-def ago(milliseconds: int | None) -> str:
-    """Return an age as text such as "4 seconds ago", or an empty string for None."""
+def format_time_ago(milliseconds: int | None) -> str:
+    """Format an elapsed time, for example as "4 seconds ago". Return "" if the time is None."""
     if milliseconds is None:
         return ""
     if milliseconds < 1000:
         return gettext("%(count)d ms ago") % {"count": milliseconds}
     seconds = milliseconds // 1000
     if seconds < 120:
-        return ngettext("%(count)d second ago", "%(count)d seconds ago", seconds) % {
-            "count": seconds
-        }
+        text = ngettext("%(count)d second ago", "%(count)d seconds ago", seconds)
+        return text % {"count": seconds}
     minutes = seconds // 60
     return ngettext("%(count)d minute ago", "%(count)d minutes ago", minutes) % {"count": minutes}

@@ -1,1 +1,1 @@
-"""The operations that check or repair a member, or recover the whole cluster."""
+"""Operations that check or repair a member, or recover the whole cluster."""

@@ -1,8 +1,10 @@
-"""`raftctl recover`: starts a new cluster from one machine after the majority is lost for good.
+"""`raftctl recover`: create a new cluster from one machine after the majority is permanently lost.
 
-The machine becomes a cluster of one with a new cluster id, so members of the old cluster that come
-back cannot take part. An interrupted recovery can be run again: it changes the database in one
-transaction, and builds the new log's folder completely before it moves that into place.
+The machine becomes a single-node cluster with a new cluster id, so members of the old cluster
+cannot participate if they come back.
+
+An interrupted recovery can safely be run again. The cluster id and the members are changed in a
+single transaction, and the new group directory is built completely before it is moved into place.
 """
 
 from __future__ import annotations
@@ -37,6 +39,7 @@ from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.link.client import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
+from raftdjango.node.problems import join_sentences, with_reason
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
@@ -50,84 +53,95 @@ if TYPE_CHECKING:
 
 PROBE_TIMEOUT_S = 2.0
 BUSY_TIMEOUT_S = 10.0
-"""How long to wait for a worker that holds SQLite's write lock on the database file."""
+"""How long to wait for an application process to release SQLite's write lock on the database."""
 
 
 class SurvivingState(NamedTuple):
-    """The data that this machine still has of one replicated database."""
+    """The data of one replicated database that is still available on this machine."""
 
     alias: str
     database: Path
     applied_index: int
     last_index: int
-    """The index of the log's last entry, or the applied index if the log has no later entry."""
+    """The index of the last log entry, or the applied index if the log has no later entry."""
     last_term: int
-    """The term of that entry. Of two machines, the one with the later term has all acknowledged
-    writes that the other has, even if its log is shorter.
+    """The term of the entry at `last_index`. A machine with a higher term has every acknowledged
+    write that a machine with a lower term has, even if its log is shorter.
     """
     last_written: datetime
     others: dict[str, str]
-    """The addresses, by name, of the members that a recovery leaves behind."""
+    """The addresses of the other members, by name. The new cluster does not include them."""
 
 
 def read_surviving_state(alias: str, progress: Progress = no_progress) -> SurvivingState:
-    """Read the database and the log without changing them. Refuse if they cannot be recovered."""
-    settings, database = get_settings(), database_path(alias)
-    state, others = _read_database(database, settings.node_id, progress)
-    log = settings.group_dir(group_of(alias)) / layout.LOG_DIR
-    last_term, last_index = state.applied_term, state.applied_index
-    if log.exists():
-        with closing(_open_log(log)) as store:
-            if state.applied_index < store.first_index - 1:
+    """Inspect the database and the log without changing them.
+
+    Raise `OperationAborted` if they cannot be used for a recovery.
+    """
+    settings = get_settings()
+    database = database_path(alias)
+    state, other_members = _read_database(database, settings.node_id, progress)
+    log_dir = settings.group_dir(group_of(alias)) / layout.LOG_DIR
+    last_term = state.applied_term
+    last_index = state.applied_index
+    if log_dir.exists():
+        with closing(_open_log(log_dir)) as log:
+            if state.applied_index < log.first_index - 1:
                 raise OperationAborted(
                     gettext(
-                        "The database %(path)s ends at entry %(applied)d, and the log begins at "
-                        "entry %(first)d: the entries between them are gone. Run this command on "
-                        "another machine, or put a newer copy of the database there."
+                        "The database %(path)s ends at entry %(applied)d, but the log begins at "
+                        "entry %(first)d, so the entries in between are missing. Run this command "
+                        "on another machine, or replace the database with a more recent copy."
                     )
-                    % {
-                        "path": database,
-                        "applied": state.applied_index,
-                        "first": store.first_index,
-                    }
+                    % {"path": database, "applied": state.applied_index, "first": log.first_index}
                 )
-            if store.last_index > state.applied_index:
-                last_term, last_index = store.term(store.last_index), store.last_index
+            if log.last_index > state.applied_index:
+                last_term = log.term(log.last_index)
+                last_index = log.last_index
     return SurvivingState(
-        alias,
-        database,
-        state.applied_index,
-        last_index,
-        last_term,
-        _last_written(database),
-        others,
+        alias=alias,
+        database=database,
+        applied_index=state.applied_index,
+        last_index=last_index,
+        last_term=last_term,
+        last_written=_last_commit_time(database),
+        others=other_members,
     )
 
 
-def _last_written(database: Path) -> datetime:
-    """Return the time of the last commit. Mere reading touches `-shm`, and makes an empty `-wal`."""
+def _last_commit_time(database: Path) -> datetime:
+    """Return the time of the last commit, based on the modification times of the database files.
+
+    Ignore the `-shm` file and an empty `-wal` file, because even a read updates or creates them.
+    """
     wal = Path(f"{database.resolve()}-wal")
-    files = [database, wal] if wal.exists() and wal.stat().st_size else [database]
-    return datetime.fromtimestamp(max(each.stat().st_mtime for each in files)).astimezone()
+    paths = [database]
+    if wal.exists() and wal.stat().st_size:
+        paths.append(wal)
+    return datetime.fromtimestamp(max(path.stat().st_mtime for path in paths)).astimezone()
 
 
 def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:
-    """Refuse while another member answers: both would continue, each without the other's writes."""
-    for name, address in {item for each in surviving for item in each.others.items()}:
-        if not _answers(name, address):
-            continue
-        raise OperationAborted(
-            gettext(
-                "Node %(name)s answers at %(address)s, so it is not gone. If a majority can be "
-                "started again, do that. If not, stop the raftnode of %(name)s for good; it can "
-                "join later, with an empty DATA_DIR."
+    """Raise `OperationAborted` if another member is still running, to prevent split brain."""
+    other_members = {member for state in surviving for member in state.others.items()}
+    for name, address in other_members:
+        if _is_raftnode_running(name, address):
+            raise OperationAborted(
+                gettext(
+                    "Node %(name)s is still responding at %(address)s. If you can restart a "
+                    "majority of the members, do that instead of recovering. Otherwise, stop the "
+                    "raftnode on %(name)s and keep it stopped. That machine can join the new "
+                    "cluster later with an empty DATA_DIR."
+                )
+                % {"name": name, "address": address}
             )
-            % {"name": name, "address": address}
-        )
 
 
-def _answers(name: str, address: str) -> bool:
-    """Return whether a raftnode runs at this address. Refuse if a fault of TLS hides that."""
+def _is_raftnode_running(name: str, address: str) -> bool:
+    """Return whether a raftnode is running at the address.
+
+    Raise `OperationAborted` if a TLS error makes it impossible to determine this.
+    """
     with new_session(get_settings().ca_file) as session:
         try:
             response = session.get(f"{address}/raft/v1/health/live", timeout=PROBE_TIMEOUT_S)
@@ -135,107 +149,121 @@ def _answers(name: str, address: str) -> bool:
             code, reason = describe_failure(error)
             if code == UNREACHABLE:
                 return False
+            statement = gettext(
+                "Node %(name)s may still be running, because a server responds at %(address)s, "
+                "but a TLS connection to it could not be established."
+            ) % {"name": name, "address": address}
+            advice = gettext("Fix the TLS error or stop that server, and run this command again.")
             raise OperationAborted(
-                gettext(
-                    "Node %(name)s may not be gone, since something answers at %(address)s. "
-                    "%(why)s Or stop what answers there."
-                )
-                % {"name": name, "address": address, "why": reason}
+                join_sentences(with_reason(statement, reason), advice)
             ) from error
-    # A proxy outlives its raftnode. The raftnode's own refusals are JSON.
+    # A reverse proxy returns a gateway error if the raftnode behind it is down. A running raftnode
+    # can return the same status codes, but its error responses are JSON.
     is_json = "json" in response.headers.get("Content-Type", "")
     return is_json or response.status_code not in BAD_GATEWAY
 
 
 @contextmanager
-def node_stopped(why_not: str = "") -> Iterator[None]:
-    """Lock the data directory so that no raftnode can start. Refuse if one is running."""
+def node_stopped(error_message: str | None = None) -> Iterator[None]:
+    """Lock the data directory so that no raftnode can start during the `with` block.
+
+    Raise `OperationAborted` if a raftnode is running. `error_message` replaces the default message.
+    """
     lock = DataDirLock(get_settings().data_dir)
     try:
         lock.acquire()
-    except StartupError as refusal:
+    except StartupError as error:
         raise OperationAborted(
-            why_not
+            error_message
             or gettext(
-                "Nothing was changed, since the raftnode of this machine is running (or another "
-                "raftctl recover is). Look whether the cluster has a leader: manage.py raftctl "
-                "status. If it has one, there is nothing to recover. If most machines are gone "
-                "for good, stop the raftnode and run this command again."
+                "Nothing was changed, because the raftnode or another raftctl recover command is "
+                "running on this machine. Run manage.py raftctl status to check whether the "
+                "cluster has a leader. If it does, there is nothing to recover. If the majority of "
+                "the machines is permanently lost, stop the raftnode and run this command again."
             )
-        ) from refusal
+        ) from error
     try:
         databases = map(database_path, replicated_aliases())
         try:
             lock.add_databases(get_settings().node_id, filter(os.path.exists, databases))
-        except (DatabaseInUse, OSError) as refusal:
-            raise OperationAborted(f"{refusal}") from refusal
+        except (DatabaseInUse, OSError) as error:
+            raise OperationAborted(str(error)) from error
         yield
     finally:
         lock.release()
 
 
 def recover(surviving: SurvivingState) -> Path | None:
-    """Make this machine a cluster of one for a database.
+    """Turn this machine into a single-node cluster for one database.
 
-    Return the folder to which the old log was moved, or None if there was no log.
+    Return the directory to which the old log was moved, or None if there was no log.
     """
-    settings, group = get_settings(), group_of(surviving.alias)
+    settings = get_settings()
+    group = group_of(surviving.alias)
     try:
         apply_whole_log(settings.group_dir(group), surviving.database)
         return start_new_cluster(settings, group, surviving.database)
     except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
         raise OperationAborted(
             gettext(
-                "%(path)s could not be recovered: %(error)s. Nothing is lost; mend that and run "
-                "the command again."
+                "The database %(path)s could not be recovered: %(error)s. No data was lost. Fix "
+                "the problem and run the command again."
             )
-            % {"path": surviving.database, "error": f"{error}".rstrip(".")}
+            % {"path": surviving.database, "error": str(error).rstrip(".")}
         ) from error
 
 
 def _read_database(
     database: Path, node_id: str, progress: Progress
 ) -> tuple[AppliedState, dict[str, str]]:
-    """Return the applied state of the database, and the other members' addresses by name."""
+    """Return the database's applied state and the addresses of the other members, by name."""
     state = None
     try:
         if database.exists():
             with closing(connect_read_only(database)) as connection:
                 state = read_state(connection)
                 rows = read_members(connection) if state is not None else ()
-                # While the first connection is open, closing the check's does not checkpoint.
-                if damage := check_file(database, progress):
-                    raise _damaged(database, damage)
+                # Run the integrity check while this connection is open. Otherwise, SQLite would
+                # checkpoint the database when the check closes its own connection.
+                if corruption := check_file(database, progress):
+                    raise _corruption_error(database, corruption)
     except (sqlite3.Error, UnicodeDecodeError, EnvironmentFault) as error:
-        if may_be_corruption(error):
-            raise _damaged(database, describe_corruption(error)) from error
-        raise OperationAborted(
-            gettext("%(path)s cannot be read: %(error)s.") % {"path": database, "error": error}
-        ) from error
+        raise _read_error(database, error) from error
     if state is None or not state.cluster_id:
         raise OperationAborted(
             gettext(
-                "%(path)s is no database of a cluster. To begin a cluster with an ordinary file: "
-                "manage.py raftctl adopt FILE."
+                "%(path)s is not the database of a cluster. To create a cluster from an ordinary "
+                "SQLite file, run: manage.py raftctl adopt FILE."
             )
             % {"path": database}
         )
-    return state, {
+    other_members = {
         member_name(row.node_id): row.url
         for row in rows
         if row.url and member_name(row.node_id) != node_id
     }
+    return state, other_members
 
 
-def _damaged(database: Path, damage: str) -> OperationAborted:
+def _read_error(database: Path, error: Exception) -> OperationAborted:
+    if may_be_corruption(error):
+        return _corruption_error(database, describe_corruption(error))
+    return OperationAborted(
+        gettext("The database %(path)s cannot be read: %(error)s.")
+        % {"path": database, "error": error}
+    )
+
+
+def _corruption_error(database: Path, corruption: str) -> OperationAborted:
     return OperationAborted(
         gettext(
-            "Nothing was changed, since %(path)s is damaged: %(damage)s. Run this command on "
-            "another machine, or move this file away with its -wal and -shm, and put another "
-            "member's database there. If none is left, keep this file, start the raftnodes with "
-            "empty disks, and restore a backup or the archive."
+            "Nothing was changed, because %(path)s is corrupt: %(corruption)s. Run this command on "
+            "another machine. Alternatively, move this file and its -wal and -shm files elsewhere, "
+            "and replace them with another member's database. If no other member's database is "
+            "available, keep a copy of this file, start the raftnodes with empty disks, and "
+            "restore from a backup or the archive."
         )
-        % {"path": database, "damage": damage}
+        % {"path": database, "corruption": corruption}
     )
 
 
@@ -245,32 +273,32 @@ def _open_log(directory: Path) -> WriteAheadLog:
     except LogDamaged as error:
         raise OperationAborted(
             gettext(
-                "The log in %(path)s is damaged: %(what)s. To go by the database alone, move that "
-                "folder away and run this command again. Entries that only this log has are then "
-                "lost."
+                "The log in %(path)s is corrupt: %(corruption)s. To recover from the database "
+                "alone, move that directory elsewhere and run this command again. Any entries that "
+                "exist only in this log will be lost."
             )
-            % {"path": directory, "what": error.what}
+            % {"path": directory, "corruption": error.what}
         ) from error
     except (StorageError, OSError) as error:
         raise OperationAborted(
-            gettext("The log in %(path)s cannot be used: %(error)s")
+            gettext("The log in %(path)s cannot be opened: %(error)s")
             % {"path": directory, "error": error}
         ) from error
 
 
 def apply_whole_log(group_dir: Path, database: Path, uploads_in: Path | None = None) -> None:
-    """Apply all entries of the log to the database, even those that may not have been committed.
+    """Apply all log entries to the database, including entries that may be uncommitted.
 
-    This machine can no longer tell which entries were committed, and any of them may be a write
-    that was acknowledged.
+    Without a majority, this machine cannot determine which entries were committed, and any entry
+    could be an acknowledged write.
     """
     if not (group_dir / layout.LOG_DIR).exists():
         return
     with (
         closing(_open_log(group_dir / layout.LOG_DIR)) as log,
-        closing(open_database(database)) as live,
+        closing(open_database(database)) as connection,
     ):
-        applier = Applier(live)
+        applier = Applier(connection)
         applier.prepare()
         applier.rebuild_indexes()
         applier.find_file = UploadedFiles(uploads_in or group_dir, database).find
@@ -281,26 +309,27 @@ def apply_whole_log(group_dir: Path, database: Path, uploads_in: Path | None = N
 
 
 def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | None:
-    """Replace the group's folder by one for a cluster of one, and return where the old one is now.
+    """Replace the group directory with a new directory for a single-node cluster.
 
-    The new log begins after the database's applied index.
+    The new log begins after the database's applied index. Return the path to which the old
+    directory was moved, or None if it did not exist.
     """
     group_dir = settings.group_dir(group)
     new_dir = group_dir.with_name(layout.NEW_GROUP_DIR.format(group))
     shutil.rmtree(new_dir, ignore_errors=True)
     identity = open_identity(new_dir, group=group, node_id=settings.node_id)
-    with closing(open_database(database, timeout_s=BUSY_TIMEOUT_S)) as live:
-        state = read_state(live)
+    with closing(open_database(database, timeout_s=BUSY_TIMEOUT_S)) as connection:
+        state = read_state(connection)
         assert state is not None
         identity = with_cluster(identity, recovered_id(state.cluster_id or b""))
         write_identity(new_dir, identity)
         with closing(_open_log(new_dir / layout.LOG_DIR)) as log:
             members = Membership(voters=frozenset({settings.node_id}))
-            base = SnapshotMeta(state.applied_index, state.applied_term, state.time_ms, members)
-            align(log, base)
-        _write_cluster_id(live, identity, settings)
-    # Between the two renames the node has no folder. If the command dies there, the raftnode
-    # refuses to start, and the next run of the command finishes the recovery.
+            snapshot = SnapshotMeta(state.applied_index, state.applied_term, state.time_ms, members)
+            align(log, snapshot)
+        _write_cluster_id(connection, identity, settings)
+    # The group directory does not exist between the two renames. If the command is killed at that
+    # point, the raftnode refuses to start, and running the command again completes the recovery.
     old_dir = None
     if group_dir.exists():
         old_name = layout.FORMER_GROUP_DIR.format(group, identity.cluster_id.hex()[:8])
@@ -311,14 +340,16 @@ def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | 
     return old_dir
 
 
-def _write_cluster_id(live: sqlite3.Connection, identity: Identity, settings: Settings) -> None:
-    """Record the new cluster id in the database, with this machine as the only member."""
-    live.execute("PRAGMA synchronous = FULL")
-    live.execute("BEGIN IMMEDIATE")
-    live.execute(f"UPDATE main.{STATE} SET cluster_id = ?", (identity.cluster_id,))
-    live.execute(f"DELETE FROM main.{MEMBER}")
-    live.execute(
+def _write_cluster_id(
+    connection: sqlite3.Connection, identity: Identity, settings: Settings
+) -> None:
+    """Store the new cluster id in the database, and make this machine the only member."""
+    connection.execute("PRAGMA synchronous = FULL")
+    connection.execute("BEGIN IMMEDIATE")
+    connection.execute(f"UPDATE main.{STATE} SET cluster_id = ?", (identity.cluster_id,))
+    connection.execute(f"DELETE FROM main.{MEMBER}")
+    connection.execute(
         f"INSERT INTO main.{MEMBER} (node_id, url, incarnation) VALUES (?, ?, ?)",
         (settings.node_id, settings.url, identity.incarnation),
     )
-    live.execute("COMMIT")
+    connection.execute("COMMIT")

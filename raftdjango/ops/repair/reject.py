@@ -1,6 +1,7 @@
-"""`raftctl reject`: has all nodes reject the entry on which they are stuck.
+"""`raftctl reject`: make all nodes reject the log entry on which they are stuck.
 
-The checks here only give the operator a clear answer. `node/raft/stuck/` makes the rejection safe.
+The checks in this module exist only to give the operator clear error messages. The safety of a
+rejection is guaranteed by the protocol in `node/raft/stuck/`.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from typing import TYPE_CHECKING
 from raftdjango.conf import get_settings, group_of, raftctl
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.link.remote import Caller
+from raftdjango.node.problems import sentence
 from raftdjango.node.raft.stuck.rejection import PROMISE_MS, REPORT_VALID_S
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
 from raftdjango.wire.peer_pb2 import StuckEntry
 
@@ -22,14 +24,15 @@ if TYPE_CHECKING:
 
     from raftdjango.wire.status import StuckEntryStatus
 
-DECISION_S = PROMISE_MS / 1000 + 10
-_STUCK = {
-    "applying": "is still applying it",
-    "failed": "has stopped at it",
-    "silent": "does not answer",
-    "behind": "has not reached it",
+DECISION_TIMEOUT_S = PROMISE_MS / 1000 + 10
+"""How long to wait for the members to agree on a rejection."""
+_PROGRESS_MESSAGES = {
+    "applying": "{name} is still applying the entry.",
+    "failed": "{name} failed to apply the entry.",
+    "silent": "{name} is not responding.",
+    "behind": "{name} has not reached the entry yet.",
 }
-"""What `raftctl reject` says of a member, by the member's progress with the entry."""
+"""The message to display for a member, keyed by the member's progress on the stuck entry."""
 
 
 def find_stuck_entry(
@@ -37,61 +40,83 @@ def find_stuck_entry(
 ) -> StuckEntryStatus:
     """Return the status of the stuck entry, or raise `OperationAborted` if it cannot be rejected.
 
-    `index` is the entry that the operator means, or 0 for any.
+    `index` is the log index that the operator specified, or 0 to accept any stuck entry. `lost`
+    lists the members that the operator has declared permanently lost.
     """
-    # A node needs some seconds to notice that an entry is long, and to hear from the others.
+    # A node needs a few seconds to detect a slow entry and to receive the other members' reports.
     for _ in polling(REPORT_VALID_S):
-        entry = wait_for_leader(alias, timeout_s=timeout_s, level=1).get("stuck_entry")
+        entry = wait_for_leader(alias, timeout_s=timeout_s, format_version=1).get("stuck_entry")
         if entry and "silent" not in entry["members"].values():
             break
     if entry is None:
         raise OperationAborted(
-            "Nothing was changed: this machine is not stuck on any entry. See the others: "
-            "manage.py raftctl status."
+            "Nothing was changed, because this machine is not stuck on any entry. To check the "
+            "other machines, run: manage.py raftctl status."
         )
     if index not in {0, entry["index"]}:
         raise OperationAborted(
-            f"Nothing was changed: this machine is stuck on entry {entry['index']}, not on {index}."
+            f"Nothing was changed, because this machine is stuck on entry {entry['index']}, not on "
+            f"entry {index}."
         )
-    if reason := _why_not(alias, entry["members"], lost):
-        raise OperationAborted(f"Entry {entry['index']} cannot be rejected: {reason}")
+    _check_not_applied(alias, entry)
+    _check_lost_members(entry, lost)
     return entry
 
 
-def _why_not(alias: str, members: dict[str, str], lost: Sequence[str]) -> str:
-    if applied := [name for name, progress in members.items() if progress == "applied"]:
-        return (
-            f"{' and '.join(applied)} applied it. To have this machine copy the result instead: "
+def _check_not_applied(alias: str, entry: StuckEntryStatus) -> None:
+    """Raise `OperationAborted` if a member reports that it has applied the entry."""
+    applied_by = [name for name, progress in entry["members"].items() if progress == "applied"]
+    if applied_by:
+        raise OperationAborted(
+            f"Entry {entry['index']} cannot be rejected, because {' and '.join(applied_by)} "
+            "already applied it. To download a snapshot that includes the entry instead, run: "
             f"{raftctl('resync', group_of(alias))}."
         )
+
+
+def _check_lost_members(entry: StuckEntryStatus, lost: Sequence[str]) -> None:
+    """Raise `OperationAborted` unless `lost` lists exactly the members that are not responding."""
+    index = entry["index"]
+    members = entry["members"]
     for name in lost:
-        if members.get(name) != "silent":
-            return f"{name} is not lost, it {'answers' if name in members else 'is no member'}."
+        if name not in members:
+            raise OperationAborted(
+                f"Entry {index} cannot be rejected with --lost {name}, because {name} is not a "
+                "member."
+            )
+        if members[name] != "silent":
+            raise OperationAborted(
+                f"Entry {index} cannot be rejected with --lost {name}, because {name} is still "
+                "responding."
+            )
     for name, progress in members.items():
         if progress == "silent" and name not in lost:
-            return (
-                f"{name} does not answer, and may have applied it. Start that raftnode with this "
-                f"release, or if the machine is gone for good, add: --lost {name}."
+            raise OperationAborted(
+                f"Entry {index} cannot be rejected, because {name} is not responding and may have "
+                "applied it. Start that machine's raftnode with this release of raftdjango. If "
+                f"the machine is permanently lost, add the option --lost {name}."
             )
-    return ""
 
 
 def format_stuck_entry(entry: StuckEntryStatus, lost: Sequence[str]) -> str:
-    """Return what `raftctl reject` shows of the entry before it asks."""
-    lines = [f"Entry {entry['index']} (tables: {', '.join(entry['tables']) or 'unknown'}):"]
-    lines += [f"  {name} {_STUCK[progress]}" for name, progress in entry["members"].items()]
+    """Return the summary that `raftctl reject` displays before it asks for confirmation."""
+    tables = ", ".join(entry["tables"]) or "unknown"
+    lines = [f"Entry {entry['index']} (tables: {tables}):"]
+    for name, progress in entry["members"].items():
+        lines.append("  " + _PROGRESS_MESSAGES[progress].format(name=name))
     if entry["error"]:
-        lines.append(f"The error on this machine: {entry['error']}")
+        lines.append(f"This machine reported the following error: {entry['error']}")
     if entry["restarted"]:
         lines.append(
-            f"Restarted since the entry came: {', '.join(entry['restarted'])}. If such a machine "
-            "has lost power or its database, it may have applied and confirmed the entry before."
+            "These members have restarted since they received the entry: "
+            f"{', '.join(entry['restarted'])}. If any of them lost power or lost its database, it "
+            "may have applied and acknowledged the entry before the restart."
         )
-    lines += [
-        f"{name} will be removed from the cluster. If it has applied the entry, a write that it "
-        "has confirmed is lost."
+    lines.extend(
+        f"{name} will be removed from the cluster. If it has applied the entry, an acknowledged "
+        "write will be lost."
         for name in lost
-    ]
+    )
     return "\n".join(lines)
 
 
@@ -103,8 +128,9 @@ def reject(
     timeout_s: float,
     asked_by: str = "",
 ) -> None:
-    """Have all nodes reject the entry that the operator has seen, and wait for their decision."""
-    settings, index = get_settings(), entry["index"]
+    """Request the rejection of the entry that the operator confirmed, and wait for the decision."""
+    settings = get_settings()
+    index = entry["index"]
     try:
         with Caller.of_machine(settings, group_of(alias)).member(settings.node_id) as node:
             node.call_blocking(
@@ -112,18 +138,23 @@ def reject(
             )
     except OSError as error:
         raise OperationAborted(
-            f"This machine's raftnode did not take the request: {error}."
+            f"The raftnode on this machine did not accept the request: {sentence(error)}"
         ) from error
-    for _ in polling(DECISION_S):
-        with suppress(Unreachable):  # The raftnode is being restarted.
-            if not is_open(status := get_status(alias, timeout_s=timeout_s)):
+    for _ in polling(DECISION_TIMEOUT_S):
+        with suppress(Unreachable):  # The raftnode may be restarting.
+            status = get_status(alias, timeout_s=timeout_s)
+            if not is_open(status):
                 continue
             if index in status["rejected_entries"]:
-                note(alias, "rejection", f"Entry {index:,} was rejected.", asked_by=asked_by)
+                text = f"Entry {index:,} was rejected."
+                record_event(alias, "rejection", text, asked_by=asked_by)
                 return
             if status["applied_index"] >= index:
-                raise OperationAborted(f"Entry {index} was applied meanwhile, and is not rejected.")
+                raise OperationAborted(
+                    f"Entry {index} was not rejected, because it was applied in the meantime."
+                )
     raise OperationAborted(
-        f"The members have not agreed to reject entry {index}: one may have applied it meanwhile, "
-        "or stopped answering. See where they are: manage.py raftctl status."
+        f"The members have not agreed to reject entry {index}. A member may have applied the entry "
+        "in the meantime or stopped responding. To check their progress, run: "
+        "manage.py raftctl status."
     )

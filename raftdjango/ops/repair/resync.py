@@ -1,6 +1,6 @@
-"""`raftctl resync`: replaces a member's database by a copy of another member's.
+"""`raftctl resync`: replace a member's database with a snapshot from another member.
 
-With `AUTO_RESYNC` the raftnode does that by itself: see `node/database/comparing.py`.
+If `AUTO_RESYNC` is enabled, the raftnode does this automatically. See `node/database/comparing.py`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from raftdjango.conf import get_settings, group_of
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.remote import Caller
+from raftdjango.node.problems import join_sentences, with_reason
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.audit_trail import note
-from raftdjango.ops.health.overview import get_overview, status_of_member
+from raftdjango.ops.health.audit_trail import record_event
+from raftdjango.ops.health.overview import get_member_status, get_overview
 from raftdjango.ops.health.status import Unreachable, get_status
 
 if TYPE_CHECKING:
@@ -26,10 +27,11 @@ POLL_S = 0.3
 
 
 def begin_resync(alias: str, node: str = "", *, timeout_s: float, asked_by: str = "") -> None:
-    """Ask a member's raftnode to copy another member's database, without waiting for it."""
+    """Start a resync without waiting for it to finish. `node` defaults to this machine."""
     node = node or get_settings().node_id
-    _request(alias, node, _address(alias, node, timeout_s))
-    note(alias, "request", f"Asked to resync {node}.", node=node, asked_by=asked_by)
+    _request_resync(alias, node, _member_address(alias, node, timeout_s))
+    text = f"A resync of {node} was requested."
+    record_event(alias, "request", text, node=node, asked_by=asked_by)
 
 
 def resync(
@@ -40,59 +42,62 @@ def resync(
     copy_timeout_s: float,
     progress: Progress = no_progress,
 ) -> int:
-    """Start a resync, wait until the member serves the copy, and return its applied index.
+    """Resync a member, wait until it is ready again, and return its applied index.
 
-    The time in which a copy is being made, sent or installed does not count for `copy_timeout_s`.
+    Time spent creating, transferring or installing the snapshot does not count toward
+    `copy_timeout_s`.
     """
     begin_resync(alias, node, timeout_s=timeout_s)
-    address = _address(alias, node, timeout_s)
-    reason, deadline = "it gives no status", time.monotonic() + copy_timeout_s
+    address = _member_address(alias, node, timeout_s)
+    reason = gettext("The node has not reported its status.")
+    deadline = time.monotonic() + copy_timeout_s
     while time.monotonic() < deadline:
-        time.sleep(POLL_S)  # At first the member may still serve an earlier copy.
+        # Sleep first, because the member may briefly still report an earlier resync as complete.
+        time.sleep(POLL_S)
         try:
             if address:
-                status = status_of_member(alias, node, address, timeout_s=timeout_s)
+                status = get_member_status(alias, node, address, timeout_s=timeout_s)
             else:
                 status = get_status(alias, timeout_s=timeout_s)
         except (Unreachable, OSError):
-            continue  # The raftnode is being restarted.
+            continue  # The raftnode may be restarting.
         if status["ready"]:
             if status.get("from_copy", True):
                 return status["applied_index"]
-            _request(alias, node, address)  # The raftnode was restarted and has forgotten it.
-        reason, copied = status["not_ready_reason"], status.get("copied_bytes")
-        if copied:
+            # The raftnode has restarted and lost the request, so send it again.
+            _request_resync(alias, node, address)
+        reason = status["not_ready_reason"]
+        copied_bytes = status.get("copied_bytes")
+        if copied_bytes:
             deadline = time.monotonic() + copy_timeout_s
-        progress(*copied or (0, 0))
-    raise OperationAborted(
-        gettext(
-            "Node %(node)s is still copying the database: %(reason)s. See how it goes on: "
-            "manage.py raftctl status."
-        )
-        % {"node": node, "reason": reason.rstrip(".")}
-    )
+        done_bytes, total_bytes = copied_bytes or (0, 0)
+        progress(done_bytes, total_bytes)
+    statement = gettext("Node %(node)s has not finished resyncing.") % {"node": node}
+    advice = gettext("To follow its progress, run: manage.py raftctl status.")
+    raise OperationAborted(join_sentences(with_reason(statement, reason), advice))
 
 
-def _address(alias: str, node: str, timeout_s: float) -> str:
-    """Return the address of another member, or "" for this machine."""
+def _member_address(alias: str, node: str, timeout_s: float) -> str:
+    """Return the address of a member, or "" if the member is this machine."""
     if node == get_settings().node_id:
+        # Check that the local raftnode is running, and start it on demand if necessary.
         get_status(alias, timeout_s=timeout_s, may_start=True)
         return ""
     addresses = {row["id"]: row["address"] for row in get_overview(alias).status["members"]}
     if node not in addresses:
         raise OperationAborted(
-            gettext("Node %(name)s is no member; members are: %(names)s.")
+            gettext("Node %(name)s is not a member. The members are: %(names)s.")
             % {"name": node, "names": ", ".join(sorted(addresses))}
         )
     return addresses[node]
 
 
-def _request(alias: str, node: str, address: str) -> None:
+def _request_resync(alias: str, node: str, address: str) -> None:
     try:
         with Caller.of_machine(get_settings(), group_of(alias)).member(node, address) as member:
             member.call_blocking(Resync())
     except OSError as error:
         raise OperationAborted(
-            gettext("Node %(node)s cannot copy another member's database: %(error)s.")
-            % {"node": node, "error": error}
+            gettext("Node %(node)s cannot be resynced: %(error)s.")
+            % {"node": node, "error": str(error).rstrip(".")}
         ) from error

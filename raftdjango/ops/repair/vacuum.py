@@ -1,8 +1,8 @@
-"""`raftctl vacuum`: rebuilds this machine's database file, which gives its free pages back.
+"""`raftctl vacuum`: rebuild the local database file to reclaim its free pages.
 
-The file keeps its rows and its place in the log, so no other node takes part. The raftnode must be
-stopped. Otherwise it could apply nothing meanwhile, which on the leader would hold up all writes,
-and it would take the new pages for another program's write.
+The rows and the applied index do not change, so no other node is involved. The raftnode must be
+stopped for two reasons. It could not apply entries during the rebuild, which would block all writes
+if it is the leader. It would also mistake the rewritten pages for a write by another program.
 """
 
 from __future__ import annotations
@@ -23,12 +23,15 @@ from raftdjango.ops.errors import OperationAborted
 if TYPE_CHECKING:
     from pathlib import Path
 
-READERS_S = 10.0
-"""How long the command waits for this machine's workers to end their transactions."""
+BUSY_TIMEOUT_S = 10.0
+"""How long to wait for local application processes to finish their transactions."""
 
 
-class Vacuumed(NamedTuple):
-    """The database's size in bytes before and after."""
+class VacuumResult(NamedTuple):
+    """The size of the database in bytes before and after the rebuild.
+
+    The field names are the keys of the command's JSON output.
+    """
 
     before: int
     after: int
@@ -36,71 +39,85 @@ class Vacuumed(NamedTuple):
     """False if a reader still needs the old pages. The file then shrinks at a later checkpoint."""
 
 
-def vacuum(alias: str) -> Vacuumed:
-    """Rebuild the file of a database, or raise `OperationAborted` and leave it as it was."""
-    path, data_dir = database_path(alias), get_settings().data_dir
+def vacuum(alias: str) -> VacuumResult:
+    """Rebuild a database file. On failure, raise `OperationAborted` and leave the data intact."""
+    path = database_path(alias)
+    data_dir = get_settings().data_dir
     if not path.exists():
-        raise OperationAborted(gettext("There is no database file %(path)s.") % {"path": path})
-    if not _keeps_rowids():
+        raise OperationAborted(
+            gettext("The database file %(path)s does not exist.") % {"path": path}
+        )
+    if not _vacuum_preserves_rowids():
         raise OperationAborted(
             gettext(
-                "Nothing was changed: the VACUUM of SQLite %(version)s numbers rows anew, so that "
-                "full-text indexes could name the wrong ones. Use another version of SQLite."
+                "Nothing was changed, because VACUUM renumbers rows in SQLite %(version)s, which "
+                "could make full-text indexes point to the wrong rows. Use a different version of "
+                "SQLite."
             )
             % {"version": sqlite3.sqlite_version}
         )
-    from raftdjango.node.resources import keep_temporary_files_in  # Windows cannot import it.
+    # This module cannot be imported on Windows.
+    from raftdjango.node.resources import keep_temporary_files_in
 
     lock = DataDirLock(data_dir)
     try:
         lock.acquire()
-    except StartupError as refusal:
+    except StartupError as error:
         raise OperationAborted(
             gettext(
-                "Nothing was changed, since the raftnode of this machine is running. Stop it, run "
-                "this command again, and start it. Do that on one machine at a time."
+                "Nothing was changed, because the raftnode is running on this machine. Stop the "
+                "raftnode, run this command again, and then restart the raftnode. Vacuum only one "
+                "machine at a time."
             )
-        ) from refusal
+        ) from error
     try:
         lock.add_databases(get_settings().node_id, [path])
         keep_temporary_files_in(data_dir)
-        with closing(open_database(path, timeout_s=READERS_S)) as connection:
+        with closing(open_database(path, timeout_s=BUSY_TIMEOUT_S)) as connection:
             return _rebuild(connection, [data_dir, path.resolve().parent])
     except (sqlite3.Error, OSError, StartupError) as error:
         raise OperationAborted(
-            gettext("%(path)s could not be rebuilt, and has its rows as before: %(error)s.")
-            % {"path": path, "error": f"{error}".rstrip(".")}
+            gettext("The database %(path)s could not be rebuilt: %(error)s. Its data is unchanged.")
+            % {"path": path, "error": str(error).rstrip(".")}
         ) from error
     finally:
         lock.release()
 
 
-def _rebuild(connection: sqlite3.Connection, directories: list[Path]) -> Vacuumed:
-    before, free = _bytes(connection, "page_count"), _bytes(connection, "freelist_count")
-    # SQLite writes the rows to a temporary file, and from there to its write-ahead log.
-    if reason := describe_shortage(directories, 2 * (before - free), 1):
+def _rebuild(connection: sqlite3.Connection, directories: list[Path]) -> VacuumResult:
+    size_before = _size_in_bytes(connection, "page_count")
+    free_bytes = _size_in_bytes(connection, "freelist_count")
+    # SQLite writes the data twice: first to a temporary file, and then to its write-ahead log.
+    required_bytes = 2 * (size_before - free_bytes)
+    if shortage := describe_shortage(directories, required_bytes, 1):
         raise OperationAborted(
-            gettext("Nothing was changed. The command needs %(size)d MiB, and %(why)s.")
-            % {"size": (2 * (before - free) >> 20) + 1, "why": reason}
+            gettext(
+                "Nothing was changed, because the command needs %(size)d MiB of free disk space: "
+                "%(shortage)s."
+            )
+            % {"size": (required_bytes >> 20) + 1, "shortage": shortage}
         )
     connection.execute("PRAGMA synchronous = FULL")
     connection.execute("VACUUM")
-    ((is_blocked, *_),) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
-    return Vacuumed(before, _bytes(connection, "page_count"), has_shrunk=not is_blocked)
+    is_blocked = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]
+    size_after = _size_in_bytes(connection, "page_count")
+    return VacuumResult(before=size_before, after=size_after, has_shrunk=not is_blocked)
 
 
-def _bytes(connection: sqlite3.Connection, pages: str) -> int:
-    sql = f"SELECT {pages} * page_size FROM pragma_{pages}, pragma_page_size"
+def _size_in_bytes(connection: sqlite3.Connection, pragma: str) -> int:
+    """Run a pragma that returns a number of pages, and convert the result to bytes."""
+    sql = f"SELECT {pragma} * page_size FROM pragma_{pragma}, pragma_page_size"
     return int(connection.execute(sql).fetchall()[0][0])
 
 
-def _keeps_rowids() -> bool:
-    """Return whether VACUUM keeps the hidden rowids of a table that has another primary key.
+def _vacuum_preserves_rowids() -> bool:
+    """Return whether VACUUM preserves the rowids of a table whose primary key is not the rowid.
 
-    SQLite does so for every table with an index, and a primary key is one. But it promises nothing.
+    In practice, SQLite preserves the rowids of any table that has an index, including the index of
+    a primary key. This behavior is not guaranteed, so it is tested on an in-memory database.
     """
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as trial:
-        trial.execute("CREATE TABLE t (name TEXT PRIMARY KEY)")
-        trial.execute("INSERT INTO t (rowid, name) VALUES (7, 'a')")
-        trial.execute("VACUUM")
-        return trial.execute("SELECT rowid FROM t").fetchall() == [(7,)]
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        connection.execute("CREATE TABLE t (name TEXT PRIMARY KEY)")
+        connection.execute("INSERT INTO t (rowid, name) VALUES (7, 'a')")
+        connection.execute("VACUUM")
+        return connection.execute("SELECT rowid FROM t").fetchall() == [(7,)]

@@ -39,7 +39,7 @@ def _database_has_data(alias: str) -> bool:
 def check_no_cluster_runs() -> None:
     """Raise `Unreachable` if the other machines have already formed a cluster."""
     try:
-        clone.check_is_apart({}, is_first=True)
+        clone.check_site_is_separate({}, is_first=True)
     except OperationAborted as error:
         raise Unreachable(
             gettext(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, assert_never
 from raftdjango.client.local_database import local_state
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.ops.restore import empty_machine
@@ -93,7 +93,9 @@ def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> Non
     names = ", ".join(
         escape_unprintable(table.name) for table in plan.rows.tables if table.restored
     )
-    note(alias, "restore", f"Missing rows were restored in {names} ({written.rows:,} in total).")
+    record_event(
+        alias, "restore", f"Missing rows were restored in {names} ({written.rows:,} in total)."
+    )
     listener.rows_written(alias, written)
     _report_undo(alias, undo_point, written.indexes[0], listener)
 
@@ -105,7 +107,7 @@ def _start_new_cluster(plan: NewClusterPlan, listener: RestoreListener) -> None:
     for alias, path in plan.databases.items():
         state = local_state(path)
         listener.database_created(alias, state.applied_index if state else 0)
-        note(alias, "restore", f"The site was restored as a new cluster on {plan.node_id}.")
+        record_event(alias, "restore", f"The site was restored as a new cluster on {plan.node_id}.")
 
 
 def _await_cluster(plan: AwaitClusterPlan) -> None:

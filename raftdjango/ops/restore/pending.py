@@ -33,7 +33,7 @@ from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
@@ -79,7 +79,9 @@ class PendingRestore:
 
     def prepare(self, source: Path, progress: Progress) -> None:
         """Make a replicable copy of `source`, or raise `OperationAborted` if it is unsuitable."""
-        wait_for_leader(self._alias, timeout_s=self._timeout_s, level=RESTORE_FORMAT_VERSION)
+        wait_for_leader(
+            self._alias, timeout_s=self._timeout_s, format_version=RESTORE_FORMAT_VERSION
+        )
         if source.exists() and source.samefile(database_path(self._alias)):
             raise OperationAborted(
                 gettext(
@@ -156,7 +158,9 @@ class PendingRestore:
                 % {"error": uncertain}
             ) from uncertain
         raise_apply_error(outcome)
-        note(self._alias, "restore", f"The database was restored at entry {outcome.log_index:,}.")
+        record_event(
+            self._alias, "restore", f"The database was restored at entry {outcome.log_index:,}."
+        )
         return int(outcome.log_index)
 
 

@@ -203,7 +203,9 @@ def _plan_all_databases(
 
 def _wait_for_cluster(request: RestoreRequest) -> None:
     try:
-        wait_for_leader(request.alias, timeout_s=request.timeout_s, level=RESTORE_FORMAT_VERSION)
+        wait_for_leader(
+            request.alias, timeout_s=request.timeout_s, format_version=RESTORE_FORMAT_VERSION
+        )
     except OperationAborted as error:
         if not empty_machine.is_empty_machine():
             raise
@@ -292,7 +294,7 @@ def _plan_new_cluster(
 ) -> NewClusterPlan | AwaitClusterPlan:
     settings = get_settings()
     resources.enter_context(node_stopped(RAFTNODE_IS_STARTING))
-    directory = resources.enter_context(clone.work_folder())
+    directory = resources.enter_context(clone.work_directory())
     empty_machine.check_no_cluster_runs()
     first_node_id = min(settings.nodes)
     if settings.node_id != first_node_id:

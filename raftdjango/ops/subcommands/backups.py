@@ -33,7 +33,7 @@ from raftdjango.ops.backups.storage import (
     upload,
 )
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.health.audit_trail import note_backup
+from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.history.reading import HistoryReader
 from raftdjango.ops.history.summary import summarize
 from raftdjango.ops.history.window import find_window
@@ -370,7 +370,7 @@ class Backup(FileOperation):
             destination = "standard output"
         else:
             destination = file
-        note_backup(self.alias, index, destination)
+        record_backup(self.alias, index, destination)
 
     def _report_backup(self, file: str, index: int, size: int, *, replaced: bool) -> None:
         self.result.update(file=file, index=index, bytes=size, replaced=replaced)
@@ -437,7 +437,7 @@ class Backup(FileOperation):
             index = back_up(database, directory / database.name, no_progress)
             # The open file remains readable after its directory is deleted.
             file = (directory / database.name).open("rb")
-        note_backup(alias, index, "a download", asked_by=self.options.asked_by)
+        record_backup(alias, index, "a download", asked_by=self.options.asked_by)
         filename = f"{alias}-{index}.sqlite3"
         message = gettext("The backup %(name)s was downloaded.") % {"name": filename}
         return AdminResult(message, file, filename)

@@ -11,7 +11,7 @@ from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops import clone
 from raftdjango.ops.backups.storage import find_storage
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
@@ -66,9 +66,11 @@ class Clone(FileOperation):
         node_id = settings.node_id
         first_node = self.options.first or min(settings.nodes)
         self._check_options(first_node)
-        with node_stopped(NODE_RUNNING_MESSAGE), clone.work_folder() as directory:
-            cloned_files = {alias: clone.find_copy(alias) for alias in self.aliases}
-            if old_urls := clone.check_is_apart(cloned_files, is_first=node_id == first_node):
+        with node_stopped(NODE_RUNNING_MESSAGE), clone.work_directory() as directory:
+            cloned_files = {alias: clone.find_cloned_database(alias) for alias in self.aliases}
+            if old_urls := clone.check_site_is_separate(
+                cloned_files, is_first=node_id == first_node
+            ):
                 dialog.say(f"This machine has files from the site at {', '.join(old_urls)}.")
             if node_id == first_node:
                 new_files = self._create_databases(cloned_files, directory)
@@ -83,7 +85,9 @@ class Clone(FileOperation):
             dialog.confirm(f"Move the existing files aside and make {node_id} part of a new site?")
             old_files = clone.replace_files(new_files)
             for alias in new_files:
-                note(alias, "restore", f"This site was cloned from another site on {node_id}.")
+                record_event(
+                    alias, "restore", f"This site was cloned from another site on {node_id}."
+                )
         dialog.report(
             {"first": first_node, "databases": self.result, "kept": list(map(str, old_files))}
         )
@@ -177,7 +181,9 @@ class Clone(FileOperation):
             self.result[alias] = {}
             cloned_file = cloned_files[alias]
             source = directory / f"copy of {alias}"
-            if error := clone.read_copy(alias, cloned_file, source, dialog.step("Copying")):
+            if error := clone.copy_cloned_database(
+                alias, cloned_file, source, dialog.step("Copying")
+            ):
                 dialog.warn(f"The last writes to {alias} may be missing: {error}.")
             progress = dialog.step("Checking the file")
             new_files[alias] = clone.make_database(alias, source, directory, progress)

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from raftdjango.node.problems import Kind
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.health.overview import look_at, side_by_side
+from raftdjango.ops.health.overview import get_command_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, replica_problem
-from raftdjango.ops.health.site_view import view_of
+from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.health.status import Unreachable, wait_until_open
 from raftdjango.ops.subcommands.operation import (
     INCOMPATIBLE_WITH_ALL,
@@ -57,7 +57,7 @@ class ShowStatus(Operation):
         overviews = self._fetch_overviews()
         unreachable_reason = self._find_unreachable_reason(overviews)
         self._report_json(overviews, is_reachable=unreachable_reason is None)
-        site = view_of(list(overviews.values()))
+        site = build_site_view(list(overviews.values()))
         self._print_site(site, is_reachable=unreachable_reason is None)
         if unreachable_reason is not None:
             raise Unreachable(unreachable_reason)
@@ -71,9 +71,11 @@ class ShowStatus(Operation):
     def _fetch_overviews(self) -> dict[str, Overview]:
         """Fetch the overviews of the relevant databases concurrently, and return them by alias."""
         options = self.options
-        fetch = partial(look_at, timeout_s=options.timeout, asks_others=not options.json)
+        fetch = partial(
+            get_command_overview, timeout_s=options.timeout, query_peers=not options.json
+        )
         aliases = self.aliases if self._shows_all_databases or options.check else [self.alias]
-        overviews = side_by_side((fetch, alias) for alias in aliases)
+        overviews = run_concurrently((fetch, alias) for alias in aliases)
         return dict(zip(aliases, overviews, strict=True))
 
     def _find_unreachable_reason(self, overviews: dict[str, Overview]) -> str | None:

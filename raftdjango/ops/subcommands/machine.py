@@ -117,7 +117,7 @@ def _format_installation(project: Project, directory: Path, paths: list[Path]) -
     """Format the list of generated files and the commands that install them on a machine."""
     node = project.nodes[0]
     source = shlex.quote(str(directory))
-    data_directories = shlex.join(map(str, project.data_folders))
+    data_directories = shlex.join(map(str, project.data_directories))
     commands = [
         f"mkdir -p {data_directories} && chown {project.user} {data_directories}",
         f"install -m 600 -o {project.user} {source}/{node}.env {installed_env_file(project)}",

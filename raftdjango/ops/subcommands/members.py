@@ -17,7 +17,7 @@ from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, HandOver, M
 from raftdjango.node.status.reports import silence_s
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.errors import OperationAborted, UsageError
-from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
 from raftdjango.ops.local_node import propose
 from raftdjango.ops.subcommands.operation import (
@@ -93,7 +93,7 @@ class MemberChange(Operation):
         text = self.audit_message.format(name=name)
         asked_by = self.options.asked_by
         for alias in changes:
-            note(alias, "request", text, node=name, asked_by=asked_by, wait=removes_self)
+            record_event(alias, "request", text, node=name, asked_by=asked_by, wait=removes_self)
         for alias, change in changes.items():
             propose(alias, change.body)
         results = [change.await_result() % {"name": name} for change in changes.values()]
@@ -108,7 +108,7 @@ class MemberChange(Operation):
         skip_reasons: list[NothingToChange] = []
         for alias in self.aliases:
             status = wait_for_leader(
-                alias, timeout_s=self.options.timeout, level=MEMBERS_FORMAT_VERSION
+                alias, timeout_s=self.options.timeout, format_version=MEMBERS_FORMAT_VERSION
             )
             try:
                 changes[alias] = self.plan(alias, status, name)

@@ -11,7 +11,7 @@ from raftdjango.conf import get_settings, raftctl
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.audit_trail import note
+from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import (
     check_others_are_down,
     node_stopped,
@@ -73,7 +73,7 @@ class Verify(Operation):
             self.alias, timeout_s=self.options.timeout, progress=self.dialog.step("Comparing")
         )
         members = {
-            comparison.node: {"differs": comparison.differing_tables, "trouble": comparison.error}
+            comparison.node: {"differs": comparison.diverged_tables, "trouble": comparison.error}
             for comparison in comparisons
         }
         self.report(index=index, members=members)
@@ -84,7 +84,7 @@ class Verify(Operation):
 
     def _check_comparisons(self, comparisons: Sequence[MemberComparison]) -> None:
         """Raise `OperationAborted` if any member has diverged or could not be compared."""
-        diverged = [comparison.node for comparison in comparisons if comparison.differing_tables]
+        diverged = [comparison.node for comparison in comparisons if comparison.diverged_tables]
         if diverged:
             command = raftctl(f"resync {diverged[0]}", self.alias)
             raise OperationAborted(
@@ -110,8 +110,8 @@ class Verify(Operation):
 
 
 def _describe_comparison(comparison: MemberComparison) -> str:
-    if comparison.differing_tables:
-        return f"differs in {', '.join(comparison.differing_tables)}"
+    if comparison.diverged_tables:
+        return f"differs in {', '.join(comparison.diverged_tables)}"
     return comparison.error or "matches the other members"
 
 
@@ -275,7 +275,7 @@ class Recover(Operation):
             self.dialog.begin("Recovering")
             old_logs = [recover(state) for state in states]
             for alias in self.aliases:
-                note(
+                record_event(
                     alias, "restore", f"A new cluster was recovered from {get_settings().node_id}."
                 )
         recovered = [

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from raftdjango.conf import get_settings, group_of
 from raftdjango.ops.health.archive_status import describe_archive
 from raftdjango.ops.health.replicas import describe_location, describe_replicas
-from raftdjango.ops.health.status import ago, role_name
+from raftdjango.ops.health.status import format_time_ago, role_name
 from raftdjango.ops.subcommands.formatting import UNKNOWN, format_number, format_size, format_table
 from raftdjango.wire.status import Health
 
@@ -77,7 +77,7 @@ def _format_single_database(site: Site) -> list[str]:
     lines += _format_local_replica(status)
     if site.machines:
         lines += ["", format_members(status)]
-    if with_replicas := site.with_replicas:
+    if with_replicas := site.replica_tree_database:
         lines += _format_replicas("replicas", with_replicas.status)
     return lines
 
@@ -86,7 +86,7 @@ def _format_several_databases(site: Site, limit: int | None) -> list[str]:
     lines = _format_local_replica(site.databases[0].status)
     if site.machines:
         lines += ["", _format_machines(site)]
-    if with_replicas := site.with_replicas:
+    if with_replicas := site.replica_tree_database:
         lines += _format_replicas(f"replicas of {with_replicas.alias}", with_replicas.status)
     return [*lines, "", *_format_databases(site, limit)]
 
@@ -189,7 +189,7 @@ def format_members(status: Status) -> str:
 
 
 def _member_cells(member: MemberStatus, *, is_local: bool) -> list[str]:
-    last_contact = "here" if is_local else ago(member["heard_ms"])
+    last_contact = "here" if is_local else format_time_ago(member["heard_ms"])
     return [
         "*" if is_local else "",
         member["id"],

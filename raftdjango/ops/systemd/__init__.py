@@ -1,6 +1,6 @@
-"""`raftctl systemd`: writes a project's systemd units, and an env file for each node.
+"""`raftctl systemd`: generate a project's systemd units and an environment file for each node.
 
-project.py     finds out what the project runs, where, and with which environment
-files.py       makes the text of the files, and writes them
-quoting.py     systemd's rules for paths, commands and values
+project.py     determines the project's services, directories and environment variables
+files.py       renders and writes the files
+quoting.py     quotes paths, commands and values according to systemd's rules
 """

@@ -1,4 +1,4 @@
-"""Makes the text of a project's units and env files, and writes them into a folder."""
+"""Render a project's systemd units and environment files, and write them to a directory."""
 
 from __future__ import annotations
 
@@ -8,18 +8,23 @@ from typing import TYPE_CHECKING
 
 from raftdjango.conf import NODE_ID_VARIABLE
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.systemd.quoting import assignment, command_line, whole_value, word
+from raftdjango.ops.systemd.quoting import (
+    escape_line_value,
+    format_assignment,
+    format_command_line,
+    quote_word,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.ops.systemd.project import Project
 
-UNIT = """\
+UNIT_TEMPLATE = """\
 [Unit]
-Description={description} of {name}
-{order}
-# Never give up: a start can fail for as long as other machines are down.
+Description={description} for {name}
+{dependencies}
+# Disable the restart limit, because startup can keep failing while other machines are down.
 StartLimitIntervalSec=0
 
 [Service]
@@ -31,9 +36,9 @@ ExecStart={command}
 SyslogIdentifier={name}-{service}
 Restart=always
 RestartSec=1
-# Only the main process gets SIGTERM, so that it can let its children finish their work.
+# Send SIGTERM only to the main process, so that it can shut down its children gracefully.
 KillMode=mixed
-TimeoutStopSec={stop_s}
+TimeoutStopSec={stop_timeout_s}
 
 NoNewPrivileges=yes
 CapabilityBoundingSet=
@@ -43,12 +48,12 @@ PrivateDevices=yes
 [Install]
 WantedBy=multi-user.target
 """
-RAFTNODE_ORDER = """\
+RAFTNODE_DEPENDENCIES = """\
 Wants=network-online.target
 After=network-online.target
 RequiresMountsFor={directories}"""
-WORKER_ORDER = """\
-# Not Requires=, because workers go on while the raftnode restarts.
+APP_DEPENDENCIES = """\
+# Use Wants= instead of Requires=, so that this service keeps running while the raftnode restarts.
 Wants={name}-raftnode.service
 After={name}-raftnode.service"""
 SERVICES = {
@@ -57,86 +62,120 @@ SERVICES = {
     "celery": ("Celery worker", 300),
     "beat": ("Celery scheduler", 30),
 }
-"""The description of each service, and the seconds that it may take to stop."""
-PROTECTED = ("/usr/", "/boot/", "/efi/", "/etc/")
-"""What `ProtectSystem=full` makes read-only."""
+"""The description of each service, and its stop timeout in seconds."""
+PROTECTED_DIRECTORIES = ("/usr/", "/boot/", "/efi/", "/etc/")
+"""The directories that `ProtectSystem=full` makes read-only."""
+TEMPORARY_DIRECTORIES = ("/tmp/", "/var/tmp/")  # noqa: S108
+"""The directories whose contents `PrivateTmp=yes` hides from a service."""
 
 
 def installed_env_file(project: Project) -> str:
-    """Return the path at which each machine's units expect its env file."""
+    """Return the path at which the environment file must be installed on each machine."""
     return f"/etc/{project.name}.env"
 
 
 def write_files(project: Project, directory: Path) -> list[Path]:
-    """Write all files or none, and return their paths. Refuse to replace a file."""
-    texts = {f"{project.name}-{each}.service": _unit(project, each) for each in project.commands}
-    texts |= {f"{node}.env": _env_file(project, node) for node in project.nodes}
-    if existing := [name for name in texts if os.path.lexists(directory / name)]:
+    """Write the units and environment files, and return their paths.
+
+    If any file already exists or cannot be written, raise `OperationAborted` and leave no new files
+    behind.
+    """
+    contents = {
+        f"{project.name}-{service}.service": _render_unit(project, service)
+        for service in project.commands
+    }
+    contents |= {f"{node}.env": _render_env_file(project, node) for node in project.nodes}
+    existing_names = [name for name in contents if os.path.lexists(directory / name)]
+    if existing_names:
         raise OperationAborted(
-            f"Nothing was written, because {directory} already has {', '.join(existing)}. Name "
-            "another folder, or delete these files."
+            f"No files were written, because {directory} already contains "
+            f"{', '.join(existing_names)}. Specify a different directory, or delete the existing "
+            "files."
         )
     try:
-        directory.mkdir(parents=True, exist_ok=True)
-        with ExitStack() as undo:
-            for name, text in texts.items():
-                mode = 0o600 if name.endswith(".env") else 0o644
-                descriptor = os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-                undo.callback((directory / name).unlink)
-                with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-                    file.write(text)
-            undo.pop_all()
+        _create_files(directory, contents)
     except OSError as error:
-        raise OperationAborted(f"Nothing was written to {directory}: {error}.") from None
-    return [directory / name for name in texts]
+        raise OperationAborted(f"No files were written to {directory}: {error}.") from None
+    return [directory / name for name in contents]
 
 
-def _env_file(project: Project, node: str) -> str:
+def _create_files(directory: Path, contents: dict[str, str]) -> None:
+    """Create the files. If an error occurs, delete the files that were already created."""
+    directory.mkdir(parents=True, exist_ok=True)
+    with ExitStack() as cleanup:
+        for name, text in contents.items():
+            path = directory / name
+            mode = 0o600 if name.endswith(".env") else 0o644
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+            cleanup.callback(path.unlink)
+            with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+                file.write(text)
+        cleanup.pop_all()
+
+
+def _render_env_file(project: Project, node: str) -> str:
     variables = {NODE_ID_VARIABLE: node, **project.environment}
-    lines = [assignment(name, value) for name, value in variables.items()]
-    return "\n".join([f"# {installed_env_file(project)} of the machine {node} alone", *lines, ""])
+    lines = [format_assignment(name, value) for name, value in variables.items()]
+    header = f"# Install this file as {installed_env_file(project)} on machine {node} only."
+    return "\n".join([header, *lines, ""])
 
 
-def _unit(project: Project, service: str) -> str:
+def _render_unit(project: Project, service: str) -> str:
     if service == "raftnode":
-        directories = " ".join(word(str(each)) for each in project.data_folders)
-        order, protection = (
-            RAFTNODE_ORDER.format(directories=directories),
-            _raftnode_protection(project),
-        )
+        directories = " ".join(quote_word(str(path)) for path in project.data_directories)
+        dependencies = RAFTNODE_DEPENDENCIES.format(directories=directories)
+        protection = _raftnode_protection(project)
     else:
-        order, protection = WORKER_ORDER.format(name=project.name), _worker_protection(project)
-    description, stop_s = SERVICES[service]
-    return UNIT.format(
+        dependencies = APP_DEPENDENCIES.format(name=project.name)
+        protection = _app_protection(project)
+    description, stop_timeout_s = SERVICES[service]
+    return UNIT_TEMPLATE.format(
         description=description,
         name=project.name,
         service=service,
-        order=order,
+        dependencies=dependencies,
         user=project.user,
-        directory=whole_value(str(project.directory)),
+        directory=escape_line_value(str(project.directory)),
         env_file=installed_env_file(project),
-        command=command_line(project.commands[service]),
-        stop_s=stop_s,
+        command=format_command_line(project.commands[service]),
+        stop_timeout_s=stop_timeout_s,
         protection=protection,
     )
 
 
-def _worker_protection(project: Project) -> str:
-    # Only the project knows all places where its views and tasks write, so this spares /srv and /var.
-    directories = {*project.data_folders, *project.other_folders, *project.storage_folders}
-    writable = [
-        word(f"-{each}") for each in sorted(directories) if f"{each}/".startswith(PROTECTED)
+def _app_protection(project: Project) -> str:
+    """Return the sandboxing directives for the web server and Celery units."""
+    # Views and tasks may write to directories that the settings don't mention. Use
+    # `ProtectSystem=full` rather than `strict`, so that /srv and /var remain writable.
+    lines = ["ProtectSystem=full"]
+    directories = {
+        *project.data_directories,
+        *project.other_directories,
+        *project.storage_directories,
+    }
+    writable_paths = [
+        quote_word(f"-{path}")
+        for path in sorted(directories)
+        if f"{path}/".startswith(PROTECTED_DIRECTORIES)
     ]
-    return "ProtectSystem=full" + f"\nReadWritePaths={' '.join(writable)}" * bool(writable)
+    if writable_paths:
+        lines.append(f"ReadWritePaths={' '.join(writable_paths)}")
+    return "\n".join(lines)
 
 
 def _raftnode_protection(project: Project) -> str:
-    # The minus sign lets a folder be missing.
-    writable = [*map(str, project.data_folders), *(f"-{each}" for each in project.other_folders)]
-    lines = ["ProtectSystem=strict", f"ReadWritePaths={' '.join(map(word, writable))}"]
+    """Return the sandboxing directives for the raftnode unit."""
+    writable_paths = [str(path) for path in project.data_directories]
+    # A leading minus sign makes systemd ignore a directory that does not exist.
+    writable_paths += [f"-{path}" for path in project.other_directories]
+    lines = ["ProtectSystem=strict", f"ReadWritePaths={' '.join(map(quote_word, writable_paths))}"]
     python = project.commands["raftnode"][0]
-    needed = [python, project.directory, *project.data_folders, *project.other_folders]
-    hidden = ("/tmp/", "/var/tmp/")  # noqa: S108
-    if not any(f"{each}/".startswith(hidden) for each in needed):
+    required_paths = [
+        python,
+        project.directory,
+        *project.data_directories,
+        *project.other_directories,
+    ]
+    if not any(f"{path}/".startswith(TEMPORARY_DIRECTORIES) for path in required_paths):
         lines.append("PrivateTmp=yes")
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""Finds out what a project runs, where, and with which environment."""
+"""Determine a project's services, directories and environment variables for its systemd units."""
 
 from __future__ import annotations
 
@@ -29,197 +29,235 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
 SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
-REQUEST_S = 50
-"""What a request may take besides the wait for its commit, such as the wait for the write lock."""
+REQUEST_ALLOWANCE_S = 50
+"""Time added to the commit timeout to obtain gunicorn's timeout. It covers the rest of a request,
+such as waiting for the write lock."""
 
 
 @dataclass
 class Project:
-    """What the units and env files are made from."""
+    """The information from which the units and environment files are generated."""
 
     name: str
     user: str
     directory: Path
     nodes: list[str]
-    data_folders: list[Path]
-    """The folders that hold the replicated databases and `DATA_DIR`."""
+    data_directories: list[Path]
+    """The directories that contain the replicated databases and `DATA_DIR`."""
     commands: dict[str, list[str]] = field(default_factory=dict)
-    """The command of each service: `raftnode`, and any of `web`, `celery` and `beat`."""
+    """The command line for each service: `raftnode`, and optionally `web`, `celery` and `beat`."""
     environment: dict[str, str] = field(default_factory=dict)
-    """The variables that are the same on all nodes."""
-    other_folders: list[Path] = field(default_factory=list)
-    """Where else the settings make the raftnode write."""
-    storage_folders: list[Path] = field(default_factory=list)
-    """The folders of the local `STORAGES`, to which views and tasks write files and backups."""
+    """The environment variables that are the same on all nodes."""
+    other_directories: list[Path] = field(default_factory=list)
+    """Other directories to which the raftnode writes, such as the archive and log directories."""
+    storage_directories: list[Path] = field(default_factory=list)
+    """The directories of the local `STORAGES`, to which views and tasks write files and backups."""
     notes: list[str] = field(default_factory=list)
-    """What the operator should know about the choices that were made."""
+    """Messages for the operator about the generated configuration."""
 
 
 def inspect_project(
     *, name: str = "", user: str = "", web: str = "", celery: str = "", copied: Sequence[str] = ()
 ) -> Project:
-    """Describe the project of this process. The arguments are the command's options."""
+    """Inspect the current Django project. The arguments are the options of `raftctl systemd`."""
     if not IS_UNIX:
-        raise OperationAborted("The units get this machine's paths, so run this on a server.")
-    # This machine need not have its node id or the secret yet.
-    raft = LenientSettings()
-    script = Path(sys.argv[0]).absolute()
-    has_script = script.suffix == ".py" and script.name != "__main__.py"
-    directory = script.parent if has_script else Path.cwd()
+        raise OperationAborted(
+            "Run this command on one of your servers, because the generated units contain paths "
+            "from the machine on which it runs."
+        )
+    # Read the settings leniently, because this machine may not have a node id or a secret yet.
+    raft_settings = LenientSettings()
+    directory, manage_arguments = _find_entry_point()
     project = Project(
-        name=_checked(name or directory.name, "--name"),
-        user=_checked(user or _default_user(), "--user"),
+        name=_validate_name(name or directory.name, "--name"),
+        user=_validate_name(user or _default_user(), "--user"),
         directory=directory,
-        nodes=_nodes(raft),
-        data_folders=_data_folders(raft),
+        nodes=_node_ids(raft_settings),
+        data_directories=_data_directories(raft_settings),
     )
-    manage = [script.name] if has_script else ["-m", "django"]
-    project.commands["raftnode"] = [sys.executable, *manage, "raftnode"]
-    _add_environment(project, raft, copied)
-    _add_web_server(project, web, raft.commit_timeout_s)
+    project.commands["raftnode"] = [sys.executable, *manage_arguments, "raftnode"]
+    _add_environment(project, raft_settings, copied)
+    _add_web_server(project, web, raft_settings.commit_timeout_s)
     _add_celery(project, celery)
-    archive = _folders_of([where] if (where := raft.valid.get("ARCHIVE")) else [])
-    project.other_folders = sorted({*_other_folders(project), *archive} - {*project.data_folders})
-    project.storage_folders = _folders_of(set(settings.STORAGES) - {"staticfiles"})
-    project.notes += [
-        f"The archive's folder {each} must exist, and {project.user} must be able to write to it, "
-        "before the raftnode starts."
-        for each in archive
-    ]
+    _add_writable_directories(project, raft_settings)
     return project
 
 
-def _checked(name: str, option: str) -> str:
+def _find_entry_point() -> tuple[Path, list[str]]:
+    """Return the project directory, and the Python arguments that run a management command."""
+    script = Path(sys.argv[0]).absolute()
+    if script.suffix == ".py" and script.name != "__main__.py":
+        return script.parent, [script.name]
+    return Path.cwd(), ["-m", "django"]
+
+
+def _validate_name(name: str, option: str) -> str:
     if not re.fullmatch(r"\w[\w.-]{0,63}", name, re.ASCII):
         raise OperationAborted(
-            f"systemd cannot use the name {name!r}. Give {option} one of letters, digits, _, - and ."
+            f"The name {name!r} is not valid for systemd. Use {option} to specify a name that "
+            "contains only letters, digits, underscores, hyphens and periods."
         )
     return name
 
 
 def _default_user() -> str:
     if os.geteuid() == 0:
-        raise OperationAborted("The services should not run as root. Name their user with --user.")
+        raise OperationAborted(
+            "The services should not run as root. Specify a different user with --user."
+        )
     return current_user_name()
 
 
-def _nodes(raft: LenientSettings) -> list[str]:
-    is_valid = not raft.raw.get("NODES") or "NODES" in raft.valid
-    if not is_valid or not all(NAME_PATTERN.fullmatch(str(node)) for node in raft.nodes):
-        raise OperationAborted("RAFTDJANGO['NODES'] is invalid: see manage.py check.")
-    return [str(node) for node in raft.nodes]
+def _node_ids(raft_settings: LenientSettings) -> list[str]:
+    is_valid = not raft_settings.raw.get("NODES") or "NODES" in raft_settings.valid
+    if not is_valid or not all(NAME_PATTERN.fullmatch(str(node)) for node in raft_settings.nodes):
+        raise OperationAborted("RAFTDJANGO['NODES'] is invalid. Run manage.py check for details.")
+    return [str(node) for node in raft_settings.nodes]
 
 
-def _data_folders(raft: LenientSettings) -> list[Path]:
-    """Return the outermost folders, because the raftnode creates a `DATA_DIR` inside another."""
-    data_dir = raft.data_dir()
+def _data_directories(raft_settings: LenientSettings) -> list[Path]:
+    """Return the directories that contain the replicated databases and `DATA_DIR`.
+
+    Nested directories are omitted, because a nested `DATA_DIR` does not exist until the raftnode
+    creates it.
+    """
+    data_dir = raft_settings.data_dir()
     if data_dir is None or not all(map(database_file, replicated_aliases())):
         raise OperationAborted(
-            "DATA_DIR or the NAME of a database is invalid: see manage.py check."
+            "DATA_DIR or the NAME of a database is invalid. Run manage.py check for details."
         )
     directories = {database_path(alias).resolve().parent for alias in replicated_aliases()}
     directories.add(data_dir.resolve())
-    return sorted(each for each in directories if directories.isdisjoint(each.parents))
+    return sorted(path for path in directories if directories.isdisjoint(path.parents))
 
 
-def _other_folders(project: Project) -> Iterator[Path]:
-    # The raftnode opens the project's log files, and may look up staff in a plain database.
-    files = [each.get("filename") for each in (settings.LOGGING or {}).get("handlers", {}).values()]
+def _add_writable_directories(project: Project, raft_settings: LenientSettings) -> None:
+    archive = raft_settings.valid.get("ARCHIVE")
+    archive_directories = _local_directories([archive]) if archive else []
+    other_directories = {*_auxiliary_directories(project), *archive_directories}
+    project.other_directories = sorted(other_directories - set(project.data_directories))
+    project.storage_directories = _local_directories(set(settings.STORAGES) - {"staticfiles"})
+    for directory in archive_directories:
+        project.notes.append(
+            f"The archive directory {directory} must exist and be writable by {project.user} "
+            "before the raftnode starts."
+        )
+
+
+def _auxiliary_directories(project: Project) -> Iterator[Path]:
+    """Yield the directories of log files, non-replicated SQLite databases and temporary files."""
+    for file in _auxiliary_files():
+        if file and not str(file).startswith(("/dev/", ":memory:", "file:")):
+            yield (project.directory / file).resolve().parent
+    for variable in ("SQLITE_TMPDIR", "TMPDIR"):
+        if temporary_directory := project.environment.get(variable):
+            yield (project.directory / temporary_directory).resolve()
+
+
+def _auxiliary_files() -> list[str | Path | None]:
+    # The raftnode opens the project's log files, and it may look up staff users in a SQLite
+    # database that is not replicated.
+    handlers = (settings.LOGGING or {}).get("handlers", {})
+    files = [handler.get("filename") for handler in handlers.values()]
     for alias, database in settings.DATABASES.items():
         if database["ENGINE"] == "django.db.backends.sqlite3":
             files.append(database_file(alias))
-    for file in files:
-        if file and not str(file).startswith(("/dev/", ":memory:", "file:")):
-            yield (project.directory / file).resolve().parent
-    for name in ("SQLITE_TMPDIR", "TMPDIR"):
-        if temporary := project.environment.get(name):
-            yield (project.directory / temporary).resolve()
+    return files
 
 
-def _folders_of(places: Iterable[str | Path]) -> list[Path]:
-    """Return the local folders among these paths and aliases in `STORAGES`."""
+def _local_directories(locations: Iterable[str | Path]) -> list[Path]:
+    """Return the local directories that the given paths or `STORAGES` aliases refer to."""
     directories = set()
-    for where in places:
-        with suppress(LocationError):  # The checks report a storage that cannot be used.
-            if isinstance(place := open_location(where), DirectoryLocation):
-                directories.add(place.root.resolve())
+    for path_or_alias in locations:
+        with suppress(LocationError):  # An unusable storage is reported by the system checks.
+            location = open_location(path_or_alias)
+            if isinstance(location, DirectoryLocation):
+                directories.add(location.root.resolve())
     return sorted(directories)
 
 
-def _add_environment(project: Project, raft: LenientSettings, copied: Sequence[str]) -> None:
+def _add_environment(
+    project: Project, raft_settings: LenientSettings, copied_variables: Sequence[str]
+) -> None:
     if secret := os.environ.get(SECRET_VARIABLE):
         project.environment[SECRET_VARIABLE] = secret
-    elif not raft.secret:
+    elif not raft_settings.secret:
         project.environment[SECRET_VARIABLE] = secrets.token_urlsafe(32)
         project.notes.append(
-            f"The env files have a new {SECRET_VARIABLE}, which your settings must pass to "
-            "RAFTDJANGO['SECRET']. For a cluster that exists already, run this command with the "
-            "cluster's secret in that variable."
+            f"The environment files contain a new {SECRET_VARIABLE}, which your settings must "
+            "assign to RAFTDJANGO['SECRET']. If the cluster already exists, set that variable to "
+            "the cluster's secret and run this command again."
         )
-    if "NODE_ID" in raft.raw and raft.node_id != os.environ.get(NODE_ID_VARIABLE):
+    if "NODE_ID" in raft_settings.raw and raft_settings.node_id != os.environ.get(NODE_ID_VARIABLE):
         project.notes.append(
-            f"Your settings have RAFTDJANGO['NODE_ID'], which overrides {NODE_ID_VARIABLE} of the "
-            "env files. Remove it, unless it differs on each machine."
+            f"Your settings define RAFTDJANGO['NODE_ID'], which overrides {NODE_ID_VARIABLE} in "
+            "the environment files. Remove the setting unless it has a different value on each "
+            "machine."
         )
-    for name in (ENVIRONMENT_VARIABLE, *copied):
+    for name in (ENVIRONMENT_VARIABLE, *copied_variables):
         if name not in os.environ:
-            raise OperationAborted(f"The variable {name} is not set, so it cannot be copied.")
+            raise OperationAborted(
+                f"The environment variable {name} is not set, so it cannot be copied."
+            )
         if name != NODE_ID_VARIABLE:
             project.environment[name] = os.environ[name]
 
 
-def _add_web_server(project: Project, web: str, commit_timeout_s: float) -> None:
+def _add_web_server(project: Project, web_command: str, commit_timeout_s: float) -> None:
     application = settings.WSGI_APPLICATION
-    if web:
-        project.commands["web"] = _parse_command(web)
+    if web_command:
+        project.commands["web"] = _parse_command(web_command)
     elif application and find_spec("gunicorn") and not getattr(settings, "ASGI_APPLICATION", ""):
-        project.commands["web"] = [
-            *(sys.executable, "-m", "gunicorn", ":".join(application.rsplit(".", 1))),
-            *("--workers", "4", "--bind", "0.0.0.0:8000"),
-            *("--timeout", str(math.ceil(commit_timeout_s) + REQUEST_S)),
-        ]
+        wsgi_app = ":".join(application.rsplit(".", 1))
+        timeout_s = math.ceil(commit_timeout_s) + REQUEST_ALLOWANCE_S
+        options = ["--workers", "4", "--bind", "0.0.0.0:8000", "--timeout", str(timeout_s)]
+        project.commands["web"] = [sys.executable, "-m", "gunicorn", wsgi_app, *options]
     else:
         project.notes.append(
-            "There is no unit for a web server. Give its command with --web or, for a WSGI "
-            "project, install gunicorn."
+            "No unit was generated for a web server. Specify the server's command with --web, or "
+            "install gunicorn if this is a WSGI project."
         )
 
 
-def _parse_command(text: str) -> list[str]:
+def _parse_command(command: str) -> list[str]:
     try:
-        program, *arguments = shlex.split(text)
+        program, *arguments = shlex.split(command)
     except ValueError:
         raise OperationAborted(
-            f"--web needs a command as a shell takes it, not {text!r}."
+            f"The value of --web is not a valid shell command: {command!r}."
         ) from None
-    path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
-    if (found := shutil.which(program, path=path)) is None:
-        raise OperationAborted(f"--web names the program {program!r}, which is not installed.")
-    return [str(Path(found).absolute()), *arguments]
+    search_path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
+    executable = shutil.which(program, path=search_path)
+    if executable is None:
+        raise OperationAborted(f"The program {program!r} specified with --web is not installed.")
+    return [str(Path(executable).absolute()), *arguments]
 
 
 def _add_celery(project: Project, app: str) -> None:
-    # Celery's guide for Django puts the app into celery.py of the project's package.
+    # Celery's documentation for Django defines the app in celery.py in the project's package.
     package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
     directories = getattr(sys.modules.get(package), "__path__", ())
     if not app and any(Path(directory, "celery.py").exists() for directory in directories):
         app = package
     if not app:
         if "raftdjango.celery" in settings.INSTALLED_APPS:
-            project.notes.append("There are no units for Celery. Name its app with --celery.")
+            project.notes.append(
+                "No units were generated for Celery. Specify the Celery app with --celery."
+            )
         return
     command = [sys.executable, "-m", "celery", "-A", app]
     project.commands["celery"] = [*command, "worker", "--loglevel", "INFO"]
-    if _has_our_scheduler(app):
+    if _uses_raftdjango_scheduler(app):
         project.commands["beat"] = [*command, "beat", "--loglevel", "INFO"]
     else:
         project.notes.append(
-            "There is no unit for celery beat: unless its scheduler is raftdjango.celery.Scheduler, "
-            "every machine would send each periodic task."
+            "No unit was generated for celery beat, because its scheduler is not "
+            "raftdjango.celery.Scheduler. With any other scheduler, every machine would send each "
+            "periodic task."
         )
 
 
-def _has_our_scheduler(app: str) -> bool:
+def _uses_raftdjango_scheduler(app: str) -> bool:
     try:
         from celery.app.utils import find_app
         from celery.utils.imports import symbol_by_name
@@ -227,7 +265,7 @@ def _has_our_scheduler(app: str) -> bool:
         scheduler = symbol_by_name(find_app(app).conf.beat_scheduler)
     except (ImportError, AttributeError, ValueError) as error:
         raise OperationAborted(
-            f"The Celery app {app!r} or its scheduler cannot be loaded: {error}. Name the app with "
-            "--celery, as you do with celery -A."
+            f"The Celery app {app!r} or its scheduler cannot be loaded: {error}. Specify the app "
+            "with --celery, using the same value as for celery -A."
         ) from None
-    return any(each.__module__.startswith("raftdjango.") for each in scheduler.__mro__)
+    return any(base.__module__.startswith("raftdjango.") for base in scheduler.__mro__)

@@ -14,7 +14,7 @@ from raftdjango.admin.activity import activity_context, context_from_activity
 from raftdjango.admin.plots import draw_plots, format_duration
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES, Tally
 from raftdjango.ops.health import lock_advice as advice
-from raftdjango.ops.health.activity import Activity, Locking, Point
+from raftdjango.ops.health.activity import Activity, LockingTransaction, Point
 
 NOTHING = Point(0, None, None, None, None, None, is_leaderless=False)
 QUIET = Activity("n1", 10, 0.0, [NOTHING], None, [], 0, {})
@@ -71,7 +71,7 @@ def test_durations_in_words() -> None:
 def test_names_stay_text_and_nothing_needs_a_script_or_a_style(settings: Any) -> None:
     settings.USE_THOUSAND_SEPARATOR = True
     name = "view GET /<script>/"
-    locking = Locking(name, name, name, "holds", 1.5)
+    locking = LockingTransaction(name, name, name, "holds", 1.5)
     activity = QUIET._replace(
         source=name,
         points=[Point(12_345, 0, 0, 1500, 10**9, 10**7, is_leaderless=True)] * 360,

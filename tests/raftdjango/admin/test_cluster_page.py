@@ -145,14 +145,16 @@ class PageTests(OperatorTestCase):
     def test_what_is_worth_knowing_besides_the_health(self) -> None:
         shown = status(healed="healed its log", log_held_up_by=["n3"])
         text = text_of(self.page(shown, "Its raftnode had to end."))
-        assert "part of it is kept for n3" in text
+        assert "kept so that n3 can catch up" in text
         assert "n1 has healed its log" in text
         assert "Its raftnode had to end." in text
 
     def test_the_archive_is_shown_if_there_is_one(self) -> None:
         archive = dict.fromkeys(("oldest_time", "complete_since", "writer"))
         shown = status(archive=archive | {"lag_s": 3, "error": ""})
-        assert "Archive no moment yet, 3 s behind." in text_of(self.page(shown))
+        assert "Archive There are no restore points yet. Archiving is 3 s behind." in text_of(
+            self.page(shown)
+        )
         assert "Archive" not in self.page(status())
 
     def test_names_and_messages_stay_text(self) -> None:
@@ -297,7 +299,7 @@ class ActionTests(OperatorTestCase):
     def test_a_backup_has_a_permission_of_its_own(self) -> None:
         assert self.post(verb="backup").status_code == 403
         self.allow("view_cluster", "backup_cluster")
-        noted = self.enterContext(mock.patch("raftdjango.ops.subcommands.backups.note_backup"))
+        noted = self.enterContext(mock.patch("raftdjango.ops.subcommands.backups.record_backup"))
         database = cluster_database(Path(self.enterContext(TemporaryDirectory())) / "db")
         with mock.patch("raftdjango.ops.subcommands.backups.database_path", lambda alias: database):
             answer = self.post(verb="backup")

@@ -13,7 +13,7 @@ from raftdjango.api.metrics import exposition
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.replica.tree.branches import LISTED_MAX, add_branches, describe_tree
 from raftdjango.node.status.summary import replica_health
-from raftdjango.ops.health.replicas import with_cluster
+from raftdjango.ops.health.replicas import with_cluster_status
 from raftdjango.wire.tree_pb2 import Branch
 from tests.raftdjango.admin.test_cluster_page import OperatorTestCase, status, text_of
 from tests.raftdjango.management.commands.test_raftctl import raftctl
@@ -65,7 +65,7 @@ def test_status_shows_each_replica_beneath_its_source_and_stays_healthy() -> Non
 def test_status_lists_a_few_of_a_thousand_and_says_nothing_of_none() -> None:
     with raftnode_says(MANY):
         summary, _, _, *rows = raftctl("status").partition("replicas of default: ")[2].splitlines()
-    assert summary.startswith("All 1000 are in step. The tree shows 20:")
+    assert summary.startswith("All 1000 replicas are in sync. The tree shows only 20 ")
     assert rows.index("") == 1 + LISTED_MAX
     with raftnode_says(with_tree(branch("n1"))):
         assert "replicas" not in raftctl("status")
@@ -84,7 +84,10 @@ def test_a_replica_without_a_source_says_why_it_knows_no_members(capsys: Any) ->
         assert raftctl("members") == ""
         assert '"members": []' in raftctl("members", "--json")
     said = capsys.readouterr().err
-    assert said.count("r2 has no source. The last that failed: http://r1: refused. Check") == 2
+    assert (
+        said.count("r2 has no source. The last source that failed was http://r1: refused. Check")
+        == 2
+    )
 
 
 @pytest.mark.parametrize("member", [FEW, ClusterUnavailable("no source")])
@@ -99,7 +102,7 @@ def test_the_check_fails_on_a_replica_that_is_not_ready(member: Any) -> None:
             raftctl("status", "--check", "--database", "default")
     assert text.startswith("Healthy" if member is FEW else "Down")
     assert text.count("r2 is not ready: it takes a copy.") == 1
-    assert "r2 has no source. The last that failed: http://r1: refused" in text
+    assert "r2 has no source. The last source that failed was http://r1: refused" in text
 
 
 def samples(shown: dict[str, Any]) -> dict[str, str]:
@@ -144,13 +147,13 @@ class PageTests(OperatorTestCase):
     def test_names_stay_text(self) -> None:
         bad = '"><u>'
         shown = with_tree(branch("n2", branch(bad, problem=bad)))
-        html = self.page(with_cluster(on_replica(path=[bad], problem=bad), shown))
+        html = self.page(with_cluster_status(on_replica(path=[bad], problem=bad), shown))
         assert "<u>" not in html
         assert "&lt;u&gt;" in html
 
     def test_a_replica_says_where_it_is_and_offers_no_action_on_the_cluster(self) -> None:
         self.allow("change_cluster")
-        html = self.page(with_cluster(on_replica(), FEW))
-        assert "r2 gets its entries by way of n2 &gt; r1, with a lag of 3." in html
+        html = self.page(with_cluster_status(on_replica(), FEW))
+        assert "r2 receives entries via n2 &gt; r1, with a lag of 3." in html
         assert "?verb=" not in html
         assert "?verb=" in self.page(FEW)

@@ -64,7 +64,7 @@ def test_each_queue_has_its_depth_and_its_oldest_task() -> None:
     overdue = add(State.SCHEDULED, "no worker", hours=3)
     add(State.READY, "results of rpc", expires_ms=1)
     assert count_queues("other") == [
-        Queue("mail", depth=2, oldest=prefetched.due_at, scheduled=1, running=2, aside=1),
+        Queue("mail", depth=2, oldest=prefetched.due_at, scheduled=1, running=2, dead_lettered=1),
         Queue("no worker", depth=1, oldest=overdue.due_at),
     ]
     page = staff("view").get(PAGE).text

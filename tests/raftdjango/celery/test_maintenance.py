@@ -35,7 +35,7 @@ def test_the_backups_of_a_database_with_a_similar_name_do_not_count(tmp_path):
     with (
         patch.object(tasks, "backup") as backup,
         patch.object(tasks, "begin_restore"),
-        patch.object(tasks, "note_backup"),
+        patch.object(tasks, "record_backup"),
     ):
         backup.backup_order.return_value = ["default"]
         backup.back_up.side_effect = lambda database, target, progress: target.touch()

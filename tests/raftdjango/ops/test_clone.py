@@ -173,7 +173,7 @@ def test_locks_and_tasks_stay_behind_and_a_new_database_begins_empty(cluster):
                 f"CREATE TABLE {table} (id integer PRIMARY KEY); INSERT INTO {table} VALUES (1)"
             )
     machine.databases["ledger"].unlink()
-    with pytest.raises(OperationAborted, match=r"ledger\.sqlite3 is missing, damaged"):
+    with pytest.raises(OperationAborted, match=r"ledger\.sqlite3 is missing, is corrupt"):
         run_clone(cluster, "s1")
     shutil.rmtree(machine.settings.group_dir("ledger"))
     run_clone(cluster, "s1")
@@ -206,7 +206,7 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
     for image in images.values():
         shutil.rmtree(machine.directory)
         image.rename(machine.directory)
-        with pytest.raises(StartupError, match="raftctl clone was interrupted"):
+        with pytest.raises(StartupError, match=r"raftctl clone .* was interrupted"):
             cluster.start(name)
         run_clone(cluster, name)
         assert not marker.exists()
@@ -229,11 +229,11 @@ def test_on_a_machine_of_production_it_changes_nothing(cluster):
         run_clone(cluster, "n1")
     cluster.stop("n1")
     before = files_of(machine)
-    assert_refused("has addresses of the cluster", settings.nodes)
-    assert_refused(r"\.sqlite3: http://n3\. ", NODES | {"other": "http://n3/"})
-    assert_refused(r"\.sqlite3: http://n1\. ", {"n1": "http://n1"})
+    assert_refused("contains addresses of the cluster", settings.nodes)
+    assert_refused(r"\.sqlite3 belongs to: http://n3\. ", NODES | {"other": "http://n3/"})
+    assert_refused(r"\.sqlite3 belongs to: http://n1\. ", {"n1": "http://n1"})
     cluster.network.machines["http://alias"] = cluster["n2"]
-    assert_refused("n2 runs at http://alias", NODES | {"n2": "http://alias"})
+    assert_refused("n2 is running at http://alias", NODES | {"n2": "http://alias"})
     declining = mock.Mock(confirm=mock.Mock(side_effect=OperationAborted("declined")))
     assert_refused("declined", NODES, declining)
 

@@ -139,7 +139,7 @@ def test_an_observer_gets_a_vote(proposed: list[Any]) -> None:
         (cluster(), ["transfer", "n1"], "already the leader"),
         (cluster(n2={"voter": False}), ["transfer", "n2"], "raftctl promote n2"),
         (cluster(n2=SILENT), ["transfer", "n2"], "Start its raftnode first"),
-        ({**cluster(), "level": 2}, ["remove", "n2"], "newest release"),
+        ({**cluster(), "level": 2}, ["remove", "n2"], "latest release"),
         ({**cluster(), "level": 1, **WAITING}, ["replace", "n3"], "it waits to be let in"),
         ({**cluster(), "leader": None, **WAITING}, ["replace", "n3"], "it waits to be let in"),
         ({**cluster(), "members": cluster()["members"][:1]}, ["remove", "n1"], "only voter"),
@@ -181,5 +181,5 @@ def test_members_are_those_of_all_databases(proposed: list[Any]) -> None:
 
 def test_without_a_leader_nothing_is_tried(proposed: list[Any]) -> None:
     output = refusal({**cluster(), "leader": None}, "remove", "n2", "--timeout", "0.1")
-    assert "No leader is known" in output
+    assert "no leader is known" in output
     assert proposed == []

@@ -69,7 +69,7 @@ def sourced(file: Path, name: str) -> str:
 
 
 def test_each_node_gets_a_private_env_file_with_one_new_secret(write: Write, out: Path) -> None:
-    assert "have a new RAFTDJANGO_SECRET" in write()
+    assert "contain a new RAFTDJANGO_SECRET" in write()
     files = sorted(out.glob("*.env"))
     assert [sourced(file, "RAFTDJANGO_NODE_ID") for file in files] == list(NODES)
     assert {file.stat().st_mode & 0o777 for file in files} == {0o600}
@@ -156,7 +156,7 @@ def test_the_services_may_write_where_the_settings_say(
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"ARCHIVE": archive}
     printed, is_local = write(), archive != "bucket"
     assert ("-/mnt/my site" in writable(out, "raftnode")) == is_local
-    assert ("folder /mnt/my site must exist" in printed) == is_local
+    assert ("directory /mnt/my site must exist" in printed) == is_local
     assert "-/usr/local/backups" not in writable(out, "raftnode")
     assert writable(out, "web") == ["-/usr/local/backups"]
 
@@ -167,7 +167,7 @@ def test_no_unit_is_guessed(
     settings.ASGI_APPLICATION = "mysite.asgi.application"
     app = celery_app(tmp_path, "with_another_scheduler", "'celery.beat:Scheduler'", monkeypatch)
     printed = write("--celery", app)
-    assert "no unit for a web server" in printed
+    assert "No unit was generated for a web server" in printed
     assert "every machine would send each periodic task" in printed
     assert {each.stem for each in out.glob("*.service")} == {"mysite-raftnode", "mysite-celery"}
 
@@ -179,7 +179,7 @@ def test_no_file_is_replaced(write: Write, out: Path, is_link: bool) -> None:
         (out / "c.env").symlink_to(out / "elsewhere")
     else:
         (out / "c.env").write_text("mine")
-    with pytest.raises(CommandError, match=r"Nothing was written.* already has c\.env"):
+    with pytest.raises(CommandError, match=r"No files were written.* already contains c\.env"):
         write()
     assert [each.name for each in out.iterdir()] == ["c.env"]
     assert is_link or (out / "c.env").read_text() == "mine"
@@ -193,7 +193,7 @@ def test_a_failure_leaves_no_file(write: Write, out: Path, monkeypatch: Any) -> 
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "open", fail_at_last)
-        with pytest.raises(CommandError, match=r"Nothing was written.*No space"):
+        with pytest.raises(CommandError, match=r"No files were written.*No space"):
             write()
     assert not list(out.iterdir())
 
@@ -201,13 +201,13 @@ def test_a_failure_leaves_no_file(write: Write, out: Path, monkeypatch: Any) -> 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (["--name", "../up"], "Give --name one of"),
-        (["--user", "two\nlines"], "Give --user one of"),
+        (["--name", "../up"], "Use --name to specify"),
+        (["--user", "two\nlines"], "Use --user to specify"),
         (["--user", ""], "should not run as root"),
         (["--env", "NOT_SET_ANYWHERE"], "is not set"),
-        (["--web", "not-installed"], "which is not installed"),
-        (["--web", "sh 'open"], "as a shell takes it"),
-        (["--web", "sh 'two\nlines'"], "a unit file cannot hold"),
+        (["--web", "not-installed"], "--web is not installed"),
+        (["--web", "sh 'open"], "not a valid shell command"),
+        (["--web", "sh 'two\nlines'"], "not allowed in a unit file"),
         (["--celery", "not_installed"], "cannot be loaded"),
     ],
 )
@@ -229,12 +229,12 @@ def test_a_node_id_is_no_path(write: Write, out: Path, settings: Any) -> None:
 @pytest.mark.parametrize(
     ("quote", "arguments"),
     [
-        (quoting.whole_value, ["/srv/a "]),
-        (quoting.whole_value, ["/srv/a\\"]),
-        (quoting.command_line, [["/srv/it's/python"]]),
-        (quoting.command_line, [["/srv/${a}/python"]]),
-        (quoting.assignment, ["A-B", ""]),
-        (quoting.assignment, ["A", "\udcff"]),
+        (quoting.escape_line_value, ["/srv/a "]),
+        (quoting.escape_line_value, ["/srv/a\\"]),
+        (quoting.format_command_line, [["/srv/it's/python"]]),
+        (quoting.format_command_line, [["/srv/${a}/python"]]),
+        (quoting.format_assignment, ["A-B", ""]),
+        (quoting.format_assignment, ["A", "\udcff"]),
     ],
 )
 def test_what_systemd_cannot_read_is_refused(quote: Any, arguments: list[Any]) -> None:

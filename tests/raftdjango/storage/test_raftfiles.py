@@ -27,8 +27,8 @@ def media(tmp_path, settings, storage):
 
 
 def test_in_and_out(media, tmp_path):
-    assert raftfiles("import") == "Files: 3 copied, 0 were there already, 0 left out.\n"
-    assert raftfiles("import").startswith("Files: 0 copied, 3 were there already")
+    assert raftfiles("import") == "Files: 3 copied, 0 unchanged, 0 skipped.\n"
+    assert raftfiles("import").startswith("Files: 0 copied, 3 unchanged")
     raftfiles("export", tmp_path / "out")
     copies = [path for path in (tmp_path / "out").rglob("*") if path.is_file()]
     assert {str(each.relative_to(tmp_path / "out")): each.read_bytes() for each in copies} == FILES

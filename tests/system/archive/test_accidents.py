@@ -117,7 +117,7 @@ def test_a_lone_clock_that_is_wrong_for_seconds_moves_no_time(tmp_path):
             archived(cluster, "n1", directory)
             moments.append(datetime.now(UTC).isoformat())
             status = cluster.manage("n1", "raftctl", "status", "--timeout=60").stdout
-            assert f"clock, which is off by {ahead_s:+} s" in status
+            assert f"clock is off by {ahead_s:+} s" in status
         set_clock(cluster, "n1", 0)
         check_times(cluster, "n1", directory, began_ms)
         cluster.raftctl("n1", "backup", str(tmp_path / "then"), "--as-of", moments[0])

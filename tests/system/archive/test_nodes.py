@@ -71,7 +71,7 @@ def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(
         assert timeline.segments[0].machine == wrong
         writer = timeline.bases[0].machine
         wait_until(lambda: cluster.await_status(writer)["archive"]["oldest_time"], "its survey")
-        assert "archive: back to 2" in cluster.raftctl(writer, "status")
+        assert "archive: Restore points go back to 2" in cluster.raftctl(writer, "status")
         cluster.assert_quiet_logs()
 
 

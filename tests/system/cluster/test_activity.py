@@ -11,7 +11,7 @@ import pytest
 import requests
 
 from raftdjango.ops.health import lock_advice
-from raftdjango.ops.health.activity import Activity, activity_of
+from raftdjango.ops.health.activity import Activity, parse_activity
 from tests.support.harness import STEADY, WorkerError
 from tests.support.harness.prometheus import FOLDER, promtool, samples
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -38,7 +38,7 @@ def seen_everywhere(site: Site, what: str, holds: Callable[[Activity], object]) 
     """Wait until all nodes give figures of which something holds, and return those of the last."""
 
     def seen() -> Activity | None:
-        all_seen = [activity_of(facts(site, name)) for name in site.cluster.names]
+        all_seen = [parse_activity(facts(site, name)) for name in site.cluster.names]
         return all_seen[-1] if all(each and holds(each) for each in all_seen) else None
 
     return wait_until(seen, what)

@@ -239,12 +239,12 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
     cluster.assert_equal()
     running = raftctl(cluster, left, "recover", "--yes")
     assert running.returncode == 1
-    assert "the raftnode of this machine is running" in running.stderr
+    assert "recover command is running on this machine" in running.stderr
     cluster.dismiss_workers()
     cluster.kill(left)
     answered = raftctl(cluster, left, "recover", "--yes")
     assert answered.returncode == 1
-    assert "so it is not gone" in answered.stderr
+    assert "is still responding at" in answered.stderr
     cluster.kill(*gone)
     asked = raftctl(cluster, left, "recover")
     assert asked.returncode == 1

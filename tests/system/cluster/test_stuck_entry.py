@@ -73,10 +73,12 @@ def test_a_node_in_an_endless_entry_answers_stops_and_rejects_it(shared):
     assert requests.get(f"{shared.urls['n1']}/raft/v1/health/live", timeout=TIMEOUT_S).ok
 
     asked = shared.manage("n1", "raftctl", "reject", "--timeout=60")
-    assert f"Entry {index} (tables: project_item):\n  n1 is still applying it" in asked.stdout
+    assert (
+        f"Entry {index} (tables: project_item):\n  n1 is still applying the entry" in asked.stdout
+    )
     assert "Nothing was changed" in asked.stderr
     refused = shared.manage("n1", "raftctl", "reject", "--lost", "n1", "--yes", "--timeout=60")
-    assert (refused.returncode, "n1 is not lost" in refused.stderr) == (1, True)
+    assert (refused.returncode, "n1 is still responding" in refused.stderr) == (1, True)
 
     assert shared.stop("n1") == 0
     shared.start()
@@ -117,7 +119,7 @@ def test_an_entry_that_kills_the_raftnode_can_be_rejected(shared):
         )
         assert "has crashed 3 times in a row" in error
         said = shared.raftctl("n1", "reject", "--yes")
-        assert "Restarted since the entry came: n1." in said
+        assert "restarted since they received the entry: n1." in said
         assert re.search(r"Entry \d+ was rejected", said)
         worker.result()
     worker.call("create_item", "after")

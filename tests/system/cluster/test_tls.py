@@ -84,7 +84,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
             printed := cluster.raftctl(name, "status")
         )
         assert "Set the same RAFTDJANGO['SECRET']" in printed
-        assert "most likely no majority" not in printed
+        assert "members is probably unreachable" not in printed
         assert "probably because no majority" not in printed
         assert "a majority of the nodes is unreachable" not in printed
 
@@ -96,7 +96,10 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
 
     # `recover` must not take members for gone because it cannot verify their certificates.
     cluster.kill("n3")
-    for ca_file, said in ((directory / "ca.crt", "so it is not gone"), ("", "may not be gone")):
+    for ca_file, said in (
+        (directory / "ca.crt", "is still responding at"),
+        ("", "may still be running"),
+    ):
         cluster.own_settings["n3"]["CA_FILE"] = str(ca_file)
         refused = cluster.manage("n3", "raftctl", "recover", "--yes")
         assert refused.returncode == 1

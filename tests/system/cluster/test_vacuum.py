@@ -34,7 +34,7 @@ def test_a_stopped_node_s_file_shrinks_and_stays_equal(cluster: Cluster) -> None
     cluster.assert_equal()
     refused = cluster.manage("n2", "raftctl", "vacuum")
     assert refused.returncode == 1
-    assert "the raftnode of this machine is running. Stop it" in refused.stderr
+    assert "the raftnode is running on this machine. Stop the raftnode" in refused.stderr
 
     worker = cluster.worker("n2")
     worker.call("create_item", "before")

@@ -47,7 +47,7 @@ def days_left(directory: Path, name: str) -> int:
 
 
 def test_one_command_makes_all_files(directory: Path) -> None:
-    assert f"{directory}/n2.crt: for app2.example, valid until" in raftcerts(directory)
+    assert f"{directory}/n2.crt: certificate for app2.example, valid until" in raftcerts(directory)
     assert [days_left(directory, name) for name in NODES] == [1825] * 3
     assert len(contents(directory)) == 8
     assert {path.stat().st_mode & 0o777 for path in directory.glob("*.key")} == {0o600}
@@ -65,12 +65,12 @@ def test_a_second_run_renews_and_adds_but_keeps_keys_and_authority(directory: Pa
 @pytest.mark.parametrize(
     ("file", "source", "said"),
     [
-        ("ca.key", None, "but not its key"),
-        ("ca.crt", None, "n1.crt was not signed by"),
-        ("ca.key", "other/ca.key", "is not the key of"),
-        ("ca.key", "tls/ca.crt", "is no EC or RSA key"),
-        ("n3.crt", "other/n3.crt", "n3.crt was not signed by"),
-        ("n3.crt", "tls/n3.key", "is no certificate"),
+        ("ca.key", None, "its key ca.key is missing"),
+        ("ca.crt", None, "n1.crt cannot be replaced.*not signed by"),
+        ("ca.key", "other/ca.key", "does not match the certificate"),
+        ("ca.key", "tls/ca.crt", "is not an unencrypted EC or RSA key"),
+        ("n3.crt", "other/n3.crt", "n3.crt cannot be replaced.*not signed by"),
+        ("n3.crt", "tls/n3.key", "is not a certificate"),
     ],
 )
 def test_files_that_do_not_belong_together_are_left_alone(
@@ -94,7 +94,7 @@ def test_files_that_do_not_belong_together_are_left_alone(
         (NODES, ["--days=0"], "between 1 and"),
         ({"n1": "10.0.0.1"}, [], "is invalid"),
         ({"../n1": NODES["n1"]}, [], "is invalid"),
-        ({"CA": NODES["n1"]}, [], "those of the authority"),
+        ({"CA": NODES["n1"]}, [], "files of the certificate authority"),
     ],
 )
 def test_wrong_usage(directory: Path, settings: Any, nodes: Any, arguments: Any, said: str) -> None:

@@ -23,7 +23,7 @@ from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.management.commands.raftctl import Command
 from raftdjango.node.problems import Kind
 from raftdjango.ops.health import overview
-from raftdjango.ops.health.status import ago
+from raftdjango.ops.health.status import format_time_ago
 from raftdjango.ops.repair import reject, verify
 from raftdjango.ops.subcommands.formatting import format_table
 from tests import ROOT
@@ -63,7 +63,7 @@ def test_check_fails_unless_all_databases_are_healthy() -> None:
         raftctl("status", "--check", "--database", "default")
         raftctl("status", "--database", "other")
         with pytest.raises(
-            CommandError, match=r"Degraded: n3 is down.* In database other"
+            CommandError, match=r"Degraded: n3 is down.* applies to database other"
         ) as caught:
             raftctl("status", "--check", "--json")
     assert caught.value.returncode == 1
@@ -96,7 +96,7 @@ def test_table_shows_all_facts() -> None:
 def test_a_member_that_holds_up_the_log_is_named() -> None:
     with raftnode_says(LEADER_STATUS | {"log_held_up_by": ["n3"]}):
         text = raftctl("status")
-    assert "The log is long, since part of it is kept for n3" in text
+    assert "old entries are kept so that n3 can catch up" in text
     assert "docs/troubleshooting.md#log\n" in text
 
 
@@ -146,12 +146,12 @@ def test_without_its_raftnode_a_machine_shows_what_another_member_says(tmp_path:
     (tmp_path / "default").mkdir()
     (tmp_path / "default" / "identity.json").touch()
     theirs = mock.patch.object(
-        overview, "ask_other_members", return_value=with_health(LEADER_STATUS)
+        overview, "query_other_members", return_value=with_health(LEADER_STATUS)
     )
     for options, beginning in (([], "Degraded: n3 is down."), (["--json"], "")):
         out = io.StringIO()
         with override_settings(RAFTDJANGO=settings), raftnode_says(None), theirs:
-            with pytest.raises(CommandError, match="gives no status") as caught:
+            with pytest.raises(CommandError, match="did not return a status") as caught:
                 call_command(
                     "raftctl", "status", "--database=default", *options, stdout=out, no_color=True
                 )
@@ -170,7 +170,7 @@ def test_only_a_raftnode_that_has_ended_is_not_waited_for() -> None:
             lock.write_text(f"{os.getpid()}\n")
             assert overview.local_timeout_s("default") == overview.TIMEOUT_S
             lock.write_text(f"{ended.pid}\n")
-            assert overview.local_timeout_s("default") == overview.ONE_TRY_S
+            assert overview.local_timeout_s("default") == overview.SINGLE_ATTEMPT_TIMEOUT_S
             listener.listen()  # It runs in another container.
             assert overview.local_timeout_s("default") == overview.TIMEOUT_S
 
@@ -181,12 +181,12 @@ def test_a_raftnode_that_had_to_end_left_the_reason(tmp_path: Path) -> None:
     lock.release("Node 'n3' was removed from the cluster.")
     settings = {"DATA_DIR": tmp_path, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
     with override_settings(RAFTDJANGO=settings), raftnode_says(None):
-        with pytest.raises(CommandError, match=r"had to end: Node 'n3' was removed"):
+        with pytest.raises(CommandError, match=r"exited with an error: Node 'n3' was removed"):
             raftctl("status", "--timeout", "0.1")
         lock.acquire()  # The next one has started.
         with pytest.raises(CommandError) as caught:
             raftctl("status", "--timeout", "0.1")
-    assert "had to end" not in str(caught.value)
+    assert "exited with an error" not in str(caught.value)
     lock.release()
 
 
@@ -194,7 +194,7 @@ def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
     def complaint() -> str:
         client = SocketClient("default", database=tmp_path / "db")
         with mock.patch("raftdjango.ops.health.status.node_client", return_value=client):
-            with pytest.raises(CommandError, match="gives no status") as caught:
+            with pytest.raises(CommandError, match="did not return a status") as caught:
                 raftctl("status", "--timeout", "0.1")
         assert "Nothing was written" not in str(caught.value)
         return str(caught.value)
@@ -207,7 +207,9 @@ def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
             path.parent.mkdir()
             hanging.bind(str(path))
             hanging.listen()
-            assert complaint().endswith("time. Is it running? Start it with: manage.py raftnode.")
+            assert complaint().endswith(
+                "time. If the raftnode is not running, start it with: manage.py raftnode."
+            )
 
 
 def test_the_members_are_shown_once_the_database_is_open() -> None:
@@ -229,7 +231,7 @@ def test_a_rejection_is_awaited_while_the_database_is_closed() -> None:
     with (
         raftnode_says(None),
         mock.patch.object(FakeClient, "status", side_effect=statuses),
-        mock.patch.multiple(reject, Caller=mock.DEFAULT, note=mock.DEFAULT),
+        mock.patch.multiple(reject, Caller=mock.DEFAULT, record_event=mock.DEFAULT),
     ):
         assert "Entry 9 was rejected" in raftctl("reject", "--yes")
 
@@ -363,4 +365,4 @@ def test_columns_line_up() -> None:
     ],
 )
 def test_ages_are_shown_in_words(milliseconds: int | None, words: str) -> None:
-    assert ago(milliseconds) == words
+    assert format_time_ago(milliseconds) == words

@@ -17,7 +17,7 @@ from raftdjango.node.limits import ABSENCE_MS
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.members import info_exchange
 from raftdjango.node.raft import compaction
-from raftdjango.ops.health.status import notes_of
+from raftdjango.ops.health.status import collect_notes
 from tests.support.node.nodes import NODE_TIMEOUT_S, make_table
 from tests.support.node.notes import (
     ENOUGH,
@@ -103,8 +103,8 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
     cluster.pass_time(ABSENCE_MS / 1000 + 3)
     await_held_up(cluster, ["n3"])
     assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
-    shown = {note.code: note.text for note in notes_of(cluster.status("n1"), "default")}
-    assert "The log is long, since part of it is kept for n3" in shown["log"]
+    shown = {note.code: note.text for note in collect_notes(cluster.status("n1"), "default")}
+    assert "old entries are kept so that n3 can catch up" in shown["log"]
     notes.write(2 * ENOUGH)
     await_compaction(cluster)
     # A connection that stays open sees the copy.

@@ -9,7 +9,7 @@ import pytest
 
 from raftdjango.node.status.activity import last_hour, meter
 from raftdjango.node.status.activity.exchange import STALE_S, ActivityExchange
-from raftdjango.ops.health.activity import Activity, activity_of
+from raftdjango.ops.health.activity import Activity, parse_activity
 from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
@@ -73,7 +73,7 @@ class Machines:
         self.meter.on_end(caller.encode())
 
     def seen(self, name: str = "n2") -> Activity:
-        activity = activity_of(json.loads(json.dumps(self.nodes[name].to_json())))
+        activity = parse_activity(json.loads(json.dumps(self.nodes[name].to_json())))
         assert activity is not None
         return activity
 

@@ -78,7 +78,7 @@ def test_the_next_due_time_runs_after_a_machine_has_died(start, warnings):
     assert start(1, must_not_run) is None
     assert [start(60), start(120)] == [0, 0]
     (warning,) = warnings
-    assert "on n2 at 2027-01-15 08:00:00 UTC, did not report its end" in warning
+    assert "on n2 at 2027-01-15 08:00:00 UTC, did not record an exit status" in warning
 
 
 @pytest.mark.parametrize("fault", [unavailable, uncertain])

@@ -20,7 +20,7 @@ from raftdjango.node.status.summary import down_health
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.overview import Overview
-from raftdjango.ops.health.site_view import Site, view_of
+from raftdjango.ops.health.site_view import Site, build_site_view
 from raftdjango.ops.subcommands.members import Transfer
 from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.ops.subcommands.repairs import Resync
@@ -51,7 +51,7 @@ def site(*rows: dict[str, Any], **own: dict[str, Any]) -> dict[str, Any]:
 
 
 def view(statuses: dict[str, Any]) -> Site:
-    return view_of([Overview(alias, each, "n1") for alias, each in statuses.items()])
+    return build_site_view([Overview(alias, each, "n1") for alias, each in statuses.items()])
 
 
 @contextmanager
@@ -78,7 +78,7 @@ def test_a_cause_has_one_alarm_although_its_figures_differ() -> None:
     shown = view({alias: status(DOWN, low("n2", n)) for n, alias in enumerate(ALIASES)})
     assert [(each.text, each.scope) for each in shown.problems] == [
         ("n3 is down.", ""),
-        ("n2: 0 MiB are free.", "In database default, and likewise in 33 others."),
+        ("n2: 0 MiB are free.", "This applies to database default, and similarly to 33 others."),
     ]
 
 
@@ -88,7 +88,7 @@ def test_the_archive_has_one_alarm_whichever_machine_writes_it() -> None:
         return status(member(name, problems=[problem]))
 
     (alarm,) = view(site(files=unarchived("n1"), shard_3=unarchived("n2"))).problems
-    assert alarm.scope == "In database files, and likewise in shard_3."
+    assert alarm.scope == "This applies to database files, and similarly to shard_3."
 
 
 @pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 tells no codes.
@@ -148,7 +148,7 @@ def test_a_late_answer_of_other_members_is_no_outage() -> None:
     late = Overview(
         "files", {"members": [], "health": down_health("No answer")}, None, "No raftnode."
     )
-    shown = view_of([late, Overview("default", status(DOWN), "n1", "No raftnode.")])
+    shown = build_site_view([late, Overview("default", status(DOWN), "n1", "No raftnode.")])
     assert shown.headline == "Degraded: n3 is down."
     assert shown.databases[1].status["health"]["state"] == "unknown"
 
@@ -176,10 +176,12 @@ def test_a_second_database_without_a_status_is_shown_and_fails_only_those_who_as
     with raftnode_says(status()), raftnode_says(None, "other"):
         first, *lines = raftctl("status").splitlines()
         for option in ("--all", "--check"):
-            with pytest.raises(CommandError, match="gives no status") as caught:
+            with pytest.raises(CommandError, match="did not return a status") as caught:
                 raftctl("status", option)
             assert caught.value.returncode == 2
-    assert re.fullmatch(r"Down: .* gives no status.* In database other\.", first)
+    assert re.fullmatch(
+        r"Down: .* did not return a status.* This applies to database other\.", first
+    )
     assert sum(line.endswith("in sync") for line in lines) == 3
 
 
@@ -277,7 +279,9 @@ class PageTests(OperatorTestCase):
         statuses = site(files=status(DIFFERS), shard_1=status(DIFFERS))
         alarm, _, cards = self.get(statuses).partition("raft-members")
         answer = self.click(statuses, alarm, "resync")
-        self.assertContains(answer, "It copies. In database files, and likewise in shard_1.")
+        self.assertContains(
+            answer, "It copies. This applies to database files, and similarly to shard_1."
+        )
         answer = self.click(statuses, self.get(statuses, "?database=shard_4"), "resync")
         assert answer.redirect_chain == [(f"{PAGE}?database=shard_4", 302)]
         assert done == ["files", "shard_1", "shard_4"]
@@ -325,13 +329,14 @@ class PageTests(OperatorTestCase):
         with mock.patch.object(Resync, "run_in_admin", side_effect=results):
             answer = self.click(site(), self.get(site()), "resync")
         self.assertContains(
-            answer, "Not now. In database files. The action was completed only for default."
+            answer,
+            "Not now. This applies to database files. The action was completed only for default.",
         )
         assert self.logged.call_args.kwargs == {"has_failed": True}
 
     def test_a_confirmation_shows_the_first_problem_with_its_next_step(self) -> None:
         form = text_of(self.get(site(files=status(low("n1", 9))), "?verb=resync&node=n2"))
         assert (
-            "Degraded: n1: 9 MiB are free. Free up disk space on that machine. In database files."
+            "Degraded: n1: 9 MiB are free. Free up disk space on that machine. This applies to database files."
             in form
         )

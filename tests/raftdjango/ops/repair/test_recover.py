@@ -80,7 +80,7 @@ def test_a_damaged_database_is_refused_and_another_members_takes_its_place(clust
     damage.checkpoint(database := cluster.database("n1"))
     damage.overwrite_root(database, part)
     before = database.read_bytes()
-    with pytest.raises(OperationAborted, match=r"is damaged: .* another member's database"):
+    with pytest.raises(OperationAborted, match=r"is corrupt: .* another member's database"):
         recover(cluster, "n1")
     assert database.read_bytes() == before
     cluster.lose_database("n1")
@@ -104,7 +104,7 @@ def test_looking_at_the_database_does_not_count_as_its_last_write(cluster, notes
 def test_what_the_log_alone_holds_comes_too(cluster, notes):
     """The log may be ahead of the database, after a power cut or by uncommitted entries."""
     cluster.lose_database("n1")
-    with pytest.raises(OperationAborted, match="no database of a cluster"):
+    with pytest.raises(OperationAborted, match="not the database of a cluster"):
         recover(cluster, "n1")
     for path in cluster["n2"].directory.glob("db.*"):
         shutil.copy(path, cluster["n1"].directory)

@@ -15,8 +15,8 @@ def test_a_raftnode_that_was_restarted_meanwhile_is_asked_again(monkeypatch):
     restarted = {"ready": True, "from_copy": False, "applied_index": 1, "not_ready_reason": ""}
     copied = restarted | {"from_copy": True, "applied_index": 2}
     monkeypatch.setattr(resync, "get_status", mock.Mock(side_effect=[restarted, copied]))
-    monkeypatch.setattr(resync, "_address", lambda *_: "")
-    monkeypatch.setattr(resync, "_request", begin := mock.Mock())
+    monkeypatch.setattr(resync, "_member_address", lambda *_: "")
+    monkeypatch.setattr(resync, "_request_resync", begin := mock.Mock())
     assert resync.resync("default", "n1", timeout_s=1, copy_timeout_s=60) == 2
     assert begin.call_count == 2
 
@@ -30,9 +30,9 @@ def test_the_timeout_is_only_for_the_time_in_which_no_copy_comes(monkeypatch):
     statuses = [*copying, done, waiting, waiting]
     monkeypatch.setattr(resync, "time", clock)
     monkeypatch.setattr(resync, "get_status", mock.Mock(side_effect=statuses))
-    monkeypatch.setattr(resync, "_address", lambda *_: "")
-    monkeypatch.setattr(resync, "_request", mock.Mock())
-    monkeypatch.setattr(resync, "note", mock.Mock())
+    monkeypatch.setattr(resync, "_member_address", lambda *_: "")
+    monkeypatch.setattr(resync, "_request_resync", mock.Mock())
+    monkeypatch.setattr(resync, "record_event", mock.Mock())
     run = partial(resync.resync, "default", "n1", timeout_s=1, copy_timeout_s=60)
     assert run(progress=lambda *report: reports.append(report)) == 2
     assert reports == [(done, 9) for done in range(9)]

@@ -35,7 +35,7 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
         Caller=mock.Mock(**{"of_machine.return_value.member": member}),
     ):
         _, comparisons = verify.compare_members("default", timeout_s=1, **options)
-    return [each.differing_tables or each.error for each in comparisons]
+    return [each.diverged_tables or each.error for each in comparisons]
 
 
 @pytest.mark.parametrize(

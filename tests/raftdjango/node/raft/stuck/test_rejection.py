@@ -8,7 +8,7 @@ from django.db.backends.sqlite3 import _functions
 from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.status import notes_of
+from raftdjango.ops.health.status import collect_notes
 from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.repair.resync import resync
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, write
@@ -90,14 +90,14 @@ def test_an_operator_rejects_an_endless_entry(cluster):
     behind = cluster.begin(write, cluster, cluster.client("n2"), 2, timeout_s=90)
     entry = stuck_entry(cluster, "n3", n1="applying", n2="applying")
     index = entry["index"]
-    shown = {note.code: note.text for note in notes_of(cluster.status("n3"), "default")}
+    shown = {note.code: note.text for note in collect_notes(cluster.status("n3"), "default")}
     assert f"n3 has been applying entry {index} for" in shown["long_entry"]
     wait_until(
         lambda: f"No member has applied entry {index} yet" in f"{cluster.status('n3')['health']}",
         "the status to name the entry",
     )
     shown = format_stuck_entry(entry, ())
-    assert f"Entry {index} (tables: note):\n  n1 is still applying it" in shown
+    assert f"Entry {index} (tables: note):\n  n1 is still applying the entry" in shown
     with pytest.raises(OperationAborted, match=f"stuck on entry {index}, not on {index + 1}"):
         raftctl_reject(cluster, "n3", index + 1)
     raftctl_reject(cluster, "n3", index)
@@ -116,7 +116,7 @@ def test_an_entry_that_a_member_has_applied_is_not_rejected(cluster, failing):
     assert begin_statement(cluster, "n3", INSERT.format(1)).result().kind is ApplyResultKind.APPLIED
     stuck_entry(cluster, "n1", n2="failed", n3="applied")
     with pytest.raises(
-        OperationAborted, match=r"cannot be rejected: n3 applied it.*raftctl resync"
+        OperationAborted, match=r"cannot be rejected, because n3 already applied it.*raftctl resync"
     ):
         raftctl_reject(cluster, "n1")
     for name in ("n1", "n2"):
@@ -131,7 +131,7 @@ def test_a_lost_member_is_left_out_only_if_the_operator_says_so(cluster, failing
     failing.update({"n1", "n2"})
     stuck = begin_statement(cluster, "n1", INSERT.format(1))
     stuck_entry(cluster, "n1", n2="failed", n3="silent")
-    with pytest.raises(OperationAborted, match=r"n3 does not answer, and may have.*--lost n3"):
+    with pytest.raises(OperationAborted, match=r"n3 is not responding and may have.*--lost n3"):
         raftctl_reject(cluster, "n1")
     assert "MemoryError" in raftctl_reject(cluster, "n1", lost=("n3",))["error"]
     with pytest.raises(CommitUncertain):

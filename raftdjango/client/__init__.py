@@ -1,7 +1,7 @@
 """The client that an application process uses to communicate with its local raftnode.
 
 The database backend commits through the `NodeClient` protocol in `interface.py`. `SocketClient` in
-`socket.py` implements that protocol over a Unix socket.py` implements it over a Unix socket.
+`socket.py` implements that protocol over a Unix socket.
 """
 
 from raftdjango.client.ids import proposal_ids

@@ -1,7 +1,7 @@
 """Identifies the running view, task or command, for the admin's report of slow writes.
 
-The names never contain data: a view is identified by its route, and a command by its name without
-arguments. `patches/callers.py` records the current request or command in `current_caller`.
+Caller names never contain user data: a view is identified by its route, and a command by its name
+without arguments. `patches/callers.py` records the current request or command in `current_caller`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
 
 METHODS = frozenset({"GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"})
-"""The HTTP methods reported by name. The list is fixed because clients can send arbitrary text."""
+"""The HTTP methods that may appear in a caller name. Clients can send any text as a method."""
 
 current_caller: ContextVar[HttpRequest | str | None] = ContextVar("raftdjango_caller", default=None)
 """The HTTP request being handled, or the name of the running command or task."""

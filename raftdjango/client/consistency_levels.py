@@ -1,7 +1,7 @@
 """Consistency levels, which define how up to date the snapshot of a read must be.
 
-`backends/sqlite3/consistent_reads.py` decides whether a read must contact the leader to meet its
-level.
+`backends/sqlite3/consistent_reads.py` decides whether a read must contact the leader to satisfy
+the requested level.
 """
 
 from __future__ import annotations

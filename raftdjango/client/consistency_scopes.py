@@ -41,7 +41,7 @@ _innermost: ContextVar[Scope | None] = ContextVar("raftdjango_consistency", defa
 
 
 def active_scope(alias: str) -> Scope | None:
-    """Return the scope that applies to reads of a database, or None if its level is local."""
+    """Return the scope that applies to reads of a database, or None for local reads."""
     scope = _innermost.get()
     while scope is not None and scope.alias is not None and scope.alias != alias:
         scope = scope.outer
@@ -74,8 +74,8 @@ def leave(owner: object) -> None:
 def _without(scope: Scope | None, owner: object) -> Scope | None:
     """Return the chain of scopes with the innermost scope of `owner` removed.
 
-    That scope may be in the middle of the chain, because a generator can exit its scope while
-    another scope is active.
+    The removed scope may be in the middle of the chain, because a generator can exit its scope
+    while another scope is active.
     """
     if scope is None:
         return None

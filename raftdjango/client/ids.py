@@ -12,13 +12,13 @@ from django.conf import settings
 from raftdjango.conf import get_settings
 
 MACHINE = slice(8, 12)
-"""The part of an id that is shared by all proposals from the same machine."""
+"""The bytes of a proposal id that identify the machine."""
 PROCESS = slice(8, 24)
-"""The part of an id that is shared by all proposals from the same process."""
+"""The bytes of a proposal id that identify the process."""
 
 
 def machine_mark(name: str) -> bytes:
-    """Return the `MACHINE` part of the ids generated on the named machine."""
+    """Return the hash that identifies the named machine in its proposal ids."""
     return zlib.crc32(name.encode()).to_bytes(4, "big")
 
 

@@ -14,8 +14,9 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import Status
 
 INTERRUPTED = (
-    "A signal handler used the database connection while it was waiting for the raftnode, so this "
-    "call was rejected. Set a flag in the handler instead, and write after the handler returns."
+    "A signal handler used the database connection while the connection was waiting for the "
+    "raftnode, so this call was rejected. Set a flag in the handler instead, and write after the "
+    "handler returns."
 )
 NOTHING_WRITTEN = "Nothing was written: "
 """The prefix of error messages for writes that definitely failed.
@@ -42,7 +43,7 @@ def unavailable_error(
     prefix: str = NOTHING_WRITTEN,
     kind: type[ClusterUnavailable] = ClusterUnavailable,
 ) -> ClusterUnavailable:
-    """Return the exception for a request to which no raftnode responded."""
+    """Return the exception to raise when no raftnode has responded to a request."""
     error = kind(prefix + reason)
     error._reason = reason, has_remedy
     return error
@@ -51,7 +52,7 @@ def unavailable_error(
 def failure_reason(error: Exception) -> tuple[str, bool]:
     """Return the reason why a request failed, and whether that reason includes a remedy.
 
-    The reason omits the prefix added by `unavailable_error`, so it also suits read-only requests.
+    The prefix added by `unavailable_error` is omitted, because it applies only to writes.
     """
     if isinstance(error, ClusterUnavailable) and error._reason is not None:
         return error._reason
@@ -69,11 +70,11 @@ class Outcome:
     apply_result: ApplyResult
     log_index: int
     winner_index: int = 0
-    """After a conflict, a hint for the log index at which the winning write becomes visible."""
+    """After a conflict, the log index at which the winning write is visible. Only a hint."""
 
 
 class NodeClient(Protocol):
-    """A single-threaded client for the local raftnode. Each database connection has its own."""
+    """A single-threaded client for the local raftnode, with one instance per connection."""
 
     transaction_bytes_max: int
     """Maximum size of an encoded command that the node accepts."""
@@ -105,8 +106,8 @@ class NodeClient(Protocol):
         `ClusterUnavailable`, `CommitUncertain` or `TransactionTooLarge` on failure. If
         `fail_if_locked` is true, raise `LockedOut` if another transaction holds a conflicting lock.
 
-        If `patient` is true, restart the timeout whenever the node reports that it is still
-        applying committed entries.
+        If `wait_while_applying` is true, restart the timeout whenever the node reports that it is
+        still applying committed entries.
         """
 
     def refresh(self, *, timeout_s: float) -> int:
@@ -118,7 +119,7 @@ class NodeClient(Protocol):
         Raise `ClusterUnavailable` if the raftnode does not respond in time or is rejecting writes.
         """
 
-    def keep(self, token: bytes) -> LockState:
+    def keep_alive(self, token: bytes) -> LockState:
         """Send a keep-alive for the write lock, and return the state of the lock.
 
         Any client may call this method, not just the client that requested the lock.
@@ -127,8 +128,8 @@ class NodeClient(Protocol):
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         """Release a transaction's locks, unless its proposal has already released them."""
 
-    def note(self, note: LockEvent) -> None:
-        """Queue an event for the node's activity statistics. It is sent with the next request."""
+    def queue_lock_event(self, event: LockEvent) -> None:
+        """Queue a lock event, to be sent with the next request for the node's statistics."""
 
     def resolve(self, uncertain: CommitToken, *, timeout_s: float) -> bool | None:
         """Determine whether a proposal from any node was applied. See `CommitUncertain.resolve`."""
@@ -136,7 +137,7 @@ class NodeClient(Protocol):
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """Return the node's status, as printed by `raftctl status --json`.
 
-        If `of_member` is true, a replica returns the status of the member that receives its writes.
+        If `of_member` is true, a replica returns the status of the member it forwards writes to.
         """
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:

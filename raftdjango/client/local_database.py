@@ -38,7 +38,7 @@ def local_state(path: Path) -> AppliedState | None:
 
 
 def has_project_tables(path: Path) -> bool:
-    """Return whether the database contains project tables. Assume it does if it is unreadable."""
+    """Return True if the database contains project tables or cannot be read."""
     if not path.exists():
         return False
     try:
@@ -49,7 +49,7 @@ def has_project_tables(path: Path) -> bool:
 
 
 def adoption_instructions(path: Path) -> str | None:
-    """Return an error message with instructions if the file must be adopted, otherwise None.
+    """Return instructions for adopting the file, or None if it does not need to be adopted.
 
     A file must be adopted if it contains tables but does not belong to a cluster. Raise
     `sqlite3.Error` if the file cannot be read.

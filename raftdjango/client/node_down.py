@@ -32,7 +32,7 @@ logger = logging.getLogger("raftdjango.client")
 GRACE_S = 5.0
 """How long a client waits for a missing raftnode. This covers a supervisor's restart delay."""
 RESTART_S = 60.0
-"""A raftnode that stopped less than this long ago is assumed to be restarting.
+"""Time after a raftnode's exit during which clients assume that it is restarting.
 
 The value is generous because importing a large project can be slow on a busy machine.
 """
@@ -115,7 +115,7 @@ class NodeAbsence:
             # Even a stale socket counts, because a killed raftnode is expected to be restarted.
             if self._socket.exists():
                 return True
-            # Read the lock file without locking it, which could prevent a raftnode from starting.
+            # Only read the lock file. Acquiring the lock could prevent a raftnode from starting.
             holder = self._lock.read_text(encoding="ascii", errors="replace").strip()
         except FileNotFoundError:
             return False

@@ -1,6 +1,6 @@
 """Records the writes made by a block of code, for `last_write()` and the middleware.
 
-Connections report their proposals and the results to this module. The records are stored in context
+Connections report each proposal and its result to this module. The records are stored in context
 variables, so they propagate across asgiref's threads and tasks.
 """
 
@@ -47,7 +47,7 @@ asgiref propagates changes made in an awaited thread back to the caller.
 
 @contextmanager
 def recording() -> Iterator[Record]:
-    """Record the writes made in the block, including by threads and tasks that it starts."""
+    """Record all writes made in the block, including those in any threads and tasks it starts."""
     record = Record(_record.get())
     token = _record.set(record)
     try:
@@ -58,7 +58,7 @@ def recording() -> Iterator[Record]:
 
 @contextmanager
 def unrecorded() -> Iterator[None]:
-    """Exclude the block's writes from all records. Use this if they change no project data."""
+    """Suspend recording within the block. Use this for writes that don't change project data."""
     token = _record.set(None)
     try:
         yield

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 STREAMS_MAX = 8
 """Maximum number of idle connections per database in each process."""
 IDLE_S_MAX = 60.0
-"""Idle connections are closed after this time, because their cluster time may have drifted."""
+"""Maximum idle time of a pooled connection, after which its cluster time may have drifted."""
 
 
 class IdleConnection(NamedTuple):
@@ -38,10 +38,11 @@ class IdleConnection(NamedTuple):
 _pools: dict[Hashable, deque[IdleConnection]] = {}
 """The idle connections of each database.
 
-Access is not guarded by a lock, which could deadlock a signal handler or a forked child."""
+No lock is used, because a lock could deadlock a signal handler or a forked child.
+"""
 
 
-def keep(key: Hashable, idle: IdleConnection) -> None:
+def put(key: Hashable, idle: IdleConnection) -> None:
     """Return an idle connection to the pool, or close it if the pool is full."""
     connections = _pools.setdefault(key, deque())
     if len(connections) < STREAMS_MAX:
@@ -66,7 +67,7 @@ def take(key: Hashable) -> IdleConnection | None:
 def close_all() -> None:
     """Close all idle connections. This runs at exit and in a forked child.
 
-    As long as a child holds an inherited socket, the node cannot detect that the parent closed it.
+    The node cannot detect that the parent closed a socket while a child still has it open.
     """
     while _pools:
         for idle in _pools.popitem()[1]:

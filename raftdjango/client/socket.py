@@ -2,7 +2,7 @@
 
 Each client has one blocking connection. If the connection is lost, the client reconnects and
 resends its request with the same proposal id until the deadline. After the deadline, it raises
-`ClusterUnavailable` if no raftnode can have accepted the proposal, and `CommitUncertain` otherwise.
+`CommitUncertain` if a raftnode may have accepted the proposal, and `ClusterUnavailable` otherwise.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ PROTOCOL_VERSION = 1
 RECONNECT_S_MIN = 0.01
 RECONNECT_S_MAX = 0.5
 RESPONSE_GRACE_S = 1.0
-"""Extra time to wait after a deadline, because the node may respond only at the deadline."""
+"""Extra time to wait for a response, because the node may not send it until the deadline."""
 UNLOCK_S = 0.001
 """Timeout for releasing locks. It is very short because a stopped raftnode holds no locks."""
 STARTS_MAX = 3
@@ -221,8 +221,8 @@ class SocketClient:
         self._tokens.add(take.proposal_id)
         return self._read_only_request(application_pb2.Request(lock=take), timeout_s).lock_state
 
-    def keep(self, token: bytes) -> application_pb2.LockState:
-        """See `NodeClient.keep`."""
+    def keep_alive(self, token: bytes) -> application_pb2.LockState:
+        """See `NodeClient.keep_alive`."""
         request = application_pb2.Request()
         request.keep_lock.proposal_id = token
         return self._read_only_request(request, RESPONSE_GRACE_S).lock_state
@@ -239,9 +239,9 @@ class SocketClient:
         if not keep_rows:
             self._tokens.discard(token)
 
-    def note(self, note: application_pb2.LockEvent) -> None:
-        """See `NodeClient.note`."""
-        self._events.append(note)
+    def queue_lock_event(self, event: application_pb2.LockEvent) -> None:
+        """See `NodeClient.queue_lock_event`."""
+        self._events.append(event)
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """See `NodeClient.status`."""
@@ -272,7 +272,7 @@ class SocketClient:
                 cluster_time_at=self._cluster_time_at,
                 time_may_lag=self._time_may_lag,
             )
-            pool.keep(self._pool_key, connection)
+            pool.put(self._pool_key, connection)
 
     def _reuse_pooled(self) -> None:
         """Take a connection from the pool, unless this client is already connected."""
@@ -370,7 +370,7 @@ class SocketClient:
         while response.WhichOneof("body") == "applying":
             retry.deadline = time.monotonic() + retry.timeout_s
             retry.absence = None
-            response = stream.next_answer(retry.deadline + RESPONSE_GRACE_S)
+            response = stream.next_response(retry.deadline + RESPONSE_GRACE_S)
             self._record_cluster_state(response)
         return response
 
@@ -462,7 +462,7 @@ class SocketClient:
         self.transaction_bytes_max = welcome.transaction_bytes_max
         release = welcome.release
         if not release:
-            # Early releases don't report their version. Only the newest of them has the
+            # Releases up to 0.4 don't report their version. Release 0.4 can be recognized by the
             # "copied_bytes" key in its status.
             status = send(application_pb2.Request(get_status=application_pb2.GetStatus())).status
             release = LAST_UNANNOUNCED if "copied_bytes" in json.loads(status.json) else ""
@@ -489,7 +489,7 @@ class SocketClient:
     def _round_trip(
         self, stream: Stream, request: application_pb2.Request, deadline: float
     ) -> application_pb2.Response:
-        response = stream.ask(request, deadline)
+        response = stream.round_trip(request, deadline)
         self._record_cluster_state(response)
         return response
 
@@ -503,7 +503,7 @@ class SocketClient:
     def _handle_rejection(
         self, rejection: application_pb2.ErrorResponse, *, maybe_accepted: bool
     ) -> str:
-        """Raise an exception if the rejection is final. If it is temporary, return its reason.
+        """Raise an exception for a permanent error, or return the message of a temporary error.
 
         `maybe_accepted` is true if a raftnode may have accepted the request in an earlier attempt.
         """
@@ -600,6 +600,6 @@ def _prepare_attempt(request: application_pb2.Request, retry: _RetryState) -> No
     """Update the fields of the request that depend on earlier attempts."""
     request.timeout_ms = max(1, int((retry.deadline - time.monotonic()) * 1000))
     # If the proposal may already be in the log, the caller cannot safely resubmit the write in
-    # another form, so the node must not send it back.
+    # another form, so the node must not reject it with a LOCKED error.
     if retry.maybe_accepted and request.propose.fail_if_locked:
         request.propose.fail_if_locked = False

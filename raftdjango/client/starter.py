@@ -1,9 +1,9 @@
 """Starts a raftnode on demand for projects that don't set `NODES`.
 
 The node (`node/on_demand.py`) receives its settings from the application process and imports no
-project code. It therefore works no matter how the application process was configured, and does not
-run `AppConfig.ready()` again. The node is detached from the process that starts it, because other
-application processes use it too.
+project code. As a result, the node works no matter how the application process was configured, and
+`AppConfig.ready()` does not run again. The node runs detached, because it is shared by all
+application processes.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ logger = logging.getLogger("raftdjango.client")
 CONFIG_VARIABLE = "RAFTDJANGO_ON_DEMAND"
 """The environment variable that passes the configuration to the node.
 
-Command-line arguments are not used for this because other users can read them."""
+Command-line arguments are not used for this because other users can read them.
+"""
 PROGRAM = (
     "import os, pkgutil; os.fork() or pkgutil.resolve_name('raftdjango.node.on_demand:main')()"
 )
@@ -168,7 +169,7 @@ class Starter:
             )
 
     def _spawn(self) -> bool:
-        """Start the node's process and pass it the file lock.
+        """Start the raftnode process and hand the file lock over to it.
 
         Return False if another application process acquired the lock first.
         """
@@ -194,8 +195,8 @@ class Starter:
                 if log.tell() > LOG_BYTES_MAX:
                     log.truncate(0)
                 # The child forks and exits, so there is no process to reap later. The new session
-                # shields the node from Ctrl-C, and redirecting its standard streams ensures that
-                # it doesn't keep this process's pipes open.
+                # shields the node from Ctrl-C. The standard streams are redirected so that the
+                # node doesn't keep this process's pipes open.
                 subprocess.run(  # noqa: S603
                     [python, "-P", "-c", PROGRAM, self._directory],
                     stdin=subprocess.DEVNULL,
@@ -219,9 +220,8 @@ class Starter:
             databases[group_of(alias)] = path
             # Leave unreadable files to the node, which reports them in more detail.
             with suppress(sqlite3.Error):
-                if problem := database_directory_problem(alias, path) or adoption_instructions(
-                    path
-                ):
+                problem = database_directory_problem(alias, path) or adoption_instructions(path)
+                if problem:
                     raise _start_error(problem)
         if self._directory.exists() and self._directory.stat().st_uid != os.geteuid() == 0:
             raise _start_error(

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.client.interface import as_sentence
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.wire import application_pb2
 
@@ -24,7 +23,7 @@ HEADER_BYTES = 4
 RESPONSE_BYTES_MAX = 512 * 1024 * 1024
 RECEIVE_BYTES = 16 * 1024
 TIMEOUT_STEP_S = 0.1
-"""Timeouts are rounded up to a multiple of this, because changing them costs a system call."""
+"""Granularity of socket timeouts. Rounding them up avoids a system call for each request."""
 
 
 class ConnectionLost(Exception):
@@ -37,7 +36,7 @@ class Stream:
     def __init__(self, path: Path, deadline: float) -> None:
         """Connect to the socket at `path`, or raise `ConnectionLost`."""
         if not IS_UNIX:
-            raise ConnectionLost(as_sentence(UNIX_REQUIRED))
+            raise ConnectionLost(UNIX_REQUIRED)
         self._pid = os.getpid()
         self._sequence = 0
         self._buffer = bytearray()
@@ -76,7 +75,9 @@ class Stream:
         """Close this process's end of the connection."""
         self._socket.close()
 
-    def ask(self, request: application_pb2.Request, deadline: float) -> application_pb2.Response:
+    def round_trip(
+        self, request: application_pb2.Request, deadline: float
+    ) -> application_pb2.Response:
         """Send one request and wait for its response."""
         self._sequence += 1
         request.sequence = self._sequence
@@ -90,9 +91,9 @@ class Stream:
         except OSError as error:
             # The node may have sent a more informative error before it closed the connection.
             return self._final_response(error)
-        return self.next_answer(deadline)
+        return self.next_response(deadline)
 
-    def next_answer(self, deadline: float) -> application_pb2.Response:
+    def next_response(self, deadline: float) -> application_pb2.Response:
         """Wait for the next response to the most recent request."""
         while True:
             response = self._receive(deadline)
@@ -154,7 +155,7 @@ def _connection_error(error: OSError) -> ConnectionLost:
 def _reraise_if_from_signal(error: TimeoutError) -> None:
     """Re-raise the error if it was raised by a signal handler rather than by the socket.
 
-    A handler that enforces a time limit may also raise `TimeoutError`, but with another message.
+    A handler that enforces a time limit may also raise `TimeoutError`, with a different message.
     """
     if error.args != ("timed out",):
         raise error

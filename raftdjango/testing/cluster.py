@@ -347,8 +347,8 @@ class InProcessClient:
         state.index = cluster.applied_index() if state.index else 0
         return state
 
-    def keep(self, token: bytes) -> LockState:
-        return self.cluster.leader.keep(token)
+    def keep_alive(self, token: bytes) -> LockState:
+        return self.cluster.leader.keep_alive(token)
 
     def unlock(self, token: bytes, *, keep_rows: bool = False) -> None:
         leader = self.cluster.leader
@@ -356,7 +356,7 @@ class InProcessClient:
         if not keep_rows:
             self._tokens.discard((leader, token))
 
-    def note(self, note: LockEvent) -> None:
+    def queue_lock_event(self, event: LockEvent) -> None:
         """Ignore the event, since a test cluster does not collect activity statistics."""
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:

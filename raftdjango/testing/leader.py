@@ -92,10 +92,10 @@ class InProcessLeader:
             self._wait_until(lambda: responses)
         return responses[0]
 
-    def keep(self, token: bytes) -> LockState:
+    def keep_alive(self, token: bytes) -> LockState:
         """Report whether the transaction still holds the write lock and whether it is contended."""
         with self._changed:
-            return self.locks.keep(token)
+            return self.locks.keep_alive(token)
 
     def unlock(self, token: bytes, *, keep_rows: bool) -> None:
         """Release a transaction's write lock and, unless `keep_rows` is true, its row locks."""
@@ -116,7 +116,7 @@ class InProcessLeader:
     def now(self) -> float:
         return time.monotonic()
 
-    def held_up(self) -> str:
+    def sqlite_lock_holder(self) -> str:
         """Return an empty string, since a test cluster does not look for blocking processes."""
         return ""
 

@@ -1,4 +1,4 @@
-"""The leader's response to a proposal: its log position, or the reason it was not appended."""
+"""The result of trying to append a proposal: a log position, or the reason for the failure."""
 
 from __future__ import annotations
 

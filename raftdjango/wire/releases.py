@@ -2,8 +2,8 @@
 
 The newer side of a connection decides whether two releases are compatible, because only the newer
 release knows what has changed between them. A process therefore rejects releases older than
-`OLDEST_SUPPORTED` and accepts all later releases. If the peer is too new, it rejects this process,
-which then reports the reason that the peer gave.
+`OLDEST_SUPPORTED` and accepts all later releases. A peer that is too new rejects the connection
+itself, and this process reports the peer's error message.
 
 Nodes announce their release in their boot id (see `node/link/signing.py`). An application process
 and its raftnode announce their releases in `Hello` and `Welcome`.

@@ -117,7 +117,7 @@ class ArchiveStatus(TypedDict):
     oldest_time: float | None
     complete_since: float | None
     clock_ahead_s: int
-    """How far this machine's clock is ahead of the clock that is used to date its entries."""
+    """How far this machine's clock is ahead of the clock used to timestamp archived entries."""
     error: str
     problem: str
 
@@ -184,7 +184,7 @@ class CountsStatus(TypedDict):
 
 
 class Status(TypedDict, total=False):
-    """The status of one database on one node, or the section of it that one part contributes."""
+    """The status of one database on one node. Each component contributes a subset of the keys."""
 
     node: str
     group: str

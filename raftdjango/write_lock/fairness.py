@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 
 LATE_S = 0.06
-"""A machine is late if it usually applies entries at least this long after another node."""
+"""The median delay in applying entries, relative to other nodes, at which a machine is late."""
 SAMPLES = 5
 """Number of lateness measurements to keep. Their median is used, so outliers have no effect."""
 CATCH_UP_S = 2.0
@@ -29,11 +29,11 @@ This leaves half of the lock's time limit for the transaction itself.
 BACKOFF_FACTOR = 4
 """Ratio of a late machine's backoff period to the time for which it delayed other writers."""
 DELAYED_S = 10.0
-"""A late machine is considered slow once it has delayed its transactions for this long."""
+"""A late machine is considered slow after delaying local transactions for this long."""
 DELAY_GAP_S = 1.0
 """Two delays that are at most this far apart count as one continuous delay."""
 RECOVERY_S = 30.0
-"""A machine is no longer considered slow once it has not been late for this long."""
+"""How long a slow machine must keep up with the other nodes to be considered recovered."""
 
 
 class LockFairness:
@@ -50,7 +50,7 @@ class LockFairness:
     def reset(self) -> None:
         """Discard all measurements and the state derived from them."""
         self.awaited_index = 0
-        """The log index being timed, or 0. Another node has applied it, but this node has not."""
+        """The log index whose apply delay is being measured, or 0 if no measurement is running."""
         self.is_late = False
         self.is_slow = False
         self._measured_index = 0
@@ -104,8 +104,8 @@ class LockFairness:
     def update_slowness(self, now: float) -> None:
         """Update `is_slow`. Call this about once a second.
 
-        The flag stays set when no transactions are delayed any more, because that may only mean
-        that a load balancer has stopped sending traffic to this machine.
+        The flag is not cleared just because transactions are no longer delayed, since a load
+        balancer may simply have stopped sending traffic to this machine.
         """
         is_far_behind = self.lateness_s(now) > CATCH_UP_S
         if is_far_behind and self.awaited_index:
@@ -129,7 +129,7 @@ class LockFairness:
         return now < self._backoff_until
 
     def grant_timeout_s(self, now: float, *, is_repeated: bool) -> float:
-        """Return how long this machine may keep a lock grant that it cannot use yet.
+        """Return how long this machine may hold the write lock while it is still catching up.
 
         `is_repeated` is true if the request has already had to release an earlier grant.
         """

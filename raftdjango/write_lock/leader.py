@@ -4,9 +4,9 @@ The write lock is granted in order of request. A transaction is identified by it
 the id of the proposal that will commit it. When the leader appends that proposal, it releases all
 of the transaction's locks.
 
-A write that arrives without the lock is held back, and is appended between two lock holders. If it
-is still waiting after `HOLD_BACK_S`, the leader sends it back, and the application process queues
-for the lock instead.
+A write that arrives without the lock is held back until the current holder releases the lock. If
+the write is still waiting after `HOLD_BACK_S`, the leader rejects it, and the application process
+queues for the lock instead.
 
 Locks exist only in the leader's memory. The leader releases the locks of a node that stops
 confirming them. After an election, each node reports the locks that its application processes
@@ -48,7 +48,7 @@ REPORTS_TIMEOUT_S = 0.25
 HOLD_BACK_S = 0.5
 """Maximum time for which the leader holds back a write that arrived without the lock.
 
-This must be less than one second, after which the originating node would resend the write.
+This must be less than one second, because the originating node resends the write after a second.
 """
 
 
@@ -66,7 +66,7 @@ class LockManagerHost(Protocol):
         """Try again to append a proposal that was held back."""
 
     def send_back(self, proposal_id: bytes) -> None:
-        """Drop a held-back proposal, and notify its node that it was not appended."""
+        """Reject a held-back proposal, and notify the node that sent it."""
 
 
 @dataclass(slots=True, eq=False)
@@ -304,7 +304,7 @@ class LockManager:
         return bool(self._unreported or (holder_first and take.rows))
 
     def _on_keep(self, sender: str, message: LockMessage) -> None:
-        """Record the locks that a node reports as held, unless they have been reassigned."""
+        """Register the locks that a node reports, unless another transaction now holds them."""
         now = self._host.now()
         requester = self._find_or_add(message.token, sender)
         if message.rows:
@@ -321,8 +321,8 @@ class LockManager:
             self.rows.keep(message.token, held_rows)
 
     def _keep_write_lock(self, message: LockMessage, requester: _Requester, now: float) -> None:
-        # Two nodes can both report the write lock, because the earlier holder's node may not know
-        # yet that its proposal was appended. In that case, the later grant wins.
+        # Two nodes can both claim the write lock, because the first node may not know yet that
+        # its holder's proposal was appended. In that case, the later grant wins.
         token = message.token
         loser = None if token == self.holder else token
         if self.holder is None or (
@@ -454,7 +454,7 @@ class LockManager:
             for proposal_id in list(self._held_back):
                 self._host.retry_held(proposal_id)
         if self._has_changed:
-            # Locks may have been released. Start over so that the writes they blocked go first.
+            # Locks may have been released. Start over so that held-back writes go first.
             return
         self._grant_unblocked_rows()
         if self.holder is None and self._host.now() >= self._paused_until:
@@ -558,7 +558,7 @@ class LockManager:
             self._repeat_response(token, requester)
 
     def _sweep_holder(self, token: bytes, now: float) -> None:
-        """If the write lock is contended, ask its holder to yield, or revoke it once overdue."""
+        """Ask the holder of a contended write lock to yield, or revoke the lock if it expired."""
         requester = self._requesters[token]
         is_wanted = self._held_back or self._queue or now < self._paused_until
         if (is_wanted or self._deferred) and now - self._granted_at >= requester.limit_s:

@@ -1,7 +1,7 @@
 """Time limits for locks, and size limits for lock requests."""
 
 LIMIT_S = 2.0
-"""Default for how long the holder of the write lock may keep other transactions waiting."""
+"""Default time limit for holding the write lock while other transactions are waiting."""
 ROWS_LIMIT_S = 8.0
 """A transaction's row locks expire this long after the most recent row lock was granted."""
 LOCKING_TRANSACTIONS_MAX = 8192

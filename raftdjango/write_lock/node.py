@@ -35,11 +35,12 @@ WANTED_S = 0.5
 APPLIER_WAIT_S = 2.0
 """The lock holder is asked to yield if it blocks the local applier for this long.
 
-This is necessary because the leader does not ask it to yield for entries that change no rows.
+The node must enforce this itself, because entries that change no rows don't make the leader send
+WANTED.
 """
 REQUESTS_MAX = 2**31
 """Request numbers wrap around after this value, because they are sent in a 32-bit field."""
-NO_LEADER = "There is no known leader, probably because no majority of the nodes can be reached."
+NO_LEADER = "No leader is known, probably because a majority of the nodes is unreachable."
 _FROM_LEADER = (
     LockMessage.GRANTED,
     LockMessage.WAITING,
@@ -68,13 +69,13 @@ class LocksHost(LockManagerHost, Protocol):
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether this node has applied all entries committed before it first found a leader."""
+        """Whether this node has finished its initial catch-up with the leader."""
 
     @property
     def commit_index(self) -> int:
         """The index of the last entry that this node knows to be committed."""
 
-    def held_up(self) -> str:
+    def sqlite_lock_holder(self) -> str:
         """Describe the process that is blocking the applier, or return "" if there is none."""
 
     def send_lock_message(self, to: str, message: LockMessage) -> None:
@@ -109,7 +110,7 @@ class _PendingRequest:
         return self.reply is None and not params.rows and is_same
 
     def has_timed_out(self, now: float) -> bool:
-        """Return whether the request has expired or stalled, or its client has stopped polling."""
+        """Return whether the request has expired, stalled or been abandoned by its client."""
         stall_timeout_ms = self.params.stall_timeout_ms
         if not stall_timeout_ms:
             return now >= self.reply_by
@@ -119,7 +120,7 @@ class _PendingRequest:
 
     def depends_on_applier(self, *, is_backing_off: bool) -> bool:
         """Return whether the request should be reconsidered when more entries are applied."""
-        # Requests delayed by a backoff are left to `sweep`, which sends them in order of arrival.
+        # During a backoff, leave unsent requests to `sweep`, which preserves their arrival order.
         return self.granted is not None or not (self.number or is_backing_off)
 
     def reset(self) -> None:
@@ -253,8 +254,8 @@ class Locks:
         transaction.lock = None
         transaction.unlocked = self._last_number
 
-    def keep(self, token: bytes) -> LockState:
-        """Record a keep-alive, and return whether the write lock is still held and is contended."""
+    def keep_alive(self, token: bytes) -> LockState:
+        """Record a keep-alive from the lock holder, and return the state of the write lock."""
         transaction = self._transactions.get(token)
         if transaction is None or transaction.lock is None:
             return LockState()
@@ -298,12 +299,12 @@ class Locks:
     # -- Advancing a request ---------------------------------------------------------------------
 
     def _advance(self, token: bytes, transaction: _Transaction, request: _PendingRequest) -> None:
-        """Take the next possible step for a request: send it, deliver its grant, or give up."""
+        """Advance a request by sending it to the leader, delivering the grant or giving up."""
         now = self._host.now()
         is_write_lock = not request.params.rows
         if self._is_draining and is_write_lock:
-            # Give up even if the lock was granted. The shutdown may already have seen that there
-            # is no local holder, in which case the node accepts no more commits.
+            # Give up even if the lock was granted. If the shutdown code has already found no local
+            # lock holder, the node no longer accepts commits.
             self._give_up(token, transaction, request)
             return
         granted = request.granted
@@ -367,7 +368,7 @@ class Locks:
         host = self._host
         is_waiting = self._waits_for_this_machine(request, is_backing_off=is_backing_off)
         is_behind = host.applied_index < host.commit_index
-        if (is_waiting or is_behind) and host.has_caught_up and not host.held_up():
+        if (is_waiting or is_behind) and host.has_caught_up and not host.sqlite_lock_holder():
             request.progress_at = now
             if request.granted or not request.number:
                 self.fairness.on_delayed(now)
@@ -391,7 +392,11 @@ class Locks:
         if request.params.rows:
             return True
         required_index = max(request.required_index, host.commit_index - LAG_MAX)
-        return host.has_caught_up and host.applied_index >= required_index and not host.held_up()
+        return (
+            host.has_caught_up
+            and host.applied_index >= required_index
+            and not host.sqlite_lock_holder()
+        )
 
     def _describe_wait(self, request: _PendingRequest) -> str:
         """Return a message that explains why the request has not been granted."""
@@ -400,7 +405,7 @@ class Locks:
             return "The raftnode is shutting down."
         if host.leader is None:
             return NO_LEADER
-        if process := host.held_up():
+        if process := host.sqlite_lock_holder():
             return f"The local database's write lock is held by {process}."
         if request.granted is not None or not request.number:
             return self._describe_lag()
@@ -511,8 +516,8 @@ class Locks:
         host = self._host
         if host.leader is not None or self._has_leader:
             self._leader_since = host.now()
-        # Don't wait for a report from the previous leader. Either it has crashed, or it let its
-        # local lock holder finish before it transferred leadership.
+        # Don't wait for a report from the previous leader. That node has either crashed or waited
+        # for its local lock holder to finish before transferring leadership.
         reporters = (set(members) - {self._last_leader}) | {host.node_id}
         self.manager.begin_term(reporters if host.leader == host.node_id else ())
         self._has_leader = host.leader is not None

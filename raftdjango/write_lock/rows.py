@@ -1,6 +1,6 @@
 """The leader's table of row locks, independent of clocks, nodes and messages.
 
-A request waits for every transaction that holds one of the requested rows or requested it earlier.
+A request waits for all transactions that hold, or are already waiting for, any of the same rows.
 A request that would cause a deadlock is rejected, so at least one transaction can always proceed.
 `leader.py` releases the locks that exceed the time limit in `limits.py`.
 """
@@ -68,11 +68,11 @@ class RowLocks:
         return len(self._rows_of) > own_count
 
     def locked_tables(self, token: bytes) -> list[str]:
-        """Return the tables with locked rows, or an empty list if no other transaction has any."""
+        """Return the tables with locked rows, or [] if no other transaction holds row locks."""
         return list(self._tables) if self.others_hold_rows(token) else []
 
     def blocking_rows(self, token: bytes, command: bytes) -> list[PackedRowName] | None:
-        """Return the rows that the command writes and that other transactions have locked.
+        """Return the rows written by the command that are locked by other transactions.
 
         Return None if the affected rows cannot be determined without applying the command.
         """
@@ -164,7 +164,7 @@ class RowLocks:
     def _holders_and_waiters(
         self, token: bytes, rows: Sequence[PackedRowName]
     ) -> tuple[set[bytes], set[bytes]]:
-        """Return the holders of the given rows and their waiters, excluding this transaction."""
+        """Return the other transactions that hold the given rows, and those waiting for them."""
         holders = {self._holder_of[row] for row in rows if row in self._holder_of}
         waiters = {other for row in rows for other in self._waiters_of.get(row, ())}
         return holders - {token}, waiters - {token}

@@ -93,8 +93,8 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
         idle_s = holder.idle_s()
         if idle_s >= CHECK_INTERVAL_S:
             idle_ms = int(1000 * min(idle_s, held_s - hold.last_check_s))
-            client.note(LockEvent(caller=hold.caller, idle_ms=idle_ms))
-        state = client.keep(hold.token)
+            client.queue_lock_event(LockEvent(caller=hold.caller, idle_ms=idle_ms))
+        state = client.keep_alive(hold.token)
         hold.is_lost = not state.granted
         if state.wanted and _release_reader(hold, client, idle_s):
             unwatch(hold)

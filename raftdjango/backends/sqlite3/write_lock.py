@@ -364,14 +364,14 @@ class WriteLock:
             # If the watchdog is releasing the lock, wait so that it cannot cancel the next request.
             with hold.mutex:
                 hold.must_yield = True
-            self._client().note(LockEvent(caller=hold.caller, event=hold.yield_reason))
+            self._client().queue_lock_event(LockEvent(caller=hold.caller, event=hold.yield_reason))
         self._drop_hold()
         if self.token:
             self._client().unlock(self.token, keep_rows=True)
 
     def report_event(self, event: LockEvent.Event) -> None:
         """Report a lock event to the raftnode on behalf of the current view, task or command."""
-        self._client().note(LockEvent(caller=callers.current(), event=event))
+        self._client().queue_lock_event(LockEvent(caller=callers.current(), event=event))
 
     def release_all(self) -> None:
         """Release the write lock and all row locks."""

@@ -10,12 +10,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftdjango.entries import MalformedCommand, decode_command
-from raftdjango.node.problems import sentence
 from raftdjango.wire import application_pb2
 
 
 class ParsedRequest(NamedTuple):
-    """A request from an application process, with the result of validating it if known."""
+    """A request from an application process, along with any cached validation result."""
 
     request: application_pb2.Request
     command: bytes
@@ -65,7 +64,7 @@ def _validate_command(proposal_id: bytes, command: bytes) -> str | None:
     try:
         decoded = decode_command(command)
     except MalformedCommand as error:
-        return f"The proposal does not contain a valid command: {sentence(error)}"
+        return f"The proposal does not contain a valid command. {error}"
     if decoded.proposal_id != proposal_id:
         return "The command's proposal id does not match the id in the request."
     return None

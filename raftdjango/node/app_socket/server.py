@@ -38,10 +38,12 @@ ACCEPT_RETRY_S = 0.5
 """Delay before retrying a failed `accept`. The usual cause is a lack of file descriptors."""
 HEADER_BYTES = 4
 SMALL_FRAME_BYTES = 256 * 1024
-"""Maximum size of a frame that needs no memory reservation. The socket buffers already limit the
-memory that such frames can use."""
+"""Frames up to this size are read without reserving memory.
+
+The socket buffers already limit the memory that such frames can use.
+"""
 LARGE_FRAME_BYTES = 32 * 1024
-"""Size above which a frame is parsed in a thread, since it may contain thousands of rows."""
+"""Frames above this size are parsed in a thread, because they may contain thousands of rows."""
 OUT_OF_FILES = (
     "The raftnode has reached its limit of open files. Raise the hard limit (LimitNOFILE under "
     "systemd) or run fewer application processes."
@@ -185,13 +187,13 @@ class Responder:
         self.respond(response)
 
     def reject_malformed(self, sequence: int, message: str) -> None:
-        """Reject a malformed request and close the connection, which can no longer be trusted."""
+        """Reject a malformed request and disconnect the client, which can no longer be trusted."""
         self.send_error(sequence, application_pb2.ErrorResponse.MALFORMED, message)
         self.close()
 
 
 class Connection(Responder, asyncio.Protocol):
-    """A connection from an application process. It parses requests and serializes responses."""
+    """Parses requests and serializes responses for one connection from an application process."""
 
     def __init__(self, server: AppSocketServer) -> None:
         self._server = server
@@ -331,7 +333,7 @@ class Connection(Responder, asyncio.Protocol):
             self._session.request(parsed)
 
     def _parse_in_thread(self, buffer: bytearray, end: int) -> None:
-        """Parse the first frame of `buffer` in a thread. Later frames wait until it is done."""
+        """Parse the first frame of `buffer` in a thread. Later frames wait for the result."""
         self._is_parsing = True
         loop = asyncio.get_running_loop()
         future = loop.run_in_executor(None, parse_large_frame, buffer, HEADER_BYTES, end)

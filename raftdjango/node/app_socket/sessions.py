@@ -16,7 +16,7 @@ from raftdjango import __version__
 from raftdjango.entries import ApplyResultKind, encode_apply_result
 from raftdjango.entries.locked_rows import is_write
 from raftdjango.node.limits import APP_REQUESTS_MAX
-from raftdjango.node.problems import Blocks, Kind, describe_not_ready, sentence
+from raftdjango.node.problems import Blocks, Kind, describe_not_ready
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure, nothing_written
 from raftdjango.wire import application_pb2
 from raftdjango.wire.releases import app_too_old, is_supported
@@ -44,8 +44,10 @@ NO_MAJORITY = (
 WAIT_S_MAX = 3600.0
 """Maximum timeout that a client can request."""
 OUTDATED_APP_WARNING_S = 60.0
-"""Time for which the status reports that an outdated application process was rejected. The warning
-expires because the process may have exited in the meantime."""
+"""How long the node's status shows a warning after an outdated application process is rejected.
+
+The warning expires because the process may have exited in the meantime.
+"""
 
 
 class HasStatus(Protocol):
@@ -53,7 +55,7 @@ class HasStatus(Protocol):
 
 
 class ServedGroup(HasStatus, Protocol):
-    """The parts of a member's `Group` that a session uses."""
+    """The attributes of a member's `Group` that a session uses."""
 
     state: GroupState
     database: LocalDatabase
@@ -85,7 +87,7 @@ class AppSession:
         """The proposal ids of the client's transactions that hold or are waiting for locks."""
 
     def request(self, parsed: ParsedRequest) -> None:
-        """Check a request and pass it to its handler, which may respond immediately or later."""
+        """Validate and dispatch a request. The handler may respond immediately or later."""
         connection = self._connection
         if connection is None:
             return
@@ -139,7 +141,7 @@ class AppSession:
 
     def _report_outdated_app(self, release: str) -> None:
         state = self._state
-        message = sentence(app_too_old(release))
+        message = app_too_old(release)
         if not state.problems[Kind.OLD_WORKER]:
             logger.error("Group %s: %s", state.name, message)
         expires_at = state.now() + OUTDATED_APP_WARNING_S
@@ -178,8 +180,8 @@ class AppSession:
 
         is_blind = propose.fail_if_locked and propose.proposal_id not in self._locking_ids
         if is_blind and propose.wait_while_applying and self._group.database.long_entry.index:
-            # Once it is in the log, the write would have to wait indefinitely for the long entry.
-            # Make the client queue for the write lock instead, where it can time out.
+            # Once appended, the write would have to wait indefinitely for the long-running entry.
+            # Make the client queue for the write lock instead, because that wait can time out.
             message = "The node is applying a long-running entry."
             self._send_failure(sequence, RequestFailure(FailureReason.LOCKED, message))
             return
@@ -245,8 +247,8 @@ class AppSession:
             self._send(response)
 
         by_entry = parsed.request.refresh.by_entry
-        # Fail fast during an outage, except for `by_entry` requests. `CommitUncertain.resolve()`
-        # sends those and needs to wait until the outage is over.
+        # Fail fast during an outage, unless `by_entry` is set. `CommitUncertain.resolve()` sets
+        # this flag and needs to wait until the outage is over.
         if self._state.is_read_only and not by_entry:
             message = f"Consistent reads are unavailable. {NO_MAJORITY}"
             failure = RequestFailure(FailureReason.UNAVAILABLE, message)
@@ -279,7 +281,7 @@ class AppSession:
         self._locks.acquire(lock_request, deadline=deadline, answered=on_lock_state)
 
     def _renew_lock(self, parsed: ParsedRequest, deadline: float) -> None:
-        lock = self._locks.keep(parsed.request.keep_lock.proposal_id)
+        lock = self._locks.keep_alive(parsed.request.keep_lock.proposal_id)
         self._send_lock_state(parsed.request.sequence, lock)
 
     def _release_lock(self, parsed: ParsedRequest, deadline: float) -> None:
@@ -391,10 +393,10 @@ def check_hello(
     database: Path,
     cluster_id: bytes,
 ) -> bool:
-    """Return whether a client may use this group. If not, send an error and disconnect it."""
+    """Return whether a client may use this group. If not, send an error and disconnect."""
     if not is_supported(request.hello.release):
-        # Use `UNAVAILABLE` because clients of every release raise its message as an error, while
-        # still reporting an unconfirmed commit as uncertain.
+        # Use `UNAVAILABLE` because clients of all releases handle it correctly: they raise an
+        # exception with this message, and still report an unconfirmed commit as uncertain.
         message = app_too_old(request.hello.release)
         connection.send_error(request.sequence, application_pb2.ErrorResponse.UNAVAILABLE, message)
         connection.close()

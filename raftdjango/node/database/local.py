@@ -81,7 +81,10 @@ class LocalDatabase(Component):
         await run_periodically(1.0, self._tick)
 
     def status(self) -> Status:
-        return {"long_entry": self.long_entry.status(), "write_lock_holder": self.held_up() or None}
+        return {
+            "long_entry": self.long_entry.status(),
+            "write_lock_holder": self.sqlite_lock_holder() or None,
+        }
 
     async def close(self) -> None:
         """Stop applying entries and wait until no thread is using the database.
@@ -106,7 +109,7 @@ class LocalDatabase(Component):
         locked_since = self.runner.locked_since
         return bool(locked_since) and time.monotonic() - locked_since >= LOCK_WAIT_S
 
-    def held_up(self) -> str:
+    def sqlite_lock_holder(self) -> str:
         """Return a description of the process that is blocking the applier, or "" if none is."""
         if not self.is_locked:
             return ""
@@ -117,7 +120,7 @@ class LocalDatabase(Component):
         return self.runner.lock_holder
 
     def _describe_lock(self) -> str:
-        holder = self.held_up()
+        holder = self.sqlite_lock_holder()
         if not holder:
             return ""
         return f"The database's write lock is held by {holder}."

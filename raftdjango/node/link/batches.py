@@ -150,8 +150,8 @@ def _large_batch_parts(items: Iterable[PeerItem], bootstrap_nodes: Nodes) -> lis
     for item in items:
         if isinstance(item, AppendEntries):
             entries += [entry.data for entry in item.entries]
-            # A membership entry also keeps its data in the batch, because the receiver validates it
-            # while decoding.
+            # Don't strip the data from membership entries, because the receiver validates that data
+            # while decoding the batch.
             stripped_entries = [
                 entry if entry.kind is EntryKind.MEMBERSHIP else replace(entry, data=b"")
                 for entry in item.entries
@@ -181,7 +181,7 @@ class BatchAssembler:
         return len(self._received)
 
     def add(self, fragment: pb.Fragment) -> list[PeerItem] | None:
-        """Add a fragment, and return the items if it completes the batch or None otherwise.
+        """Add a fragment. Return the batch's items if the batch is now complete, or None if not.
 
         A fragment that would leave a gap is ignored, and the sender can resume at `len(self)`.
         Raise `Malformed` if the fragments do not form a valid batch.
@@ -248,7 +248,7 @@ def _payloads(view: memoryview, start: int, lengths: Sequence[int]) -> Iterator[
 
 
 def _with_payloads(item: PeerItem, payloads: Iterator[bytes]) -> PeerItem:
-    """Return the item with its payloads restored, consuming them from the iterator."""
+    """Return the item with its data restored from the next values of `payloads`."""
     if isinstance(item, AppendEntries):
         return replace(
             item, entries=tuple([replace(entry, data=next(payloads)) for entry in item.entries])

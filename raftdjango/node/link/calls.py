@@ -1,7 +1,7 @@
 """Remote procedure calls between nodes. Unlike a message on a stream, a call has a response.
 
-Each type of call is a class in this module, and `remote.py` sends the calls. A part handles a call
-by registering a coroutine in its `handlers`. The coroutine receives the call and the caller's
+Each type of call is a class in this module, and `remote.py` sends the calls. A component handles a
+call by registering a coroutine in its `handlers`. The coroutine receives the call and the caller's
 identity, and either returns the result or raises `Declined`.
 
 To add a call, subclass `Call` and set `route`. The two private base classes exist only for older
@@ -45,7 +45,7 @@ class Call(Generic[Result]):
     field: ClassVar[str] = "call"
     """The `Batch` field that contains the request and the response."""
     is_for_members: ClassVar[bool] = True
-    """Whether only members may make the call. If false, any machine with the secret may make it."""
+    """Whether the call is restricted to members. If false, knowing the secret is sufficient."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -202,7 +202,7 @@ class JoinCluster(_ProtobufResultCall[Join]):
 
 @dataclass(frozen=True)
 class CompareClusters(_ProtobufResultCall[ClusterInfo]):
-    """Send information about the caller's cluster, and request the same from the other node."""
+    """Exchange cluster information with another node."""
 
     route = "messages"
     field = "cluster"

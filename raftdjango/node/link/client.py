@@ -43,15 +43,15 @@ CONTENT_TYPE = "application/x-protobuf"
 PROTOCOL = "raftdjango"
 """The name of the stream protocol in the `Upgrade` header."""
 ATTEMPTS = 3
-"""Maximum number of times to send a request. It is sent again if the peer's boot id has changed."""
+"""Maximum number of attempts per request. A request is retried if the peer's boot id changed."""
 UNREACHABLE = "unreachable"
 """The error code for a peer that did not respond at all."""
 NO_STREAM = "no_stream"
 """The error code for a stream request that reached the peer without an `Upgrade` header."""
 UNKNOWN_GROUP = "unknown_group"
-"""The error code that a peer returns if the database is missing from its settings."""
+"""The error code returned by a peer whose settings do not include the database."""
 HEALING = "healing"
-"""The error code that a peer returns while its database is closed and it cannot sign responses."""
+"""The error code returned by a peer that cannot sign responses because its database is closed."""
 STOPPING = "stopping"
 """The error code that a peer returns after it has closed its database in order to exit."""
 REJECTION_EXPIRY_S = 10.0
@@ -69,7 +69,7 @@ PROCESS_HEADER = "Raftnode-Process"
 BAD_GATEWAY = (502, 503, 504)
 """The HTTP status codes that a proxy returns when its upstream server does not respond."""
 SECONDS_PER_MEBIBYTE = 2.0
-"""Extra timeout per MiB of request body. Entries cannot be replicated over a slower network."""
+"""Extra timeout per MiB of request body, based on the slowest network that replication supports."""
 CONNECT_S = 2.0
 HAPPY_EYEBALLS_DELAY_S = 0.25
 """How long to wait for a connection before trying the host's next IP address in parallel."""
@@ -118,7 +118,7 @@ class Peer:
         ca_file: str = "",
         certified_host: str | None = None,
     ) -> None:
-        """Initialize the peer with its candidate URLs, starting with the most likely.
+        """Initialize the peer. `addresses` lists its candidate URLs in order of preference.
 
         `certified_host` is the host name that the peer's certificate must match. It defaults to the
         host in the URL.
@@ -128,7 +128,7 @@ class Peer:
         self.certified_host = certified_host
         self._addresses = tuple(address.rstrip("/") for address in addresses)
         self.url = self._addresses[0] if addresses else ""
-        """The URL currently in use. If it is empty, the peer has to connect to this node."""
+        """The URL currently in use, or "" if this node must wait for the peer to connect."""
         self.path = path
         self.boot = b""
         self._lookups: dict[tuple[str, int], HostLookup] = {}
@@ -172,7 +172,7 @@ class Peer:
         return self._lookups.setdefault((host, port), HostLookup(host, port))
 
     def record_response(self, lane: str) -> None:
-        """Record a response on a lane, and log it on first contact or after a failure."""
+        """Record a response on a lane. Log a message on first contact and after recovery."""
         self.fails_immediately = False
         if self._was_tried and not self._failures:
             return
@@ -286,8 +286,8 @@ class SignedRequest:
         """
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
-            # Anyone could have sent an unsigned response, so it is trusted only as a reason to log
-            # an error and to wait.
+            # An unsigned response could be forged, so use it only for logging and for deciding
+            # whether to wait.
             failure = _unsigned_response_error(status, content)
             fields = _parse_json_object(content)
             failure.is_rejection = "leader" in fields and fields.get("code") not in WITHOUT_CLUSTER
@@ -369,7 +369,8 @@ def _describe_proxy_error(status: int) -> str:
 def describe_failure(error: OSError) -> tuple[str, str]:
     """Return an error code and a message for a failed connection.
 
-    The code is `UNREACHABLE`, except for TLS errors, whose message also serves as their code.
+    For TLS errors, the message doubles as the code. For all other errors, the code is
+    `UNREACHABLE`.
     """
     error = _unwrap(error)
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
@@ -380,7 +381,7 @@ def describe_failure(error: OSError) -> tuple[str, str]:
     if isinstance(error, UnusableFile):
         return str(error), str(error)
     if error.errno is not None and error.errno > 0:
-        # Use the system's message, because asyncio's omits details such as "Connection refused".
+        # Use the OS error message, because asyncio omits details such as "Connection refused".
         reason = os.strerror(error.errno)
     else:
         reason = error.strerror or str(error)
@@ -419,7 +420,7 @@ def new_session(ca_file: str, certified_host: str | None = None) -> requests.Ses
 def probe_address(url: str, process: str, ca_file: str) -> str | None:
     """Check that the raftnode with the random id `process` is listening at `url`.
 
-    Return None if it is, and an error message otherwise. This function blocks.
+    Return None on success and an error message otherwise. This function blocks.
     """
     try:
         with new_session(ca_file) as session:

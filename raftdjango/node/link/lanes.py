@@ -89,7 +89,7 @@ harmless, because the peer connects to this node as soon as it has the database.
 """
 CONNECTING_MAX = 8
 """Maximum number of lanes that may be connecting to the same peer at once."""
-SLOW_REQUESTS = "Could not open a stream, so messages are sent in slower individual requests."
+SLOW_REQUESTS = "Could not open a stream. Falling back to individual requests, which are slower."
 INITIAL_BACKOFF_S = 0.01
 STABLE_S = 1.0
 """A connection that stays open this long is considered stable and resets the reconnect backoff."""
@@ -116,7 +116,7 @@ class ConnectionLimits(dict[str, asyncio.Semaphore]):
 
 
 class LinkOwner(Protocol):
-    """The interface that links require from `Transport`, which documents these methods."""
+    """The interface that links require from their owner. See `Transport` for documentation."""
 
     @property
     def identity(self) -> PeerIdentity: ...
@@ -185,19 +185,19 @@ class PeerLink:
                 lane.follow_move()
 
     def fault(self) -> str | None:
-        """Describe why no streams can be opened, or return None if the peer is fine or down."""
+        """Describe why streams cannot be opened, or return None if the peer is healthy or down."""
         if self.control.outgoing and self.entries.outgoing:
             return None
         return self.peer.fault()
 
     def reaches_other_process(self, boot: bytes) -> bool:
-        """Return whether the process at the peer's address is not the owner of this boot id."""
+        """Return whether this link is connected to a process other than the one in `boot`."""
         return any(lane.reaches_other_process(boot) for lane in self.lanes.values())
 
     def accept_stream(self, request: Envelope, lane: str, writer: asyncio.StreamWriter) -> None:
         """Hand a stream that the peer has opened to the requested lane."""
         # The transport has already checked for a cloned disk, but the original machine may have
-        # responded at the peer's address since then. The clone must not replace its stream.
+        # responded since then. A clone must not replace the original machine's stream.
         if lane in self.lanes and not self.reaches_other_process(request.boot):
             self.lanes[lane].accept_stream(request, writer)
         else:
@@ -350,7 +350,7 @@ class Lane:
     # -- Streams -------------------------------------------------------------------------------
 
     def reaches_other_process(self, boot: bytes) -> bool:
-        """Return whether the outgoing stream leads to a process other than the boot id's owner."""
+        """Return whether the outgoing stream leads to a process other than the one in `boot`."""
         return self.outgoing is not None and boot[:RUN_BYTES] != self._outgoing_boot[:RUN_BYTES]
 
     def accept_stream(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
@@ -430,7 +430,7 @@ class Lane:
 
     @property
     def _bootstrap_nodes(self) -> Nodes:
-        """The `NODES` setting, for the peer's error messages. Empty once the cluster has an id."""
+        """The `NODES` setting to send to the peer, or () once the cluster has an id."""
         return () if self._owner.identity.cluster else self._owner.nodes
 
     # -- StreamOwner ---------------------------------------------------------------------------
@@ -441,7 +441,7 @@ class Lane:
         return self._owner.identity
 
     def deliver(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Pass items from the peer on to the transport, which may raise `PeerRejected`."""
+        """Pass received items to the transport. Raise `PeerRejected` if the peer is rejected."""
         self._owner.deliver(sender, items)
 
     def on_writable(self) -> None:

@@ -1,4 +1,4 @@
-"""Caches DNS lookups, so that connections tolerate a slow name server and do not flood it."""
+"""Caches DNS lookups to tolerate slow name servers and to avoid flooding them with queries."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ REFRESH_S = 2.0
 class HostLookup:
     """The cached IP addresses of one host. Use it only on the event loop.
 
-    Only the first connection waits for the name server. It waits as long as the system resolver
-    takes, which is five seconds if the first name server does not respond. Later connections use
-    the cached result while it is refreshed in the background, so they succeed even if all name
-    servers are down.
+    Only the first connection waits for the system resolver, which takes five seconds if the first
+    name server does not respond. Later connections use the cached result while it is refreshed in
+    the background, so they succeed even if all name servers are down.
     """
 
     def __init__(self, host: str, port: int) -> None:
@@ -28,7 +27,7 @@ class HostLookup:
         self._refresh_at = float("-inf")
 
     async def addresses(self) -> list[Any]:
-        """Return the results of `getaddrinfo`, or raise its error if it has never succeeded."""
+        """Return the cached addresses, or raise the latest error if no lookup has succeeded."""
         loop = asyncio.get_running_loop()
         if self._task is None and loop.time() >= self._refresh_at:
             self._task = loop.create_task(self._resolve())

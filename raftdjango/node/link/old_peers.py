@@ -1,8 +1,9 @@
 """Distinguishes members that run release 0.4 from members that run an older, unsupported release.
 
-Neither announces its release when it connects. Only reports are exchanged with such a member until
-its current process sends a `MemberReport` with the `history` field, which was added in 0.4. Until
-then, the member receives no votes, and its entries and proposals are dropped.
+Members up to release 0.4 do not announce their release when they connect. Such a member is
+confirmed once its current process sends a `MemberReport` with the `history` field, which was added
+in 0.4. Until then, only reports are exchanged: the member receives no votes, and its entries and
+proposals are dropped.
 
 The version in a report is unreliable, because 0.3 reads it from the metadata of the installed
 package, which may belong to a later release. Releases 0.1 and 0.2 never send reports, and are
@@ -37,7 +38,7 @@ class OldPeers:
         """The error message for each peer that is known to be too old."""
 
     def may_be_old(self, name: str) -> bool:
-        """Return whether the peer's release is unconfirmed, so that only reports are exchanged."""
+        """Return whether the peer has yet to prove that it runs a supported release."""
         return name in self._unconfirmed
 
     def on_contact(self, peer: PeerIdentity) -> None:

@@ -38,7 +38,7 @@ class PeerRecord:
         return None
 
     def age_s(self, kind: type) -> float:
-        """Return the time since the latest message of the given type, or since `known_since`."""
+        """Return the age of the latest message of the given type, or of this record if none."""
         since = self.messages[kind][1] if kind in self.messages else self.known_since
         return time.monotonic() - since
 

@@ -38,15 +38,15 @@ if TYPE_CHECKING:
     from raftdjango.wire.peer_pb2 import Batch, ClusterInfo
 
 TIMEOUT_S = 30.0
-"""Default request timeout. It is long because a node may have to flush an upload to disk."""
+"""Default request timeout, long enough for a node to flush an upload to disk."""
 FIRST_ATTEMPTS = 2
-"""Number of attempts without a delay: one for the URL in `NODES`, one for the stored URL."""
+"""Number of attempts made without a delay, enough to try both the configured and stored URLs."""
 RETRY_S = 15.0
 """How long to keep retrying a call to a node that has responded before."""
 RETRY_PAUSE_S = 0.5
 """The delay between retries of a call."""
 NO_ANSWER = "no_answer"
-"""The error code for a response that contains no result, which an older release may send."""
+"""The error code for a response without a result. Older releases may send such responses."""
 LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}  # noqa: S104
 
 
@@ -212,7 +212,7 @@ def _combine_failures(failures: list[CallFailed]) -> CallFailed:
 
 
 def read_result(call: Call[Result], batch: Batch) -> Result:
-    """Return the result in a response. Raise `CallFailed` if it has an error or no result."""
+    """Extract the result from a response. Raise `CallFailed` on an error or a missing result."""
     if not batch.HasField(call.field):
         raise CallFailed(NO_ANSWER, "The node's response does not contain a result.")
     if batch.call.error:

@@ -57,7 +57,7 @@ JOIN_AGAIN = (
 )
 
 NOTHING_TO_DO = "nothing needs to be done."
-"""The suffix of a rejection message that is a normal part of adding or replacing a machine.
+"""The suffix that marks a rejection as expected while a machine is being added or replaced.
 
 Do not reword this text: `is_routine` looks for it in messages from other nodes.
 """
@@ -160,8 +160,8 @@ class Roster:
     ) -> None:
         """Initialize the roster from the `NODES` setting.
 
-        `state_file` preserves what the node learned at first contact with each peer across
-        restarts. `abandoned_addresses` must never be contacted (see `data_dir/known_addresses.py`).
+        `state_file` stores the peers' incarnations and the reported cluster id across restarts.
+        `abandoned_addresses` must never be contacted (see `data_dir/known_addresses.py`).
         """
         self.group = group
         self.abandoned_addresses = abandoned_addresses
@@ -183,7 +183,7 @@ class Roster:
         self._reported_cluster = b""
         """The cluster id that a member reported before this node had a cluster id of its own."""
         self._peers_with_other_nodes: set[str] = set()
-        """The peers that belong to a cluster that was formed from a different `NODES` setting."""
+        """The peers whose cluster was formed from a different `NODES` setting."""
         self._state_file = state_file
         self._load()
 
@@ -264,7 +264,7 @@ class Roster:
         )
 
     def is_first_member(self, name: str, incarnation: bytes) -> bool:
-        """Return whether the incarnation is an initial member or may still be bound to one."""
+        """Return whether the incarnation is, or may still be, bound to an initial member."""
         member = self.members.get(name)
         if member is None or member.node_id != name or member.role is MemberRole.LEAVING:
             return False
@@ -311,7 +311,7 @@ class Roster:
     # -- Checks for the transport --------------------------------------------------------------
 
     def admit(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes] = tuple) -> None:
-        """Raise `PeerRejected` unless `peer` may participate. Store its incarnation if new."""
+        """Admit a peer and store its incarnation on first contact, or raise `PeerRejected`."""
         try:
             self._admit(peer, peer_nodes)
         except PeerRejected as error:
@@ -319,8 +319,8 @@ class Roster:
                 raise
             raise PeerRejected(
                 error.code,
-                f"Node {peer.node_id!r} does not have the database yet. The cluster is expecting "
-                f"this node and it will join automatically, so {NOTHING_TO_DO}",
+                f"Node {peer.node_id!r} does not have the database yet. It is an expected "
+                f"member and will join automatically, so {NOTHING_TO_DO}",
             ) from None
 
     def _is_joining(self, peer: PeerIdentity) -> bool:
@@ -434,7 +434,7 @@ class Roster:
     def may_send(self, message: Message) -> bool:
         """Return whether this node may send a message.
 
-        A node must not campaign or lead if it knows that a cluster exists but does not have its id.
+        A node that knows of an existing cluster must not campaign or lead without the cluster id.
         """
         identity = self.identity
         if identity.cluster or not isinstance(message, LEADERSHIP_MESSAGES):

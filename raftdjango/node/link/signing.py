@@ -49,16 +49,16 @@ SCHEME = "Raft"
 VERSION = "1"
 RESPONSE_HEADER = "Authentication-Info"
 WINDOW = 4096
-"""Maximum number of later requests that may overtake a request. Far fewer are ever in flight."""
+"""Size of the replay window. This far exceeds the number of requests that can be in flight."""
 BOOTS_MAX = 64
-"""Maximum number of replay windows. At the limit, the node discards all and changes its boot id."""
+"""Maximum number of replay windows. Exceeding it clears all windows and changes the boot id."""
 RUN_BYTES = 4
 """The length of the boot id prefix that stays the same for the lifetime of a process.
 
 Peers use the prefix to recognize a raftnode whose boot id has changed without a restart.
 """
 RANDOM_BYTES = 16
-"""The length of the random part of a boot id, which is followed by the release."""
+"""The number of random bytes in a boot id. The release number follows these bytes."""
 HEADER_MAX = 2048
 
 
@@ -78,7 +78,7 @@ class PeerIdentity:
     release: str = field(default=__version__, compare=False)
     """The release in the node's boot id. Releases up to 0.4 leave it empty."""
     run: bytes = field(default=b"", compare=False)
-    """The part of a peer's boot id that identifies its process."""
+    """The boot id prefix that identifies the peer's process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ class StaleBoot(InvalidSignature):
 
 
 class ReplayWindow:
-    """Detects replayed counters from one sender and boot id. It tolerates limited reordering."""
+    """Detects replayed requests from one sender and boot id, while tolerating some reordering."""
 
     __slots__ = ("_seen", "_top")
 
@@ -315,7 +315,7 @@ class Signer:
         return self._sign(f"request {method}", path, envelope, body), envelope
 
     def verify_request(self, method: str, path: str, header: str, body: bytes) -> Envelope:
-        """Return a request's envelope. Raise `InvalidSignature` if it is forged or replayed."""
+        """Return a request's envelope. Raise `InvalidSignature` for a forgery or a replay."""
         envelope = self._verify(f"request {method}", path, header, body)
         _check_release(envelope.sender)
         if envelope.receiver_boot != self.boot:

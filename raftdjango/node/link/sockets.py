@@ -12,11 +12,11 @@ if TYPE_CHECKING:
 async def wrap_in_streams(
     connection: socket.socket, **server_tls: Any
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Return a reader and a writer for a connected socket. On error, the caller must close it.
+    """Return a reader and a writer for a connected socket, which the caller must close on error.
 
     This avoids `asyncio.open_connection(sock=...)`. If that call is canceled, uvloop before 0.24
     closes the file descriptor without updating the socket object. The socket later closes the same
-    descriptor again, although it may by then belong to another connection or to a log file.
+    descriptor again, by which time it may belong to another connection or to a log file.
     """
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader()

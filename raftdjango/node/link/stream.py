@@ -62,7 +62,7 @@ class StreamOwner(Protocol):
         """Resume sending now that the stream is writable again."""
 
     def on_end(self, stream: PeerStream, code: str, reason: str) -> None:
-        """Handle a closed stream. `code` is empty if the peer or the network closed it."""
+        """Handle a closed stream. `code` is empty if the stream was not closed by this node."""
 
 
 class SignedStream(asyncio.Protocol):
@@ -72,7 +72,7 @@ class SignedStream(asyncio.Protocol):
     """
 
     def __init__(self, keys: tuple[bytes, bytes], *, keepalive_s: float) -> None:
-        """Initialize the stream with the MAC keys for outgoing and incoming frames, in order."""
+        """Initialize the stream. `keys` is the pair of MAC keys (outgoing, incoming)."""
         self.is_writable = False
         """Whether the socket has accepted all data written so far."""
         self._out_key, self._in_key = (blake2b(key=key, digest_size=16) for key in keys)
@@ -208,7 +208,7 @@ class PeerStream(SignedStream):
         self._assembler = BatchAssembler(large_bytes_max)
 
     def write(self, batch: bytes) -> None:
-        """Send a batch in one frame, together with this node's identity if that has changed."""
+        """Send a batch in one frame. Include this node's identity if the identity has changed."""
         identity = self._owner.identity
         if identity is not self._sent_identity:
             self._sent_identity = identity
@@ -249,7 +249,7 @@ class PeerStream(SignedStream):
             self.end("malformed", f"Received a frame that is not a valid batch: {error}")
         except Exception as error:
             logger.error("Failed to process a batch from a peer.", exc_info=error)
-            self.end("error", "This node failed to process a batch. See its log for details.")
+            self.end("error", "Failed to process a batch. See this node's log for details.")
 
 
 def _mac(key: blake2b, counter: int, batch: bytes) -> bytes:

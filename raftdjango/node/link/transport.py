@@ -98,9 +98,9 @@ class Transport:
         self._unflushed: dict[PeerLink, None] = {}
         self._is_flush_scheduled = False
         self._rejections: dict[tuple[str, bytes], str] = {}
-        """The latest rejection code for each name and incarnation, to avoid logging it again."""
+        """The latest rejection code per name and incarnation, used to suppress repeated logging."""
         self._assemblers: dict[str, BatchAssembler] = {}
-        """For each peer, the partly received large batch that it is sending in POST requests."""
+        """The assemblers for large batches that arrive in POST requests, keyed by peer name."""
         self.on_members()
 
     def start(self) -> None:
@@ -135,7 +135,7 @@ class Transport:
                 link.start(self._loop)
 
     def faults(self) -> dict[str, str]:
-        """Return the connection error for each peer by name, omitting peers that are just down."""
+        """Return the connection errors by peer name, omitting peers that are merely down."""
         faults = {name: reason for name, link in self._links.items() if (reason := link.fault())}
         return faults | {
             name: reason
@@ -149,13 +149,13 @@ class Transport:
         return link is not None and not link.peer.fails_immediately
 
     def count_without_group(self) -> int:
-        """Return the number of peers that report that this database is not in their settings."""
+        """Return the number of peers whose settings do not include this database."""
         return sum(
             1 for link in self._links.values() if link.fault() and link.peer.is_missing_group
         )
 
     def rejecting_peers(self) -> list[str]:
-        """Return the peers that prevent this node from forming a cluster by rejecting it.
+        """Return the peers whose rejections prevent this node from forming a cluster.
 
         Such a peer may already belong to a cluster, so forming a new one would risk a split brain.
         """
@@ -191,7 +191,7 @@ class Transport:
             self._loop.call_soon(self.flush)
 
     def queue(self, to: str, item: Any) -> None:
-        """Queue an item until the next `flush`. Drop it if the queue is full."""
+        """Queue an item until the next `flush`, or drop the item if the queue is full."""
         name = member_name(to)
         link = self._links.get(name)
         if link is None or self.roster.members[name].node_id != to:
@@ -233,8 +233,8 @@ class Transport:
         leader. In that case this node would never learn about the peer from its own log. Adopting
         the table is safe because it is committed.
 
-        The table of a removed member is ignored. A member's old disk can also be ahead of this
-        node, but with writes that the cluster has lost.
+        A table sent by a removed member is ignored. Its index may be higher only because that
+        member's old disk contains writes that no longer exist in the cluster.
         """
         identity = self.identity
         table = introduction.members
@@ -255,7 +255,7 @@ class Transport:
             self.on_members()
 
     def _was_removed(self, sender: PeerIdentity, rows: Sequence[MemberRow]) -> bool:
-        """Return whether the member id that the sender has in `rows` has since been removed."""
+        """Return whether the sender's member id in `rows` has been removed from the cluster."""
         return any(
             row.incarnation == sender.incarnation and self._receiver.was_removed(row.node_id)
             for row in rows
@@ -361,7 +361,7 @@ class Transport:
     def _record_rejection(
         self, sender: PeerIdentity, link: PeerLink | None, error: PeerRejected
     ) -> None:
-        # Include the incarnation, because a rejected machine may use the name of an admitted one.
+        # Include the incarnation, because a rejected machine may have the same name as a member.
         machine = sender.node_id, sender.incarnation
         if self._rejections.get(machine) != error.code:
             self._rejections[machine] = error.code

@@ -163,7 +163,7 @@ class IndexReads:
             return NO_LEADER_MESSAGE
         if not self._is_open:
             return NOT_FORMED_MESSAGE
-        if lock_holder := self._database.held_up():
+        if lock_holder := self._database.sqlite_lock_holder():
             return describe_sqlite_lock(lock_holder)
         lag = state.commit_index - state.applied_index
         if lag > 0:

@@ -97,7 +97,7 @@ class Relay:
     def describe_blocked_applier(self) -> str | None:
         """Return a message that names the process blocking the applier, or None if none is."""
         database = self.state.local
-        if database is not None and (process := database.held_up()):
+        if database is not None and (process := database.sqlite_lock_holder()):
             return f"The local database's write lock is held by {process}."
         return None
 

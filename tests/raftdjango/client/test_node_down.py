@@ -170,7 +170,9 @@ class Vanishing:
 
     is_ours = is_open = True
 
-    def ask(self, request: application_pb2.Request, deadline: float) -> application_pb2.Response:
+    def round_trip(
+        self, request: application_pb2.Request, deadline: float
+    ) -> application_pb2.Response:
         raise ConnectionLost("gone")
 
     def close(self) -> None:

@@ -64,7 +64,7 @@ def stream(node: Node, tmp_path: Path) -> Iterator[Stream]:
 
 
 def ask(stream: Stream, wait_s: float = NODE_TIMEOUT_S) -> str:
-    answer = stream.ask(application_pb2.Request(), time.monotonic() + wait_s)
+    answer = stream.round_trip(application_pb2.Request(), time.monotonic() + wait_s)
     return answer.status.json
 
 

@@ -36,7 +36,7 @@ def test_a_lost_message_only_delays(cluster, n2, n3, kind):
     lost = hold_back(cluster, lambda sender, to, item: not lost and is_lock_message(item, kind))
     n3.take(b"second")
     cluster.pass_time(3 * REPEAT_S)
-    assert (n2.keep(b"first").granted, n3.has(b"second")) == (True, False)
+    assert (n2.keep_alive(b"first").granted, n3.has(b"second")) == (True, False)
     n2.end(b"first")
     cluster.pass_time(SILENCE_TIMEOUT_S + REPEAT_S)
     assert (len(lost), n3.has(b"second")) == (1, True)
@@ -79,7 +79,7 @@ def test_a_late_unlock_does_not_end_the_next_hold(cluster, n2):
 def test_a_node_that_believes_a_late_loss_gives_the_lock_back(cluster, n2):
     n2.take(b"t")
     deliver(cluster, [("n1", "n2", LockMessage(token=b"t", kind=LockMessage.LOST))])
-    assert (n2.keep(b"t").granted, locks(cluster)["holder"]) == (False, None)
+    assert (n2.keep_alive(b"t").granted, locks(cluster)["holder"]) == (False, None)
 
 
 def test_a_silent_node_loses_lock_and_places_and_queues_again(cluster, n2, n3):
@@ -97,7 +97,7 @@ def test_a_silent_node_loses_lock_and_places_and_queues_again(cluster, n2, n3):
     assert (locks(cluster)["waiting"], locks(cluster)["timed_out"]) == (1, 1)
     cluster.network.mend()
     cluster.pass_time(3 * REPEAT_S)
-    assert not n2.keep(b"first").granted
+    assert not n2.keep_alive(b"first").granted
     n3.end(b"third")
     assert n2.has(b"second")
 
@@ -161,7 +161,11 @@ def test_a_holder_keeps_the_lock_under_a_new_leader(cluster, n2, n3, leader):
     elect(cluster, leader)
     n3.write(b"w")
     cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
-    assert (applied(cluster), n3.has(b"second"), n2.keep(b"first").granted) == ([], False, True)
+    assert (applied(cluster), n3.has(b"second"), n2.keep_alive(b"first").granted) == (
+        [],
+        False,
+        True,
+    )
     n2.write(b"first")
     assert (applied(cluster), n3.has(b"second")) == ([b"first", b"w"], True)
 
@@ -222,10 +226,10 @@ def test_a_holder_whose_node_speaks_too_late_is_told_of_its_loss(cluster, n2, n3
     elect(cluster, "n3", unaware="n2")
     n3.take(b"second")
     cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
-    assert n2.keep(b"first").granted
+    assert n2.keep_alive(b"first").granted
     cluster.network.mend()
     cluster.pass_time(HEARTBEAT_S)
-    assert (locks(cluster, "n3")["holder"], n2.keep(b"first").granted) == ("n3", False)
+    assert (locks(cluster, "n3")["holder"], n2.keep_alive(b"first").granted) == ("n3", False)
 
 
 @pytest.mark.parametrize("last", ["n2", "n3"])
@@ -236,10 +240,10 @@ def test_of_two_that_claim_the_lock_the_later_holder_keeps_it(cluster, n2, n3, l
     cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.LOST))
     n2.write(b"first")
     elect(cluster, "n1", unaware=last)
-    assert (n2.keep(b"first").granted, n3.keep(b"second").granted) == (True, True)
+    assert (n2.keep_alive(b"first").granted, n3.keep_alive(b"second").granted) == (True, True)
     cluster.network.mend()
     cluster.pass_time(HEARTBEAT_S)
-    assert (locks(cluster)["holder"], n2.keep(b"first").granted) == ("n3", False)
+    assert (locks(cluster)["holder"], n2.keep_alive(b"first").granted) == ("n3", False)
 
 
 def test_any_number_of_workers_may_wait_for_a_new_leader(cluster):

@@ -64,7 +64,7 @@ def test_writes_without_the_lock_are_appended_between_two_holders(cluster, n1, n
     n2.write(b"first")
     assert applied(cluster) == [b"first", b"n3", b"n1", b"n2"]
     assert n3.answered[b"second"].index == n2.ends[b"n2"]
-    assert not n2.keep(b"first").granted
+    assert not n2.keep_alive(b"first").granted
     n3.end(b"second")
     assert is_idle(cluster)
 
@@ -118,33 +118,33 @@ def test_a_write_that_another_leader_may_have_is_not_sent_back(cluster, n2, n3):
 def test_the_holder_is_told_when_others_wait_and_they_are_told_for_whom(cluster, n2, n3):
     n2.take(b"first", holder="process 7 (gunicorn)")
     cluster.pass_time(1.8)
-    assert not n2.keep(b"first").wanted
+    assert not n2.keep_alive(b"first").wanted
     n3.take(b"second")
     cluster.pass_time(1)
-    assert n2.keep(b"first").wanted
+    assert n2.keep_alive(b"first").wanted
     told = r"process 7 \(gunicorn\) on n2 has held the write lock for 2\.\d s"
     assert re.search(told, n3.reason[b"second"])
     n3.end(b"second")
     cluster.pass_time(1)
-    assert not n2.keep(b"first").wanted
+    assert not n2.keep_alive(b"first").wanted
 
 
 def test_a_holder_that_keeps_its_own_applier_waiting_is_wanted(cluster, n2, n3):
     assert n2.take(b"t")
     n2.stop_applying()
     n3.write(b"barrier", Barrier())
-    assert not n2.keep(b"t").wanted
+    assert not n2.keep_alive(b"t").wanted
     cluster.pass_time(APPLIER_WAIT_S + REPEAT_S)
-    assert n2.keep(b"t").wanted
+    assert n2.keep_alive(b"t").wanted
 
 
 def test_the_limit_of_a_holder_counts_only_if_others_wait(cluster, n2, n3):
     n2.take(b"first", hold_limit_ms=3000)
     cluster.pass_time(10)
-    assert n2.keep(b"first").granted
+    assert n2.keep_alive(b"first").granted
     n3.take(b"second", hold_limit_ms=3000)
     cluster.pass_time(0.05)
-    assert (n2.keep(b"first").granted, n3.has(b"second")) == (False, True)
+    assert (n2.keep_alive(b"first").granted, n3.has(b"second")) == (False, True)
     n2.take(b"first")
     cluster.pass_time(2.75)
     assert not n2.has(b"first")
@@ -159,9 +159,9 @@ def test_a_worker_that_falls_silent_loses_the_lock_if_others_wait(cluster, worke
     n3.take(b"second")
     for _ in range(5):
         cluster.pass_time(0.8)
-        assert holder.keep(b"first").granted
+        assert holder.keep_alive(b"first").granted
     cluster.pass_time(1.2)
-    assert (holder.keep(b"first").granted, n3.has(b"second")) == (False, True)
+    assert (holder.keep_alive(b"first").granted, n3.has(b"second")) == (False, True)
 
 
 def test_a_waiter_that_stops_asking_loses_its_place(cluster, n2, n3):
@@ -254,7 +254,7 @@ def test_a_node_that_stops_lets_its_holder_commit_and_its_waiters_come_back(clus
     n2.take(b"second")
     cluster["n2"].stop()
     cluster.pass_time(1)
-    assert (n2.keep(b"first").wanted, locks(cluster)["waiting"]) == (True, 1)
+    assert (n2.keep_alive(b"first").wanted, locks(cluster)["waiting"]) == (True, 1)
     n2.write(b"first")
     assert (list(n2.ends), cluster.await_end("n2"), n2.waits(b"second")) == ([b"first"], "", True)
     cluster.start("n2")
@@ -282,7 +282,7 @@ def test_a_handover_waits_for_the_holder(cluster, n2, n3):
     n2.take(b"t")
     n3.write(b"transfer", HandOver("n3"))
     cluster.pass_time(1)
-    assert (n2.keep(b"t").wanted, cluster.leader()) == (True, "n1")
+    assert (n2.keep_alive(b"t").wanted, cluster.leader()) == (True, "n1")
     n2.write(b"t")
     cluster.pass_time(0.1)
     assert (list(n2.ends), cluster.status("n3")["role"]) == ([b"t"], "leader")

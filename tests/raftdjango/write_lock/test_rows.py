@@ -127,7 +127,7 @@ def test_a_holder_is_not_given_a_row_that_another_has_locked_since_its_grant(wor
     assert n3.take(b"other", 1, wanted=LockMessage.SKIP)
     holder.take(b"holder", 1, 2, wanted=LockMessage.SKIP)
     assert (n3.answered[b"other"].taken, holder.answered[b"holder"].taken) == ([], [0])
-    assert not holder.keep(b"holder").wanted
+    assert not holder.keep_alive(b"holder").wanted
 
 
 @pytest.mark.parametrize("lost", [None, LockMessage.WANTED, LockMessage.READY])

@@ -53,10 +53,10 @@ class Workers:
     def waits(self, token: bytes) -> bool:
         return token in self._calls and not self._calls[token].done()
 
-    def keep(self, token: bytes) -> LockState:
+    def keep_alive(self, token: bytes) -> LockState:
         """Ask whether the transaction still has the write lock, as a worker's watchdog does."""
         with closing(self.cluster.client(self.name)) as client:
-            return client.keep(token)
+            return client.keep_alive(token)
 
     def end(self, token: bytes, *, keep_rows: bool = False) -> None:
         """End a transaction, also one that waits. With `keep_rows`, only yield the write lock."""

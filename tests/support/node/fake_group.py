@@ -36,7 +36,7 @@ class FakeGroup:
             self,
             append=lambda *proposal: self.append(*proposal),
             forward=self.forward,
-            held_up=lambda: self.holder,
+            sqlite_lock_holder=lambda: self.holder,
             rng=random.Random(1),
         )
         self.proposals.open()

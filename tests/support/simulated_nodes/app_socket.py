@@ -69,13 +69,13 @@ class SimulatedStream:
 
     # -- the application process's end
 
-    def ask(self, request, deadline: float):
+    def round_trip(self, request, deadline: float):
         self._sequence += 1
         request.sequence = self._sequence
         self._channel.call(self._take, request.SerializeToString())
-        return self.next_answer(deadline)
+        return self.next_response(deadline)
 
-    def next_answer(self, deadline: float):
+    def next_response(self, deadline: float):
         while (answer := self._answers.pop(self._sequence, None)) is None:
             left = deadline - the_loop().time()
             if not self.is_open:

@@ -70,7 +70,7 @@ class Transaction:
         coverage[f"a holder {fate}"] += 1
         for _ in range(7 * (fate == "is slow")):
             sleep(0.1)
-            if not self._client.keep(self._token).granted:
+            if not self._client.keep_alive(self._token).granted:
                 self._must_not("has lost the lock")
         if fate == "stalls":
             sleep(rng.uniform(0.5, 3))

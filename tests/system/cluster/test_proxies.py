@@ -72,7 +72,7 @@ def test_writes_backup_restore_and_copy(
             cluster.assert_equal(*cluster.machines)
             wait_until(lambda: proxy or "following r1 (https" in cluster.log_of("r2"), "r2 to move")
 
-        warning = "in slower individual requests. Something between the nodes has taken"
+        warning = "individual requests, which are slower. Something between the nodes has taken"
         for name in cluster.names:
             assert (warning in cluster.log_of(name)) == (edit is without_upgrade)
         cluster.assert_quiet_logs()

@@ -34,7 +34,7 @@ def addresses(host: str, port: int) -> list[tuple[Any, ...]]:
 
 
 def check_address(settings: Settings) -> None:
-    """Raise `StartupError` if the host name resolves only to loopback but some peers are remote."""
+    """Raise `StartupError` if the host name resolves to loopback even though peers are remote."""
     host, port = settings.listen_address
     if is_loopback(host) or _is_behind_tls_proxy(settings):
         return

@@ -53,7 +53,7 @@ LIVE_PATH = b"/raft/v1/health/live"
 ON_LOOP_S = 30.0
 """Timeout for a view that is waiting for the event loop or for the result of a call."""
 ACCEPT_RETRY_S = 0.5
-"""Delay before retrying `accept`, which usually fails when no file descriptors are left."""
+"""Delay before retrying a failed `accept`. The usual cause is a lack of file descriptors."""
 STOP_S = 1.0
 """How long to wait for requests in progress when the server stops."""
 HEAD_BYTES_MAX = 64 * 1024
@@ -102,7 +102,7 @@ class HttpServer:
         # Import the views now, because doing so during the first request would delay heartbeats.
         self._resolver.check()
         self._pool = ThreadPoolExecutor(THREADS, "raft-views")
-        # Password checks are slow. A separate pool prevents them from blocking other requests.
+        # Use a separate pool so that slow password checks don't block other requests.
         self._password_pool = ThreadPoolExecutor(PASSWORD_THREADS, "raft-passwords")
         self._loop: asyncio.AbstractEventLoop | None = None
         self._listener: socket.socket | None = None
@@ -204,7 +204,7 @@ class HttpServer:
     async def _open(self, connection: socket.socket) -> tuple[StreamReader, StreamWriter]:
         """Perform the TLS handshake if the client starts one.
 
-        Plain connections are accepted too, so that they can be rejected with an HTTP error.
+        Unencrypted connections are kept open so that the server can respond with an HTTP error.
         """
         if self.certificate is None or await _first_byte(connection) != HANDSHAKE:
             return await wrap_in_streams(connection)
@@ -216,7 +216,7 @@ class HttpServer:
         )
 
     async def _serve_requests(self, reader: StreamReader, writer: StreamWriter) -> bool:
-        """Serve the requests on a connection, and return whether it was upgraded to a stream."""
+        """Serve requests, and return whether the connection was upgraded to a stream."""
         task = asyncio.current_task()
         assert task is not None
         http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
@@ -282,7 +282,7 @@ class HttpServer:
         }
         for name, value in head.headers:
             key = name.decode("latin-1").upper().replace("-", "_")
-            # Drop headers with underscores, which WSGI cannot distinguish from hyphens.
+            # Drop headers whose names contain underscores, which are ambiguous in WSGI.
             if b"_" not in name:
                 environ[key if key == "CONTENT_TYPE" else f"HTTP_{key}"] = value.decode("latin-1")
         environ["CONTENT_LENGTH"] = str(len(body))

@@ -30,12 +30,12 @@ HANDSHAKE = b"\x16"
 EXPIRES_SOON = timedelta(days=14)
 
 _UNTRUSTED = (
-    "Set RAFTDJANGO['CA_FILE'] on this machine to the certificate of the authority that issued it."
+    "Set RAFTDJANGO['CA_FILE'] on this machine to the certificate of the issuing authority."
 )
 _WRONG_HOST = "Issue a certificate for the host name in the node's URL, or correct NODES."
 _REMEDIES = {
     9: "Check that the clocks on all machines are correct.",
-    10: "Renew the certificate, or the CA certificate if that has expired.",
+    10: "Renew the node's certificate or the CA certificate, whichever has expired.",
     **dict.fromkeys((2, 7, 18, 19, 20, 21), _UNTRUSTED),
     **dict.fromkeys((62, 64), _WRONG_HOST),
 }
@@ -93,7 +93,7 @@ def _version(path: str) -> object:
 
 
 class Validity(NamedTuple):
-    """The result of verifying this machine's certificate against its own `CA_FILE`."""
+    """The result of verifying this machine's certificate against the local `CA_FILE`."""
 
     until: datetime | None = None
     """The expiration time of the certificate, or None if verification failed."""

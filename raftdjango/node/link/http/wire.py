@@ -59,7 +59,7 @@ async def read_body(
 async def exchange(
     reader: StreamReader, writer: StreamWriter, head: h11.Request, body: bytes
 ) -> HttpReply:
-    """Send a request and return the response. Raise `ConnectionError` if that fails."""
+    """Send a request and return the response. Raise `ConnectionError` on failure."""
     http = h11.Connection(h11.CLIENT)
     chunks = [http.send(head), http.send(h11.Data(data=body)), http.send(h11.EndOfMessage())]
     writer.write(b"".join([chunk or b"" for chunk in chunks]))

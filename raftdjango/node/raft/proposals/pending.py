@@ -140,7 +140,7 @@ class Proposals:
     * `append(proposal_id, command)` appends a proposal to the log while this node is the leader.
     * `forward(leader, proposal_id, command)` sends a proposal to the leader. Delivery is not
       guaranteed.
-    * `held_up()` returns the name of the process that is blocking the applier, or "".
+    * `sqlite_lock_holder()` returns the name of the process that is blocking the applier, or "".
     """
 
     def __init__(
@@ -149,13 +149,13 @@ class Proposals:
         *,
         append: Callable[[bytes, bytes], Placement],
         forward: Callable[[str, bytes, bytes], None],
-        held_up: Callable[[], str],
+        sqlite_lock_holder: Callable[[], str],
         rng: random.Random | None = None,
     ) -> None:
         self._state = state
         self._append = append
         self._forward = forward
-        self._sqlite_lock_holder = held_up
+        self._sqlite_lock_holder = sqlite_lock_holder
         self._now = state.now
         self._rng = rng or random.Random()  # noqa: S311 - only used for jitter
         self._pending: dict[bytes, PendingProposal] = {}

@@ -45,7 +45,7 @@ class WritePath:
         self._send = state.transport.send
         # `Locks` uses the next three attributes, as well as the methods at the end of this class.
         self.send_lock_message = state.transport.send
-        self.held_up = database.held_up
+        self.sqlite_lock_holder = database.sqlite_lock_holder
         self.now = state.now
         self.locks = Locks(self, election_timeout_s=state.settings.election_timeout_ms / 1000)
         self._intake = Intake(
@@ -56,7 +56,10 @@ class WritePath:
         )
         self.forwards = Forwards(state, append=self._append)
         self.proposals = Proposals(
-            state, append=self._append, forward=self._forward, held_up=self.held_up
+            state,
+            append=self._append,
+            forward=self._forward,
+            sqlite_lock_holder=self.sqlite_lock_holder,
         )
 
     def on_leader(self) -> None:

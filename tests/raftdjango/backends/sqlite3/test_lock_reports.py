@@ -144,7 +144,7 @@ class Notes(list["LockEvent"]):
 def notes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Notes]:
     create("ada")
     noted = Notes()
-    monkeypatch.setattr(InProcessClient, "note", lambda _, note: noted.append(note))
+    monkeypatch.setattr(InProcessClient, "queue_lock_event", lambda _, note: noted.append(note))
     outer = callers.current_caller.set("the test")
     yield noted
     callers.current_caller.reset(outer)

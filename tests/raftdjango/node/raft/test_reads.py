@@ -44,7 +44,7 @@ class FakeGroup:
     def now(self) -> float:
         return self.time
 
-    def held_up(self) -> str:
+    def sqlite_lock_holder(self) -> str:
         return self.holder
 
     def read_index(self) -> int:

@@ -33,7 +33,7 @@ class Replica(Responder):
         self.state = ReplicaState(process, "default", Path("db"))
         self.holder = ""
         self.state.link = self
-        self.state.local = SimpleNamespace(held_up=lambda: self.holder, is_locked=False)
+        self.state.local = SimpleNamespace(sqlite_lock_holder=lambda: self.holder, is_locked=False)
         self.relay = Relay(self.state, dict)
         self.session = self.relay.open_session(self, is_greeted=True)
         self.passed_on: list[Request] = []
@@ -62,7 +62,7 @@ class Replica(Responder):
         self.state.applied_index = index
         self.relay.on_applied()
 
-    async def next_answer(self) -> Response:
+    async def next_response(self) -> Response:
         await await_until(lambda: self.answers, "an answer")
         return self.answers.pop(0)
 
@@ -102,12 +102,12 @@ async def test_an_answer_waits_for_its_entry(replica: Replica, asked: dict, answ
 async def test_a_grant_that_cannot_be_used_is_given_back(replica: Replica) -> None:
     replica.ask(lock=LOCK)
     replica.hear(lock_state={"granted": True, "index": 7})
-    assert (await replica.next_answer()).lock_state.waiting
+    assert (await replica.next_response()).lock_state.waiting
     assert replica.passed_on[-1].unlock.keep_rows
 
     replica.passed_on.clear()
     replica.ask(lock=LOCK)
-    assert (await replica.next_answer()).lock_state.waiting
+    assert (await replica.next_response()).lock_state.waiting
     assert not replica.passed_on
     replica.apply(7)
     replica.ask(lock=LOCK)
@@ -118,7 +118,7 @@ async def test_a_grant_that_cannot_be_used_is_given_back(replica: Replica) -> No
 async def test_a_replica_that_lags_does_not_ask_for_the_write_lock(replica: Replica) -> None:
     replica.state.source_info.commit_index = LAG_MAX + 1
     replica.ask(lock=LOCK)
-    assert (await replica.next_answer()).lock_state.waiting
+    assert (await replica.next_response()).lock_state.waiting
     assert not replica.passed_on
 
 
@@ -127,7 +127,7 @@ async def test_a_committed_write_is_never_reported_as_not_written(replica: Repli
     replica.ask(timeout_ms=1, propose={"proposal_id": b"id", "wait_while_applying": True})
     replica.hear(outcome={"log_index": 7})
     for _ in range(3):
-        assert (await replica.next_answer()).HasField("applying")
+        assert (await replica.next_response()).HasField("applying")
     replica.holder = "process 12 (sqlite3)"
     await await_until(lambda: replica.answers and replica.answers[-1].error.reason, "a refusal")
     assert replica.answers[-1].error.reason == ErrorResponse.UNCERTAIN

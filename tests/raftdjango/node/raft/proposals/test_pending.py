@@ -330,7 +330,7 @@ def test_asking_again_extends_the_deadline(view):
 def test_nothing_is_taken_before_the_cluster_has_formed():
     view = FakeGroup()
     view.proposals = pending.Proposals(
-        view, append=view.append, forward=view.forward, held_up=lambda: ""
+        view, append=view.append, forward=view.forward, sqlite_lock_holder=lambda: ""
     )
     view.lead("me", 1)
     view.submit(b"a")

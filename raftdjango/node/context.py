@@ -1,11 +1,12 @@
-"""The shared state and the base class of a group's parts, on both members and replicas.
+"""The shared state of a group, and the base class for its components, on members and replicas.
 
-Each part receives the `Context` and the lower-layer parts that it uses. A part communicates with
-higher layers only through the context, by setting a problem or by requesting a reopening.
+Each component receives the `Context` and the lower-layer components that it uses. A component
+communicates with higher layers only through the context, by setting a problem or by requesting
+that the group be reopened.
 
-Every description for the operator that is stored in the context must consist of complete sentences.
+All operator-facing text in the context must consist of complete sentences.
 This applies to the details of problems, to `corruption`, to `wait_reason` and to the reason in
-`snapshot_needed`. The docstring of `problems/__init__.py` explains how to combine them.
+`snapshot_needed`. The docstring of `problems/__init__.py` explains how to combine such texts.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 OUTAGE_ELECTIONS = 4
-"""Minimum number of election timeouts for which a write waits for a leader."""
+"""Minimum time that a write waits for a leader, as a multiple of the election timeout."""
 
 
 class Process:
@@ -49,8 +50,8 @@ class Process:
         self.stop_now = asyncio.Event()
         """Set when the node must stop without waiting for pending writes."""
         self.serving_machines: dict[str, Callable[[], set[str] | None]] = {}
-        """For each group of a member, a function that returns the other machines that serve the
-        group, or None if the group's cluster has not formed yet."""
+        """Maps each group name to a callback, on members only. The callback returns the other
+        machines that are serving the group, or None if the cluster has not formed yet."""
 
     def request_stop(self) -> None:
         """Request a clean stop. A second call makes the node stop immediately."""
@@ -68,7 +69,7 @@ class Process:
 
 
 class Context:
-    """The state that the parts of one group share. Only the event loop may change it."""
+    """The state shared by the components of one group. Modify it only on the event loop."""
 
     def __init__(self, process: Process, name: str, database: Path) -> None:
         self.process = process
@@ -93,7 +94,7 @@ class Context:
         self.history = History()
         """The terms of the committed entries. Only set on a member whose database is open."""
         self.leaderless_since: float | None = self.now()
-        """The monotonic time since which the node has had no leader, or None if it has a leader."""
+        """The monotonic time at which the node became leaderless, or None if it has a leader."""
         elections_s = OUTAGE_ELECTIONS * self.settings.election_timeout_ms / 1000
         self.outage_s = max(self.settings.commit_timeout_s / 2, elections_s)
         """Time after which a missing leader counts as an outage rather than a normal election."""
@@ -150,10 +151,10 @@ class Context:
 
 
 class Component:
-    """One component of a group. A part exists for as long as the group's database is open."""
+    """Base class for a group's components, which exist for as long as the database is open."""
 
     def handlers(self) -> Handlers:
-        """Return this part's handler for each type of message or call that it accepts.
+        """Return this component's handler for each type of message or call that it accepts.
 
         A message handler receives the sender's member id and the message. A call handler is a
         coroutine function that returns the response (see `link/calls.py`).
@@ -161,46 +162,46 @@ class Component:
         return {}
 
     async def run(self) -> None:
-        """Run the part's background work until the database is closed.
+        """Run the component's background work until the database is closed.
 
         An exception from this method stops the raftnode.
         """
 
     def status(self) -> Status:
-        """Return the part's section of the status."""
+        """Return the component's section of the status."""
         return {}
 
     async def close(self) -> None:
-        """Release the part's resources. Its tasks have finished, but the log is still open."""
+        """Release resources. This runs after all tasks finish and before the log is closed."""
 
 
 class Components:
-    """The parts of an open group. They are started and closed in the order given."""
+    """The components of an open group. They are started and closed in the order given."""
 
-    def __init__(self, context: Context, *parts: Component | None) -> None:
+    def __init__(self, context: Context, *components: Component | None) -> None:
         self._context = context
         self._tasks = context.tasks
-        self._parts = [part for part in parts if part is not None]
+        self._components = [component for component in components if component is not None]
         self.handlers = {
             message_type: handler
-            for part in self._parts
-            for message_type, handler in part.handlers().items()
+            for component in self._components
+            for message_type, handler in component.handlers().items()
         }
 
     def start(self) -> None:
-        """Start the background work of each part."""
-        for part in self._parts:
-            self._tasks.start(self._context.run_essential(part.run))
+        """Start the background work of each component."""
+        for component in self._components:
+            self._tasks.start(self._context.run_essential(component.run))
 
     def status(self) -> Status:
-        """Return the combined status sections of all parts."""
+        """Return the combined status sections of all components."""
         status: Status = {}
-        for part in self._parts:
-            status.update(part.status())
+        for component in self._components:
+            status.update(component.status())
         return status
 
     async def close(self) -> None:
-        """Cancel the group's tasks, and then close each part."""
+        """Cancel the group's tasks, and then close each component."""
         await self._tasks.close()
-        for part in self._parts:
-            await part.close()
+        for component in self._components:
+            await component.close()

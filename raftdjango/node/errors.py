@@ -27,7 +27,7 @@ class DatabaseIncomplete(SnapshotNeeded):
 
     def __init__(self, text: str, index_min: int) -> None:
         super().__init__(
-            "The database is missing or is older than the first entry in the log.", index_min, text
+            "The database is missing or predates the first entry in the log.", index_min, text
         )
 
 
@@ -58,6 +58,6 @@ class DatabaseCorrupt(SnapshotNeeded):
         return (
             f"No other member is available to provide a snapshot, so {database} was left "
             "unchanged. Stop the raftnode and the application processes, move that file and its "
-            "-wal and -shm files elsewhere, and start the raftnode. It will rebuild the database "
-            "from the log or explain how to restore a backup."
+            "-wal and -shm files elsewhere, and start the raftnode. The raftnode will then rebuild "
+            "the database from the log or explain how to restore a backup."
         )

@@ -1,7 +1,7 @@
-"""Builds the parts of one open database on a member, and passes events to them in a fixed order.
+"""Builds the components of a member's open database and passes events to them in a fixed order.
 
-All decisions are made in the parts. Each part receives the `GroupState` and the lower-layer parts
-that it uses.
+This module contains only the wiring; the components make all decisions. Each component receives the
+`GroupState` and the lower-layer components that it uses.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class RetainedState:
     """The state that is kept when a group is closed and reopened."""
 
     machine: MachineInfo
-    turns: ConnectionLimits
+    connection_limits: ConnectionLimits
     audit_trail: AuditTrailKeeper
     first_ready: asyncio.Event
     app_socket: Sized
@@ -71,7 +71,7 @@ class RetainedState:
 
 
 class Group:
-    """One open database on a member, running until `close`. Use it only on the event loop."""
+    """An open database on a member. Use this class only on the event loop."""
 
     def __init__(self, state: GroupState, retained: RetainedState) -> None:
         self.state = state
@@ -80,7 +80,7 @@ class Group:
         self._audit_trail = retained.audit_trail
         self._is_clean_stop = False
         self.database = database = LocalDatabase(state, opened.connection, opened.applier, self)
-        self.raft = raft = Replication(state, database, self, retained.turns)
+        self.raft = raft = Replication(state, database, self, retained.connection_limits)
         self._bootstrap = Bootstrap(state, raft)
         self.rejection = Rejection(state, raft, database, retained.passed_index)
         self._healer = Healer(state, database, self.rejection)
@@ -102,7 +102,7 @@ class Group:
         )
         self.replicas = MemberSource(self, self.comparer)
         self.source = self.replicas.source
-        self._parts = Components(
+        self._components = Components(
             state,
             self.rejection,
             self._healer,
@@ -127,12 +127,12 @@ class Group:
             self._readiness,
             self._reports,
         )
-        state.handlers = {**self._parts.handlers, GetStatus: self._handle_get_status}
+        state.handlers = {**self._components.handlers, GetStatus: self._handle_get_status}
         if retained.is_from_snapshot:
             self._audit_trail.record(
                 "resync", f"{state.machine} resynced its database from another member."
             )
-        self._parts.start()
+        self._components.start()
         state.tasks.start(run_periodically(READINESS_CHECK_S, self._check_readiness))
         state.tasks.start(run_periodically(REPORT_S, self._report))
 
@@ -144,12 +144,12 @@ class Group:
         self._is_clean_stop = True
 
     async def close(self) -> None:
-        """Stop all parts immediately and close the files. No durable data is lost."""
+        """Stop all components immediately and close the files. No durable data is lost."""
         self.raft.stop()
         self.source.close()
         self.database.runner.stop()
         self._audit_trail.save()
-        await self._parts.close()
+        await self._components.close()
         self._retained.activity = self.activity
         self._retained.passed_index = self.rejection.passed_index
         self._retained.is_from_snapshot = False
@@ -200,7 +200,7 @@ class Group:
 
     def status(self) -> Status:
         """Return the group's status, as printed by `raftctl status --json`."""
-        status = self._parts.status()
+        status = self._components.status()
         status.setdefault("archive", None)
         status["healed"] = self._retained.healed
         status["from_copy"] = self._retained.is_from_snapshot

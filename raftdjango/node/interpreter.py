@@ -35,7 +35,7 @@ class _UtcFormatter(logging.Formatter):
 
 
 def log_to(stream: TextIO, level: int) -> None:
-    """Send raftdjango's log to the stream, unless `LOGGING` already configures a handler for it."""
+    """Add a stream handler to the `raftdjango` logger, unless the logger already has a handler."""
     logger = logging.getLogger("raftdjango")
     if logger.handlers:
         return
@@ -49,7 +49,7 @@ def log_to(stream: TextIO, level: int) -> None:
 def run_node(
     make_node: Callable[[], Node[Any]], on_ready: Callable[[], None] = lambda: None
 ) -> str:
-    """Run a node on a new event loop. Return the reason for its failure, or "" if none."""
+    """Run a node on a new event loop. Return the failure reason, or "" after a clean stop."""
 
     async def announce(node: Node[Any]) -> None:
         await node.ready()

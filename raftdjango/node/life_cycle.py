@@ -1,8 +1,8 @@
 """The life cycle of one database on a member or a replica.
 
-The database is opened and then serves requests until one of its parts requests a reopening. If the
-database must be replaced, a snapshot from another node is downloaded and installed before it is
-reopened. A database that cannot be opened proceeds directly to the download.
+The node opens the database and serves requests until a component asks for it to be reopened. If the
+database must be replaced, the node first downloads and installs a snapshot from another node. If
+the database cannot be opened at all, the node proceeds directly to the download.
 
 Any step may fail or be interrupted by a crash. The steps have no recovery logic of their own,
 because the next attempt to open the database detects whatever is wrong with the files.
@@ -56,9 +56,9 @@ class LifeCycle(ABC, Generic[Fetched]):
         )
 
     def start(self) -> None:
-        """Open the database, or schedule the download of a snapshot if it cannot be opened.
+        """Open the database or, if that is not possible, schedule a snapshot download.
 
-        Raise `StartupError` if neither is possible.
+        Raise `StartupError` if a snapshot would not help or no node could provide one.
         """
         try:
             self._open()
@@ -107,7 +107,7 @@ class LifeCycle(ABC, Generic[Fetched]):
             if stop.is_set():  # A thread may still be using the database.
                 return
             if fetched is not None:
-                # If the log is corrupt too, opening the database below detects that again.
+                # If the log is also corrupt, `start()` below will detect the corruption again.
                 with suppress(SnapshotNeeded):
                     await self._install_when_unlocked(fetched)
             self.start()
@@ -131,7 +131,7 @@ class LifeCycle(ABC, Generic[Fetched]):
                     self.context.download_progress = None
                     reason = (
                         f"Cannot replace {path} with a snapshot because another program holds "
-                        "its write lock."
+                        "the file's write lock."
                     )
                     if self._process.stop.is_set():
                         raise StartupError(reason) from error
@@ -151,7 +151,7 @@ class LifeCycle(ABC, Generic[Fetched]):
 
     @abstractmethod
     def _open(self) -> None:
-        """Open the files and start the parts. Afterwards, `context.must_reopen` must be clear."""
+        """Open the files and start the components, leaving `context.must_reopen` cleared."""
 
     @abstractmethod
     def _await_snapshot(self, snapshot_needed: SnapshotNeeded) -> None:
@@ -166,7 +166,7 @@ class LifeCycle(ABC, Generic[Fetched]):
 
     @abstractmethod
     async def _close(self) -> None:
-        """Stop the parts and close the files, if they are open."""
+        """Stop the components and close any open files."""
 
     @abstractmethod
     def _install(self, fetched: Fetched) -> None:

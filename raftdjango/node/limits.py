@@ -8,7 +8,7 @@ WAITING_BYTES_MAX = 256 * 1024 * 1024
 """Maximum total size of pending proposals. A single proposal may exceed this limit."""
 
 RECENT_IDS_MAX = 16384
-"""Maximum number of proposal ids that a leader keeps to avoid appending a retry twice."""
+"""Maximum number of proposal ids that a leader remembers in order to deduplicate retries."""
 
 LOG_QUEUE_BYTES_MAX = 128 * 1024 * 1024
 """Maximum total size of the entries queued for the log writer. Above this limit, a leader rejects
@@ -17,7 +17,7 @@ proposals as busy and a follower drops the entries that it receives.
 APPLY_QUEUE_BYTES_MAX = 128 * 1024 * 1024
 """Maximum total size of the committed entries queued for the applier."""
 APPLY_BATCH_ENTRIES_MAX = 512
-"""Maximum number of entries per applier batch. The applier holds SQLite's write lock throughout."""
+"""Maximum number of entries that the applier processes while holding SQLite's write lock."""
 APPLY_BATCH_BYTES_MAX = 4 * 1024 * 1024
 
 APP_CONNECTIONS_MAX = 2048
@@ -25,7 +25,7 @@ APP_CONNECTIONS_MAX = 2048
 APP_FRAME_OVERHEAD = 64 * 1024
 """Number of bytes by which a frame may exceed the maximum size of a command."""
 APP_INPUT_BYTES_MAX = 256 * 1024 * 1024
-"""Maximum total size of incomplete frames on all connections. A single frame may exceed it."""
+"""Maximum total size of incomplete frames on all connections. A single frame may be larger."""
 APP_REQUESTS_MAX = 256
 """Maximum number of outstanding requests on one connection."""
 
@@ -34,11 +34,11 @@ WAITING_READS_MAX = 8192
 each waiting read costs only a callback.
 """
 HELD_FORWARDS_MAX = 4096
-"""Maximum number of forwarded proposals that a leader holds back while they wait for a lock.
+"""Maximum number of forwarded proposals that a leader queues because a lock blocks them.
 Further proposals are rejected as busy.
 """
 HELD_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum total size of the forwarded proposals that a leader holds back."""
+"""Maximum total size of the forwarded proposals that a leader queues because of a lock."""
 TRANSFER_S = 2.0
 """Timeout for transferring leadership to another node."""
 DRAIN_S = 2.0
@@ -52,9 +52,9 @@ DISK_STALL_S = 5.0
 """A node is not ready while a write to its log has been running for longer than this."""
 
 LOG_COMPACT_BYTES = 32 * 1024 * 1024
-"""The log is compacted when this many of its bytes are no longer needed."""
+"""Minimum number of reclaimable bytes that triggers a log compaction."""
 LOG_HELD_UP_BYTES = 64 * 1024 * 1024
-"""When this many bytes of log are kept only for a lagging member, the status names that member."""
+"""Amount of log retained for a lagging member at which the status reports that member."""
 LOG_KEPT_BYTES = 128 * 1024 * 1024
 """Maximum amount of log that is kept for an absent member. A member that is further behind
 downloads a snapshot, which takes no longer than catching up from the log would.
@@ -79,7 +79,7 @@ are written by the log thread.
 """
 LOG_INLINE_BYTES_MAX = 64 * 1024
 LOG_INLINE_S = 0.002
-"""The event loop writes batches itself only while their average duration is below this limit."""
+"""The event loop writes batches itself only while the average write time is below this limit."""
 APPLY_INLINE_ENTRIES_MAX = 64
 """Maximum number of entries in a batch that the event loop applies itself."""
 APPLY_INLINE_BYTES_MAX = 32 * 1024
@@ -88,7 +88,7 @@ than a few dozen rows also go to the applier thread, so the event loop is blocke
 milliseconds at most.
 """
 APPLY_INLINE_S = 0.005
-"""The event loop applies batches itself only while their average duration is below this limit. The
+"""The event loop applies batches itself only while the average apply time is below this limit. The
 limit is higher than `LOG_INLINE_S` because applying is mostly CPU work, which a thread would not
 finish any sooner.
 """

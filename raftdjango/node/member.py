@@ -1,7 +1,9 @@
 """The raftnode of a member, and the steps in the life cycle of each of its databases.
 
-Each opening creates a new `Group`, which continues to vote and store entries while a snapshot is
-being downloaded. `members/plans.py` describes how the snapshot is obtained and installed.
+A new `Group` is created each time a database is opened. The group keeps voting and storing entries
+while a snapshot is being downloaded.
+
+`members/plans.py` describes how the snapshot is obtained and installed.
 
 While a database is closed, the node has no connection to the other members, so it neither votes nor
 acknowledges entries. It still reports its status, and application processes wait as they do during
@@ -64,8 +66,8 @@ logger = logging.getLogger("raftdjango.node")
 BALANCE_S = 5.0
 """Interval between checks of whether this node leads more than its share of the groups."""
 _REJOIN_NOTICE = (
-    "The node will not vote until it has rejoined the cluster as a new member, which requires a "
-    "majority of the members to be available without it."
+    "The node will not vote until it has rejoined the cluster as a new member. To admit the node, "
+    "the other available members must form a majority."
 )
 _RESYNC_NOTICE = "The node will download a snapshot from another member."
 
@@ -78,16 +80,16 @@ class RaftNode(Node["Member"]):
     ) -> None:
         """Create the node.
 
-        With `join`, the node never forms a cluster, and it requests to join every group for which
-        it has no data. Without `join`, it requests to join only after a peer has reported that a
-        cluster exists.
+        If `join` is given, the node never forms a new cluster and sends a join request for every
+        group that has no local data. Otherwise, the node sends a join request only after a peer has
+        reported that a cluster exists.
         """
         super().__init__(settings, databases, settings)
         self.join = join
         if join is not None:
             join.process = self.id
         self.machine = MachineInfo(self.http)
-        self.turns = ConnectionLimits()
+        self.connection_limits = ConnectionLimits()
 
     async def run(self) -> None:
         self.tasks.start(run_periodically(BALANCE_S, self._balance))
@@ -124,7 +126,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         self._healing_history = HealingHistory(name, context.machine)
         self._retained = RetainedState(
             machine=node.machine,
-            turns=node.turns,
+            connection_limits=node.connection_limits,
             audit_trail=AuditTrailKeeper(context.directory, context.machine),
             first_ready=self.first_ready,
             app_socket=self.app_socket,
@@ -137,7 +139,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         self._join_request = _initial_join_request(node, context)
         """The join request to send if the group has no data, or None if no join is needed."""
         self._plan: Plan | None = None
-        """The plan for replacing the database. It is reset when the database is reopened."""
+        """The plan for replacing the database. Reset to None when the database is reopened."""
         self._visible_index = 0
         """The last log index that was visible to applications before the database was closed."""
         self._must_resync = False
@@ -160,7 +162,7 @@ class Member(LifeCycle[FetchedSnapshot]):
             return self.group.status()
         context = self.context
         reason = join_sentences(self.closed_reason, self._closed.remedy, context.wait_reason)
-        # If the disk is full, the log may be lost without a plan having been created yet.
+        # Check for a lost log separately, because a full disk can prevent the plan's creation.
         is_corrupt = isinstance(context.snapshot_needed, LogLost) or bool(
             self._plan and self._plan.corruption
         )
@@ -249,7 +251,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         return ResyncPlan(members=tuple(members), corruption=corruption, index_min=index_min)
 
     async def _fetch(self, snapshot_needed: SnapshotNeeded) -> FetchedSnapshot | None:
-        if self.group is not None:  # A part of the open group has requested the snapshot.
+        if self.group is not None:  # A component of the open group has requested the snapshot.
             members = self.group.state.roster.members.values()
             self._plan = self._resync_plan(
                 snapshot_needed, members, corruption=self.context.corruption
@@ -280,8 +282,8 @@ class Member(LifeCycle[FetchedSnapshot]):
         self._visible_index = group.database.applier.state.applied_index
 
     def _install(self, fetched: FetchedSnapshot) -> None:
-        # Corruption may have been detected during the download. Read it before installing the
-        # snapshot, which resets `context.corruption`.
+        # Corruption may have been detected during the download. Read `context.corruption` now,
+        # because installing the snapshot resets it.
         corruption = fetched.plan.corruption or self.context.corruption
         result = install_snapshot(self.context, fetched, self._visible_index)
         if isinstance(result, TooOld):
@@ -315,7 +317,7 @@ class Member(LifeCycle[FetchedSnapshot]):
     def _stay_closed(self, reason: str, remedy: str = "", *, is_disk_full: bool = False) -> None:
         self.closed_reason = reason
         self._closed = _ClosedStatus(remedy, is_disk_full)
-        # Creating the socket fails if the disk is full. Opening the database tries again.
+        # Creating the socket fails if the disk is full. In that case, `_open` tries again later.
         with suppress(OSError):
             self._reconnect_apps()
 
@@ -331,7 +333,7 @@ class Member(LifeCycle[FetchedSnapshot]):
 
 
 def _initial_join_request(node: RaftNode, context: Context) -> Join | None:
-    """Return the join request to send instead of opening a group that has no data, or None."""
+    """Return the join request to send if the group has no data, or None to open it normally."""
     if node.join is None and partial_snapshots(context):
         # A machine that joined automatically may have restarted during its first download. Opening
         # the empty database would discard that download. A node that has data ignores this request.

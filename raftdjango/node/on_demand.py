@@ -2,8 +2,8 @@
 
 See `client/starter.py` for the application's side. The node is in use while any connection to its
 application sockets is open. A process that has written keeps a connection open, either active or
-pooled, and the operating system closes it however the process exits. The node exits when it has
-been unused for `LINGER_S`, or when another process claims `DATA_DIR`.
+pooled, and the operating system closes that connection even if the process crashes. The node exits
+when it has been unused for `LINGER_S`, or when another process claims `DATA_DIR`.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class OnDemandNode(RaftNode):
         self.tasks.start(self._announce())
         watcher = asyncio.ensure_future(self._watch())
         await self.stop.wait()
-        # Processes that need a node from now on wait for this node to exit and then start another.
+        # From now on, application processes wait for this node to exit and then start a new node.
         self._report("stopping")
         await super().run()
         watcher.cancel()
@@ -97,7 +97,7 @@ class OnDemandNode(RaftNode):
         write_report(self._running_lock, Report(phase, port, groups, secret=self.settings.secret))
 
     async def _announce(self) -> None:
-        """Release the waiting processes once the node is ready and at the latest format version."""
+        """Unblock waiting processes once the node is ready and uses the latest format version."""
         with suppress(TimeoutError):
             async with asyncio.timeout(READY_S):
                 await self.ready()
@@ -109,7 +109,7 @@ class OnDemandNode(RaftNode):
         return all(group.context.format_version >= FORMAT_VERSION for group in self.groups.values())
 
     async def _watch(self) -> None:
-        """Stop the node when it is idle, when `DATA_DIR` is claimed, or when its files vanish."""
+        """Stop the node if it is idle, `DATA_DIR` is claimed, or a file is moved or deleted."""
         loop = asyncio.get_running_loop()
         directory = self.settings.data_dir
         paths = (directory / layout.LOCK, *self.databases.values())
@@ -144,11 +144,11 @@ def _inode(path: Path) -> int | None:
 
 def main() -> None:
     """Run the node that the environment describes, and record the outcome in its report file."""
-    order = json.loads(os.environ.pop(CONFIG_VARIABLE))
-    running_lock = FileLock(order["descriptor"])
-    settings = Settings(**{**order["settings"], "data_dir": Path(order["settings"]["data_dir"])})
-    databases = {group: Path(path) for group, path in order["databases"].items()}
-    # The HTTP server needs Django's settings. It has no user accounts, so nobody can log in.
+    config = json.loads(os.environ.pop(CONFIG_VARIABLE))
+    running_lock = FileLock(config["descriptor"])
+    settings = Settings(**{**config["settings"], "data_dir": Path(config["settings"]["data_dir"])})
+    databases = {group: Path(path) for group, path in config["databases"].items()}
+    # The HTTP server needs Django's settings. No user accounts exist, so nobody can log in.
     django_settings.configure(
         INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
         AUTHENTICATION_BACKENDS=["django.contrib.auth.backends.BaseBackend"],

@@ -11,7 +11,7 @@ the average above the limit, and about six fast measurements bring the average b
 
 
 class Pace:
-    """The moving average of a duration. Any thread may update it, but not concurrently."""
+    """The moving average of a duration. Updates may come from any thread but must not overlap."""
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s

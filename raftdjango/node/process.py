@@ -1,7 +1,7 @@
 """Runs all replicated databases of this machine in one process and one event loop.
 
 Either all databases start or none of them do. The node runs until it is asked to stop, or until a
-database fails in a way that its life cycle cannot recover from.
+database fails with an unrecoverable error.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Node(Process, ABC, Generic[Role]):
         )
 
     def _lock_data_dir(self) -> None:
-        """Check that this node may use its files, and acquire the locks on them."""
+        """Validate the node's files, and lock the data directory and the databases."""
         settings = self.settings
         for database in self.databases.values():
             check_not_in_use(database, settings.data_dir)

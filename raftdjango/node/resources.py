@@ -40,7 +40,7 @@ def keep_temporary_files_in(directory: Path) -> None:
     configured = os.environ.get("SQLITE_TMPDIR")
     if configured and os.access(configured, os.W_OK | os.X_OK):
         return
-    # Setting the variable now would have no effect, because SQLite read it when it was imported.
+    # Use the PRAGMA, because SQLite reads `SQLITE_TMPDIR` only once, when `sqlite3` is imported.
     literal = str(directory.absolute()).replace("'", "''")
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute(f"PRAGMA temp_store_directory = '{literal}'")

@@ -35,7 +35,7 @@ def check_databases(settings: Settings, databases: Mapping[str, Path]) -> None:
     """
     for group, database in databases.items():
         _check_log_owner(settings.group_dir(group), database.resolve())
-        # A new or corrupt file lists no members. In that case, `check_logs` finds them in the log.
+        # A new or corrupt file lists no members. `check_logs` covers that case by reading the log.
         with suppress(sqlite3.Error, UnicodeDecodeError):
             if not is_lost(database):
                 with closing(connect_read_only(database)) as connection:

@@ -5,7 +5,7 @@
   replaces it.
 * If the database is ahead of the log, the log has lost entries.
 * If the database belongs to another cluster, or has applied entries although the data directory is
-  new, the node refuses to start. Only the operator can tell which of the two is misplaced.
+  new, the node refuses to start. Only the operator can tell which files are the wrong ones.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def check_file(path: Path, *, has_identity: bool = False) -> None:
             "NAME in DATABASES."
         )
     try:
-        # Do not open an empty file, because SQLite would delete its `-wal` file.
+        # Do not open an empty database file, because SQLite would delete the `-wal` file.
         problem = None if is_lost(path) else adoption_instructions(path)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if has_identity and may_be_corruption(error):
@@ -151,10 +151,11 @@ def check_state(
             f"Database file {path} is at log index {index}, but the log ends at index "
             f"{log.last_index}. {group_dir} is new, so either the log was lost or DATA_DIR points "
             "to the wrong directory. Restore the log if you can. If it is permanently lost and no "
-            "other machine has the data, continue from this file by running: manage.py raftctl "
+            "other machine has the data, recover from the database file with: manage.py raftctl "
             f"recover. If other members have the data, move {path} and {group_dir} elsewhere and "
             "run: manage.py raftnode --join. If the file was merely copied from another machine, "
-            "such as a development machine, move both elsewhere and restart the raftnode."
+            "such as a development machine, move the file and the directory elsewhere and restart "
+            "the raftnode."
         )
     _check_log_covers_database(state, log, group_dir)
 

@@ -90,14 +90,13 @@ def post_to_loop(
     loop: asyncio.AbstractEventLoop, call: Callable[..., object], *arguments: object
 ) -> None:
     """Schedule a call on the event loop from another thread."""
-    with suppress(
-        RuntimeError
-    ):  # The event loop may have been closed while the thread was running.
+    # The event loop may have been closed while the thread was running.
+    with suppress(RuntimeError):
         loop.call_soon_threadsafe(call, *arguments)
 
 
 async def run_periodically(period_s: float, work: Callable[[], object]) -> None:
-    """Call `work` immediately and then once per period until cancelled, even if it raises."""
+    """Call `work` now and then once per period until cancelled, even if `work` raises an error."""
     loop = asyncio.get_running_loop()
     timer: asyncio.Handle
 

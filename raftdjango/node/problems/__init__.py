@@ -1,8 +1,8 @@
-"""Problems, from the moment they are detected until an operator sees them.
+"""Defines, tracks and describes the problems that a node reports to the operator.
 
     kinds.py    the table of all kinds of problem; a new kind needs one row there
     record.py   `Problem`, the record that the status, the metrics and the admin page display
-    active.py   `Problems`, through which the parts of a raftnode set and clear problems
+    active.py   `Problems`, through which the components of a raftnode set and clear problems
     wording.py  functions that combine whole sentences into a message
 
 Write a problem's detail as one or more complete sentences, for example "The disk is full." The same

@@ -1,7 +1,7 @@
 """The problems that one database currently has on this node.
 
-A part of the raftnode that detects a problem only describes it. Code that wants to use the database
-calls `Problems.blocking`, so the two sides do not depend on each other.
+A component that detects a problem only records a description of it. Code that needs the database
+calls `Problems.blocking` to check for problems, so it does not depend on the detecting component.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Problems:
     def watch(self, kind: Kind, describe: Callable[[], str]) -> None:
         """Register a function that computes the detail of a problem on demand.
 
-        Use this for a problem that is not triggered by an event, such as a timeout. A problem that
+        Use this for a problem, such as a timeout, that is not triggered by an event. A problem that
         blocks `SERVICE` must be set instead, because a watch never calls `on_leaving_service`.
         """
         self._watches[kind] = describe

@@ -1,6 +1,6 @@
-"""The table of all kinds of problem: their severity, their effects, their wording and their order.
+"""The table that defines the severity, effects, wording and order of each kind of problem.
 
-To add a kind of problem, add one `Row` to `Kind`. The part of the raftnode that detects the problem
+To add a kind of problem, add one `Row` to `Kind`. The component that detects the problem
 then sets `context.problems[Kind.NAME]` to the detail, which is one or more complete sentences, and
 to "" when the problem is resolved (see `active.py`). No other code has to change, because the
 following behavior is derived from the row:
@@ -36,8 +36,8 @@ class Severity(IntEnum):
     """How urgent a problem is. A lower value is more urgent and is shown first."""
 
     DATA_AT_RISK = auto()
-    """A machine may have the last copy of a write, which the advice for other problems could
-    destroy. The admin page offers no remedy button for such a problem."""
+    """A machine may have the last copy of a write, and following the advice for other problems
+    could destroy that copy. The admin page does not offer a repair action at this severity."""
     OUTAGE = auto()
     """The cluster cannot accept writes."""
     DIVERGED = auto()
@@ -77,7 +77,7 @@ class Blocks(Flag):
 
     NOTHING = 0
     READINESS = auto()
-    """The node is not ready. Its machine stops serving pages, provided the cluster has a leader."""
+    """The node is not ready. If the cluster has a leader, the machine stops serving pages."""
     READS = auto()
     """The machine stops serving pages, even if the cluster has no leader."""
     WRITES = auto()
@@ -113,7 +113,7 @@ class Row:
     """The description that the operator reads. The default is "{machine} is not ready. {detail}" if
     the problem blocks readiness, and "{machine}: {detail}" otherwise."""
     next_step: str = ""
-    """The action that the operator should take. Leave it empty if the detail includes advice."""
+    """The action that the operator should take. Omit this if the detail includes advice."""
     is_cluster_wide: bool = False
     """Whether the site view merges the reports of all databases, even from different machines."""
     superseded_by: str = ""
@@ -171,8 +171,8 @@ class Kind(Enum):
     SLOW_DISK = Row(
         Severity.NOT_READY,
         Blocks.READINESS,
-        next_step="Check the machine's disk and CPU. If it remains slow and the other members form "
-        "a majority, stop its raftnode and run this command on another machine: "
+        next_step="Check the machine's disk and CPU. If the machine remains slow and the other "
+        "members form a majority, stop the slow raftnode and run this command on another machine: "
         "manage.py raftctl replace {machine}.",
     )
     SQLITE_LOCKED = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
@@ -198,7 +198,7 @@ class Kind(Enum):
         Severity.WARNING,
         text=_DETAIL_ONLY,
         next_step="If the entry is a large migration, wait for it to finish. If no member will "
-        "ever be able to apply it, run: {reject}.",
+        "ever be able to apply the entry, run: {reject}.",
         is_cluster_wide=True,
     )
     SHARED_DAMAGE = Row(
@@ -240,8 +240,8 @@ class Kind(Enum):
     OTHER_HISTORY = Row(
         Severity.DATA_AT_RISK,
         text="{machine} and {peer} each have writes that are missing on the other machine.",
-        next_step="Do not wipe either machine. Start all raftnodes, and the status will then show "
-        "how to save the writes.",
+        next_step="Do not wipe either machine. Start all raftnodes, and then run manage.py "
+        "raftctl status for instructions on saving the writes.",
     )
     NO_STATUS = Row(Severity.OUTAGE, text=_DETAIL_ONLY)
     NO_MAJORITY = Row(
@@ -256,7 +256,7 @@ class Kind(Enum):
     NOT_ELECTED = Row(
         Severity.OUTAGE,
         text="No leader has been elected.",
-        next_step="Check the logs of the raftnodes.",
+        next_step="Check the raftnode log on each machine.",
     )
     DOWN = Row(Severity.UNAVAILABLE, text="{machine} is down.", next_step="Start its raftnode.")
     ELECTING = Row(Severity.UNAVAILABLE, text="Writes are paused while the members elect a leader.")
@@ -296,7 +296,7 @@ class Kind(Enum):
         kind.row = row
         return kind
 
-    # Every write looks up kinds, and `Enum.__hash__` is slow because it is written in Python.
+    # Kinds are hashed on every write, and `Enum.__hash__` is slow because it is written in Python.
     __hash__ = object.__hash__
 
     @classmethod

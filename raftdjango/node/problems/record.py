@@ -1,4 +1,4 @@
-"""`Problem`, the record that describes a problem from its detection to the admin page.
+"""Defines `Problem`, the record that represents a problem in reports, the status and the admin.
 
 Reports between members and the JSON status contain a serialized form of the record, from which the
 receiver rebuilds it. The text is sent along with the code, so a node can display a problem that is
@@ -33,13 +33,13 @@ class Problem:
     databases: tuple[str, ...] = ()
     """The affected databases: the group's name on a raftnode, and aliases everywhere else."""
     detail: str = ""
-    """The sentences from the code that detected the problem. They are not included in JSON."""
+    """The description provided by the code that detected the problem. Not included in JSON."""
 
     # `ops/health/site_view.py` sets these two fields when it merges the problems of all databases.
     machine_state: str = ""
-    """The machine's state, if this problem explains it and the remedy for that state is safe."""
+    """The machine's state. Set only if this problem caused the state and its remedy is safe."""
     scope: str = ""
-    """A sentence that names the databases. It is empty if the text applies to all of them."""
+    """A sentence that lists the affected databases, or "" if the text applies to all databases."""
 
     @classmethod
     def create(
@@ -51,9 +51,9 @@ class Problem:
         peer: str = "",
         database: str = "",
     ) -> Problem:
-        """Return a newly detected problem, with its text and next step taken from its kind.
+        """Create a problem, using the templates of `kind` for the text and the next step.
 
-        `peer` is the name of another machine that the templates of the kind refer to.
+        `peer` is the machine name to substitute for `{peer}` in the templates.
         """
         values = _TemplateValues(database, machine=machine or "", peer=peer, detail=detail)
         return cls(
@@ -78,7 +78,7 @@ class Problem:
         """The entry in the manual that explains this problem."""
         return manual_entry(self.code)
 
-    # -- The released JSON ----------------------------------------------------------------------
+    # -- JSON serialization ---------------------------------------------------------------------
 
     def to_member_json(self) -> MemberProblem:
         """Serialize the problem for a member's row of the status or for a report to a peer."""

@@ -9,14 +9,8 @@ def sentence(text: object) -> str:
 
 
 def join_sentences(*texts: str) -> str:
-    """Join the texts that are not empty, and make sure that each text ends with a period."""
-    message = ""
-    for text in filter(None, texts):
-        if text.startswith((" ", ",")):  # The text continues the previous sentence.
-            message = message.rstrip(".") + sentence(text)
-        else:
-            message = f"{message} {sentence(text)}"
-    return message.lstrip()
+    """Join the non-empty texts with spaces, ensuring that each text ends with a period."""
+    return " ".join(sentence(text) for text in texts if text)
 
 
 def with_reason(statement: str, reason: str) -> str:

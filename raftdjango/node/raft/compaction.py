@@ -54,7 +54,7 @@ snapshots."""
 
 
 class LogCompactor(Component):
-    """Compacts a group's log. It runs on the event loop and offloads disk I/O to threads."""
+    """Compacts a group's log. Runs on the event loop and offloads disk I/O to threads."""
 
     def __init__(
         self, state: GroupState, raft_loop: RaftLoop, *, on_failure: Callable[[BaseException], None]
@@ -66,7 +66,7 @@ class LogCompactor(Component):
         self._core = state.core
         self._store = store
         self.unneeded_by_feed: Callable[[int], int] = lambda index: index
-        """Limits an index so that entries the archive has not yet read are retained."""
+        """A callback that caps an index at the last entry that the archive has read."""
         self._task: asyncio.Task[None] | None = None
         self._synced_index = store.snapshot.index if store.snapshot is not None else 0
         """The index up to which the core knows the database to be durable."""
@@ -76,7 +76,7 @@ class LogCompactor(Component):
     def update_unneeded_index(self, status: Status, led_ms: int) -> int:
         """On the leader, compute and return the index up to which no member needs the log.
 
-        `led_ms` is the time for which this node has been the leader.
+        `led_ms` is the time since this node became the leader.
         """
         state = self._state
         unneeded_index = status.commit_index
@@ -93,8 +93,9 @@ class LogCompactor(Component):
             # one snapshot after another and never catch up.
             if silent_ms < absence_ms_max or missing_bytes < LOG_KEPT_BYTES:
                 unneeded_index = min(unneeded_index, member.match_index)
-        # A machine begins its download as soon as it is admitted, but Raft tracks it only once it
-        # is a learner. Without the entries in between, it would need a second snapshot.
+        # A machine begins its download as soon as it is admitted, but Raft does not track the
+        # machine until it becomes a learner. Retain the entries written in the meantime, or the
+        # machine would need a second snapshot.
         if self._has_untracked_member(status):
             written_since_admission = self._store.bytes_after(state.roster.rows_index)
             if written_since_admission < LOG_KEPT_BYTES:
@@ -136,7 +137,7 @@ class LogCompactor(Component):
             await asyncio.wait([self._task])
 
     def execute(self, effect: Compact) -> None:
-        """Delete the entries that the core has discarded from the disk."""
+        """Free the disk space used by the entries that the core has discarded."""
         if self._may_compact:
             self._start_task(self._compact(effect))
 
@@ -144,7 +145,7 @@ class LogCompactor(Component):
     def _may_compact(self) -> bool:
         state = self._state
         # Don't compact while a snapshot is needed. The snapshot may be as old as the applied index,
-        # and the log must still contain all entries after it.
+        # and the log must still contain all later entries.
         return (
             state.format_version >= COMPACTION_FORMAT_VERSION
             and state.snapshot_needed is None
@@ -163,7 +164,7 @@ class LogCompactor(Component):
 
     def _discardable_index(self, index: int) -> int:
         # Retain one extra entry. A leader needs the term of the preceding entry to send an entry,
-        # and it does not know the terms of discarded entries after a restart.
+        # and the terms of discarded entries are not available after a restart.
         return min(self.unneeded_by_feed(index), self._unneeded_index - 1)
 
     def _bytes_through(self, through: int) -> int:

@@ -2,7 +2,7 @@
 
 Failure                           Response
 The disk is full.                 Reject writes, and reopen the group once space is available.
-A restore's file is missing.      Download a snapshot from another member.
+A file to restore is missing.     Download a snapshot from another member.
 The applier fails otherwise.      Reject writes until the raftnode is restarted.
 The log is corrupt.               Reopen the group, which detects the corruption and heals it.
 The log or core fails otherwise.  Stop the raftnode.
@@ -37,7 +37,7 @@ POLL_S = 0.5
 
 
 def on_applier_fault(state: GroupState, error: BaseException) -> None:
-    """Handle an applier error that is not corruption and did not lead to a rejected entry."""
+    """Handle an applier error that neither indicates corruption nor led to a rejected entry."""
     _, database_dir = state.directories
     error_text = str(error) or type(error).__name__
     detail = with_reason("The node has stopped applying entries.", error_text)
@@ -80,8 +80,8 @@ def on_log_failure(state: GroupState, error: BaseException) -> None:
         return
     state.process.fail(
         f"The log of group {state.name} could not be written: {sentence(error)} The raftnode is "
-        "exiting because it must reread the log to determine what reached the disk. Check the "
-        "disk, and then restart the raftnode."
+        "exiting because the state of the log on disk is unknown. Check the disk, and then restart "
+        "the raftnode."
     )
 
 
@@ -90,8 +90,9 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
     logger.debug("The Raft core of group %s failed.", state.name, exc_info=error)
     if state.roster.is_outside_cluster:
         # A machine that is waiting to be admitted receives messages meant for the member that it
-        # replaces. These can violate the core's invariants, but the machine cannot affect the
-        # cluster. The operator was already told what to do when the members rejected the machine.
+        # replaces. Those messages can violate the core's invariants, but this is harmless because
+        # the machine cannot affect the cluster. Instructions for the operator were already logged
+        # when the members rejected the machine.
         if isinstance(error, InvariantViolation):
             return
     elif isinstance(error, LogDamaged | EntriesLost):

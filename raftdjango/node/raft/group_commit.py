@@ -36,8 +36,8 @@ flight at once."""
 TIMER_TOLERANCE_S = 0.001
 """Maximum time by which a timer may fire early because of rounding."""
 WRITERS_MIN = 5
-"""Minimum number of writers for which the leader waits for more proposals. The nodes can keep up
-with fewer writers anyway."""
+"""Minimum number of concurrent writers at which the leader waits for more proposals. With fewer
+writers, the nodes can keep up without larger batches."""
 EXPECTED_MAX = 32
 """Maximum number of proposals that the leader waits for. Larger batches bring little benefit."""
 BYTES_MAX = 32 * 1024
@@ -70,7 +70,7 @@ class GroupCommit:
         """Call `append` when the next batch is released, or immediately on a follower.
 
         `size` is the proposal's size in bytes. Pass `at_once` for the holder of the write lock,
-        which must not be delayed because all other writers are waiting for it.
+        because delaying the holder would also delay every other writer.
         """
         core = self._core
         self._waiting.append(append)
@@ -83,7 +83,7 @@ class GroupCommit:
             self._on_due()
 
     def is_due(self) -> bool:
-        """Return whether the batch should be released now. If it must wait, start its timer."""
+        """Return whether the batch should be released now. If not, start the batch timer."""
         if not self._waiting:
             return False
         core = self._core

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftdjango.write_lock.node import Locks
 
 LEADER_AGE_MS_MIN = 10_000
-"""Minimum time for which a node must have led a group before the group can be rebalanced."""
+"""Minimum time that a node must lead a group before the group can be rebalanced."""
 RECENT_CONTACT_MS = 1000
 """A member must have responded within this time to be chosen as the new leader when balancing."""
 
@@ -52,16 +52,16 @@ class LeadershipTransfer:
         finish first. Every wait has a timeout.
         """
         state = self.state
-        keeper = self._locks.manager
+        lock_manager = self._locks.manager
         term = state.term
         if state.role is not Role.LEADER:
             return
-        keeper.pause(DRAIN_S + TRANSFER_S)
-        await wait_until(lambda: keeper.holder is None, DRAIN_S)
+        lock_manager.pause(DRAIN_S + TRANSFER_S)
+        await wait_until(lambda: lock_manager.holder is None, DRAIN_S)
         try:
             state.core.transfer_leadership(to, monotonic_ms())
         except (NotLeader, TransferRefused) as error:
-            keeper.pause(0)
+            lock_manager.pause(0)
             if to is not None:
                 logger.warning(
                     "Group %s: Could not transfer leadership to %s: %s", state.name, to, error

@@ -109,7 +109,7 @@ class LogWriter:
 
     @property
     def stalled_s(self) -> float:
-        """The time for which the current write has been waiting for the disk, or 0 if idle."""
+        """How long the current write has been waiting for the disk, or 0 if the writer is idle."""
         since = self._busy_since
         return time.monotonic() - since if since else 0.0
 
@@ -182,6 +182,6 @@ class LogWriter:
         self._after_sync()
         self.syncs += 1
         self._written_bytes += size
-        # Don't use large batches to measure the disk's speed, because they are slow on any disk.
+        # Exclude large batches from the speed measurement, because they are slow on any disk.
         if size <= LOG_INLINE_BYTES_MAX:
             self._pace.record(time.monotonic() - started_at)

@@ -77,7 +77,7 @@ class RaftLoop:
         self._apply = apply
         self._compact = compact
         self._snapshot_requests: list[SendSnapshot] = []
-        """The core's snapshot requests for members that need entries no longer in the log."""
+        """The core's requests to send a snapshot to members that need compacted entries."""
         self._on_role = on_role
         self._on_reads = on_reads
         self._on_failure = on_failure
@@ -131,7 +131,7 @@ class RaftLoop:
             self.touch()
 
     def hurry(self, peer: str) -> None:
-        """Make the core send entries to a peer immediately because the peer has waiting clients."""
+        """Make the core send entries immediately to a peer whose clients are waiting."""
         if not self.stopped:
             self.core.hurry(peer, monotonic_ms())
             self.touch()
@@ -246,7 +246,7 @@ class RaftLoop:
         self._flush()
 
     def _set_timer(self) -> None:
-        """Set the timer for the core's next deadline, unless it is already set to fire sooner."""
+        """Set the timer for the core's next deadline, unless it is already due to fire sooner."""
         due = self.core.next_timer()
         if due is None or (self._timer is not None and self._timer_due <= due):
             return

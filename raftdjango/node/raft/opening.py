@@ -1,7 +1,7 @@
 """Opens a group from disk: first its identity, then its log, its database and its Raft core.
 
-Nothing is written to the database or the log until it is certain that they belong to each other and
-to this node.
+Nothing is written to the database or the log until both files are known to match each other and to
+belong to this node.
 """
 
 from __future__ import annotations
@@ -111,9 +111,9 @@ class OpenedGroup:
 def open_group(settings: Settings, name: str, database: Path, *, join: bool = False) -> OpenedGroup:
     """Open a group's log and database. Raise `StartupError` if they cannot be used.
 
-    If `join` is true and both are empty, raise `MustJoin`, so that the node downloads a snapshot
-    from an existing cluster instead of bootstrapping a new cluster. If a file is corrupt, raise
-    another subclass of `SnapshotNeeded`.
+    If `join` is true and the log and database are empty, raise `MustJoin`, so that the node
+    downloads a snapshot from an existing cluster instead of bootstrapping a new cluster. If a file
+    is corrupt, raise another subclass of `SnapshotNeeded`.
     """
     group_dir = settings.group_dir(name)
     identity = open_identity(group_dir, group=name, node_id=settings.node_id)
@@ -205,7 +205,7 @@ def _quarantine_remains(group: str, database: Path) -> None:
 
 
 def _find_node_id(settings: Settings, identity: Identity, members: tuple[MemberRow, ...]) -> str:
-    """Return the Raft id of this node's incarnation, or the node's name if it has no member row."""
+    """Return this incarnation's Raft id from the members table, defaulting to the node name."""
     for member in members:
         if member.incarnation == identity.incarnation:
             return member.node_id

@@ -41,7 +41,7 @@ logger = logging.getLogger("raftdjango.node")
 TOO_MANY_READS = RequestFailure(FailureReason.BUSY, "Too many consistent reads are pending.")
 
 ReadCallback = Callable[[int | RequestFailure], None]
-"""A callback that receives the applied index once the database is up to date, or a failure."""
+"""A callback that receives either the applied index of the up-to-date database or a failure."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -196,7 +196,7 @@ class BarrierReads:
         self._queued_deadline = 0.0
 
     def refresh(self, *, deadline: float, on_refreshed: ReadCallback) -> None:
-        """Call `on_refreshed` once this node has applied a barrier proposed after this call.
+        """Wait for the next barrier to be proposed and applied, and then call `on_refreshed`.
 
         A round lasts until the latest deadline of any of its reads, so a failure may be reported
         after `deadline`.

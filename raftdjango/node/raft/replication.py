@@ -1,8 +1,8 @@
 """The write path of a group, which connects the Raft core to the log, the peers and the applier.
 
-The components are state machines that run on the event loop and call each other directly. They
-treat entries as opaque bytes, which pass from the application socket through the core to the log,
-the peers and the applier. The applier then decodes them.
+The objects on this path are state machines that run on the event loop and call each other directly.
+Entries pass as opaque bytes from the application socket through the core to the log, the peers and
+the applier. Only the applier decodes them.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 IDLE_AFTER_S = 2.0
-"""Time without an entry or an election after which a group with no pending requests is idle."""
+"""A group with no pending requests is idle after this long without an entry or an election."""
 IDLE_SWEEP_S = 0.2
 """Interval between timeout checks while the group is idle."""
 CATCH_UP_TIMEOUT_S = 3600.0
@@ -72,7 +72,7 @@ LOG_THREAD_TIMEOUT_S = 5.0
 
 
 class ReplicationOwner(Protocol):
-    """The object that relays events from the write path to the parts in higher layers."""
+    """The object that relays events from the write path to the components in higher layers."""
 
     def on_persist(self, entries: Sequence[Entry]) -> None: ...
 
@@ -82,7 +82,7 @@ class ReplicationOwner(Protocol):
 
 
 class Replication(Component):
-    """The part that runs Raft for a group. It also acts as the transport's `Receiver`."""
+    """Runs Raft for a group and acts as the transport's `Receiver`."""
 
     def __init__(
         self,

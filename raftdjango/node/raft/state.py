@@ -1,4 +1,4 @@
-"""The context for a member's parts, including this node's role and progress in the group."""
+"""The context for a member's components, including this node's role and progress in the group."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.schema import AppliedState
 
 REPORT_AGE_S_MAX = 3.0
-"""Maximum age of a member's last report for the member to count as serving requests."""
+"""A member counts as serving requests only if its last report is at most this old."""
 
 
 class GroupState(MemberContext):
-    """The state of a member's group, which exists from when it is opened until it is closed.
+    """The state of an open group on a member. Reopening the group creates a new instance.
 
     `role`, `term` and `leader` are the values that the core last reported. They can differ from the
     core's own values while effects are pending, or after a full disk has stopped the core.
@@ -43,7 +43,7 @@ class GroupState(MemberContext):
         self.core = opened.core
         self.roster = opened.roster
         self.node_id = opened.node_id
-        """This node's Raft id. It includes the incarnation if the node joined the cluster later."""
+        """This node's Raft id, which includes the incarnation for a node that joined later."""
         self.peers = Peers()
         self.history = opened.history
         self.applied_index = opened.applier.state.applied_index
@@ -110,7 +110,7 @@ class GroupState(MemberContext):
         return since is not None and bool(self.cluster_id) and self.now() - since >= self.outage_s
 
     def members_at_abandoned_addresses(self) -> list[MemberRow]:
-        """Return the unreachable members whose recorded address the cluster no longer uses."""
+        """Return the unreachable members that are still listed at an abandoned address."""
         return [
             row
             for name, row in self.roster.members.items()

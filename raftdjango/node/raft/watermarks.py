@@ -41,7 +41,7 @@ class Watermarks(NamedTuple):
     log_position: tuple[int, int]
     applied_index: int
     is_of_this_boot: bool
-    """Whether the machine has not rebooted since the applied index was recorded. If so, a power
+    """Whether the applied index was recorded since the machine last booted. If so, a power
     failure cannot explain any missing commits."""
 
 
@@ -106,7 +106,7 @@ def check_log_end(group_dir: Path, position: tuple[int, int]) -> None:
 
 
 def mark_entries_lost(group_dir: Path) -> None:
-    """Durably record that acknowledged entries are missing, which the log itself cannot reveal."""
+    """Durably record the loss of acknowledged entries, which is not evident from the log."""
     (group_dir / layout.ENTRIES_LOST).touch()
     sync_directory(group_dir)
 

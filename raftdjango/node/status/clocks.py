@@ -24,7 +24,7 @@ REPORT_VALID_S = 3.0
 
 
 def member_clocks(peers: Peers) -> list[int]:
-    """Return the current Unix time in milliseconds according to each recently reporting member."""
+    """Return the current Unix time in milliseconds on each member that reported recently."""
     return [
         round(1000 * (report.wall_s + peers[member].age_s(MemberReport)))
         for member, report in peers.recent(MemberReport, REPORT_VALID_S).items()
@@ -35,7 +35,7 @@ def member_clocks(peers: Peers) -> list[int]:
 def describe_wrong_clock(node: str, ahead_s: Mapping[str, float]) -> str:
     """Return a warning if this node's clock disagrees with most other members' clocks, or "".
 
-    `ahead_s` maps each other member to the number of seconds by which this node's clock is ahead.
+    `ahead_s` maps each peer to the number of seconds by which this node's clock is ahead of it.
     """
     offsets_s = {
         member: offset_s for member, offset_s in ahead_s.items() if abs(offset_s) > DIFFERENCE_S_MAX

@@ -1,6 +1,6 @@
 """Decides which state and which problems a node reports to the other members.
 
-Each node evaluates only itself, so all machines display the same information about it.
+Each node evaluates its own condition, so all machines display the same information for that node.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ class ApplyDelay:
 
     def __init__(self) -> None:
         self._commits: deque[tuple[float, int]] = deque()
-        """Pairs of time and commit index, starting with the newest that is `LATE_S` old."""
+        """Samples of (time, commit index), covering the last `LATE_S` seconds."""
 
     def is_late(self, now: float, commit_index: int, applied_index: int) -> bool:
-        """Record the commit index, and return whether entries from `LATE_S` ago are unapplied."""
+        """Sample the commit index, and return whether applying lags by `LATE_S` or more."""
         commits = self._commits
         if not commits or now - commits[-1][0] >= LATE_S / 10:
             commits.append((now, commit_index))

@@ -49,7 +49,7 @@ class MachineInfo:
             report.database_bytes = sizes[context.database]
 
     def certificate_warning(self) -> str:
-        """Return a warning if peers reject this node's certificate or soon will, or ""."""
+        """Return a warning if this node's certificate is invalid or about to expire, or ""."""
         self._measure()
         return self._certificate_warning
 

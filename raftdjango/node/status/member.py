@@ -126,8 +126,8 @@ def member_rows(
 def _known_progress(status: CoreStatus, report: MemberInfo | None) -> dict[str, MemberProgress]:
     """Return the progress of each member according to the leader's report.
 
-    Followers that the leader has never had contact with are omitted, because their figures are
-    only initial values.
+    Followers that have never responded to the leader are omitted, because the report contains only
+    default values for them.
     """
     if report is None:
         return {}

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 REPORT_S = 1.0
-TEXT_MAX = 2000
+TEXT_LENGTH_MAX = 2000
 """Longer texts are truncated so that a report never delays a heartbeat."""
 
 
@@ -109,7 +109,7 @@ class MemberReports(Component):
         self._state.transport.send(member, report)
 
     def _receive(self, sender: str, report: MemberReport) -> None:
-        """Process a report, and reply immediately if the sender has none from this node yet."""
+        """Process a report. Reply immediately if the sender is still missing this node's report."""
         peer = self._peers[sender]
         now = self._state.now()
         is_new = peer.versions is None or peer.gone_at is not None
@@ -143,14 +143,14 @@ class MemberReports(Component):
     def _record_timing(self, sender: str, report: MemberReport, now: float) -> None:
         """Update the round-trip time to the sender and the offset between the two wall clocks."""
         peer = self._peers[sender]
-        # The echoed time may come from this machine's monotonic clock before a reboot.
+        # Check the range, because the echoed timestamp may predate a reboot of this machine.
         if report.HasField("echo_s") and self._started_at <= report.echo_s <= now:
             peer.round_trip_s = now - report.echo_s
             if report.HasField("wall_s") and peer.round_trip_s < ROUND_TRIP_S_MAX:
                 peer.clock_ahead_s = wall_time() - report.wall_s
 
     def _record_silent_members(self, report: MemberReport, now: float) -> None:
-        """Use the sender's last contact time for members that this node has had no contact with."""
+        """Copy the sender's last contact times for members that have never contacted this node."""
         for member, silent_ms in report.silent_ms.items():
             if member in self._peers and self._peers[member].heard_at is None:
                 self._peers[member].heard_at = now - silent_ms / 1000
@@ -204,11 +204,11 @@ class MemberReports(Component):
             log_bytes=status["log_disk_bytes"],
         )
         if reason is not None:
-            report.reason = sanitize_text(reason.detail, TEXT_MAX)
+            report.reason = sanitize_text(reason.detail, TEXT_LENGTH_MAX)
             report.reason_code = reason.code
         self._machine.describe(state, report)
         for problem in condition.problems:
-            shortened = replace(problem, text=sanitize_text(problem.text, TEXT_MAX))
+            shortened = replace(problem, text=sanitize_text(problem.text, TEXT_LENGTH_MAX))
             report.problems.add(**shortened.to_member_json())
         return report
 
@@ -221,7 +221,7 @@ class MemberReports(Component):
             yield problems.record(Kind.PEER_FAULT, detail)
         for peer in status["unreached"]:
             if peer not in faults:
-                # Sort the names so that both members report the same text, which is shown once.
+                # Begin with the sorted names, which `summary.py` uses to detect duplicates.
                 first, second = sorted([status["node"], peer])
                 detail = (
                     f"{first} and {second} cannot reach each other, although the leader can reach "
@@ -265,7 +265,7 @@ class MemberReports(Component):
         if report is not None:
             row["lag"] = max(0, self._commit_index - report.applied_index)
         silent_since = self._started_at if heard_at is None else heard_at
-        # The leader's report arrives with a delay, so the contact time in it appears too recent.
+        # The leader's report arrives with a delay, so its contact time appears too recent.
         is_disconnected = peer.gone_at is not None and silent_since <= peer.gone_at + REPORT_S
         if is_disconnected or now - silent_since >= self._silent_s:
             row["state"] = MemberState.DOWN.value

@@ -46,5 +46,5 @@ class SlownessMonitor(Component):
         elif fairness.is_late or not context.problems[Kind.SLOW_DISK]:
             context.problems[Kind.SLOW_DISK] = (
                 f"The node is slow: it applies writes {fairness.lateness_s(now):.1f} s later than "
-                "the other nodes, which delays its transactions."
+                "the other nodes, which delays transactions on this machine."
             )

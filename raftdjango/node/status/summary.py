@@ -179,15 +179,15 @@ class _Cluster:
         cause than a problem of one machine.
         """
         problems = [problem for member in self._members for problem in self._reported_by(member)]
-        reports = Counter(problem.text for problem in problems)
-        return max(problems, key=lambda problem: reports[problem.text], default=None)
+        reports = Counter(map(_identity, problems))
+        return max(problems, key=lambda problem: reports[_identity(problem)], default=None)
 
     # -- Problems of individual members ---------------------------------------------------------
 
     def _problems_of_members(self, *, can_commit: bool) -> tuple[list[Problem], list[Problem]]:
         """Return the urgent problems and the other problems. The two lists may overlap."""
         urgent = list(self._lost_writes())
-        # Show no other advice for a member with lost writes. Replacing it would destroy them.
+        # Omit other advice for a member with lost writes, because replacing it would destroy data.
         with_lost_writes = {problem.machine for problem in urgent}
         members = [member for member in self._members if member["id"] not in with_lost_writes]
         others = _deduplicate(
@@ -205,10 +205,10 @@ class _Cluster:
         return urgent
 
     def _lost_writes(self) -> Iterator[Problem]:
-        """Yield a problem for each member that may have writes which the cluster has lost."""
+        """Yield a problem for each member that may hold writes missing from the cluster."""
         node = self._status.get("node", "")
-        # If this node has the lost writes, the history of every other member differs from its
-        # own, but those members must not be reported as faulty.
+        # If the lost writes are on this node, every other member appears to have a different
+        # history. Those members must not be reported as faulty.
         is_this_node_at_fault = any(
             member["id"] == node and _reason_kind(member) is Kind.LOST_WRITES
             for member in self._members
@@ -242,8 +242,8 @@ class _Cluster:
     def _replication_problems(self, member: MemberStatus) -> Iterator[Problem]:
         """Yield a problem if a member has lost contact with the leader or is behind.
 
-        The default wording of both kinds is meant for a node that explains why it is not ready, so
-        it is replaced here.
+        The default templates for `NO_LEADER` and `BEHIND` say that the node is not ready, so this
+        method overrides them.
         """
         name = member["id"]
         if _reason_kind(member) is Kind.NO_LEADER and self._has_leader:
@@ -289,11 +289,24 @@ def _member_rank(member: MemberStatus) -> tuple[Severity, tuple[int, int], str]:
 
 
 def _deduplicate(problems: Iterable[Problem]) -> list[Problem]:
-    """Return the problems, omitting any whose text repeats an earlier problem's text."""
-    by_text: dict[str, Problem] = {}
+    """Return the problems without duplicates, keeping the first occurrence of each."""
+    unique: dict[str, Problem] = {}
     for problem in problems:
-        by_text.setdefault(problem.text, problem)
-    return list(by_text.values())
+        unique.setdefault(_identity(problem), problem)
+    return list(unique.values())
+
+
+def _identity(problem: Problem) -> str:
+    """Return a key that is equal for different members' reports of the same problem.
+
+    The key is normally the text. Release 0.4 words two shared problems differently, so their keys
+    use only the prefix that is the same in all releases.
+    """
+    if problem.kind is Kind.UNREACHED:  # The text begins with "<machine> and <machine>".
+        return " ".join([problem.code, *problem.text.split()[:3]])
+    if problem.kind is Kind.STUCK_ENTRY:  # The text begins with "No member has applied entry N".
+        return problem.text.partition(" yet")[0]
+    return problem.text
 
 
 def _overload_advice(names: Sequence[str]) -> str:

@@ -80,7 +80,7 @@ class Intake:
         self._recent_positions.pop(proposal_id, None)
 
     def forget(self) -> None:
-        """Forget all proposals after a role or term change, as their entries may be overwritten."""
+        """Forget all proposals, because a change of role or term may overwrite their entries."""
         self._recent_positions.clear()
 
     def _remember(self, proposal_id: bytes, position: tuple[int, int]) -> None:

@@ -1,9 +1,9 @@
-"""Tracks and retries the proposals that originate on this node until the node has applied them.
+"""Tracks this node's own proposals and retries them until they have been applied locally.
 
 A proposal may be appended more than once, either by this node or by the leaders it was forwarded
-to. The applier uses the proposal id to apply it only once, so an unnecessary retry is cheap. The
-error that is reported at the deadline must be accurate, however. It is `UNAVAILABLE` only if no
-leader can have appended the proposal, and `UNCERTAIN` otherwise.
+to. The applier deduplicates entries by proposal id, so an unnecessary retry is cheap. However, the
+error that is reported at the deadline must be accurate: `UNAVAILABLE` if the proposal was
+definitely not appended, and `UNCERTAIN` otherwise.
 
 A large migration can keep the applier busy for minutes. A proposal with an `on_applying` callback
 therefore stays pending past its deadline, until this node has applied all entries that were
@@ -48,7 +48,7 @@ to 100%."""
 FORWARD_BYTES_PER_S = 4 * 1024 * 1024
 """Assumed transfer rate to the leader, used to extend the response timeout for large commands."""
 PROGRESS_NOTICE_S = 0.25
-"""Interval between the notices that tell a waiting client that the applier is still working."""
+"""Interval between progress notices to a client that is waiting for the applier."""
 INTERNAL_TIMEOUT_S = 10.0
 """Timeout for the node's own proposals. The caller proposes the command again if necessary."""
 
@@ -78,7 +78,7 @@ class RequestFailure:
 
 
 ProposalCallback = Callable[["Applied | RequestFailure"], None]
-"""A callback that receives the result of a proposal. It is called once, on the event loop."""
+"""A callback that is called once, on the event loop, with the result of a proposal."""
 
 
 def nothing_written(reason: str) -> str:
@@ -91,7 +91,7 @@ def nothing_written(reason: str) -> str:
 
 
 def describe_sqlite_lock(holder: str) -> str:
-    """Return the message that the given process is blocking the applier with SQLite's lock."""
+    """Return a message that names the process holding SQLite's write lock."""
     return f"The local database's write lock is held by {holder}."
 
 
@@ -113,8 +113,8 @@ class PendingProposal:
     attempts: int = 0
     """The number of attempts to append or forward the proposal, excluding known failures."""
     term: int = 0
-    """The term in which the proposal was last appended or forwarded, or 0 if no leader is known to
-    have the proposal."""
+    """The term in which the proposal was last appended or forwarded, or 0 if the proposal is not
+    known to have reached a leader."""
     index: int = 0
     """The index at which the leader of `term` appended the proposal, or 0 if unknown."""
     retry_at: float = 0.0
@@ -330,7 +330,7 @@ class Proposals:
         proposal.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
 
     def on_not_appended(self, proposal_id: bytes, *, is_locked: bool) -> None:
-        """Handle a peer's confirmation that one attempt to append the proposal has failed."""
+        """Handle a peer's response that a forwarded proposal was definitely not appended."""
         proposal = self._pending.get(proposal_id)
         if proposal is None or proposal.index:
             return
@@ -399,7 +399,7 @@ class Proposals:
             self._dispatch(proposal)
 
     def dispatch_unsent(self) -> None:
-        """Append or forward all proposals that no leader is known to have."""
+        """Append or forward every proposal that is not known to have reached a leader."""
         unsent = [proposal for proposal in self._pending.values() if not proposal.term]
         for proposal in unsent:
             # Check again, because dispatching one proposal can dispatch or settle other proposals.
@@ -420,7 +420,7 @@ class Proposals:
         return proposal.index > 0 and proposal.term == self._state.term
 
     def _dispatch(self, proposal: PendingProposal) -> None:
-        """Append or forward the proposal, unless it has to wait or new writes are blocked."""
+        """Append or forward the proposal if possible. Fail it if new writes are blocked."""
         if not self._is_open and not proposal.internal:
             return
         state = self._state
@@ -534,7 +534,7 @@ def _too_large_failure(proposal: PendingProposal, *, is_certain: bool) -> Reques
         )
     return RequestFailure(
         FailureReason.UNCERTAIN,
-        f"The transaction is {size} bytes, which exceeds the current leader's limit. It was sent "
-        "to another node earlier, so it may or may not have been committed. Set "
+        f"The transaction is {size} bytes, which exceeds the current leader's limit. An earlier "
+        "attempt was sent to another node, so it may or may not have been committed. Set "
         "RAFTDJANGO['TRANSACTION_BYTES_MAX'] to the same value on all nodes.",
     )

@@ -31,7 +31,7 @@ class CrashLoop(EnvironmentFault):
 
 
 class CrashCounter:
-    """Records the entry being applied in a file, which is left behind only after a crash.
+    """Counts crashes using a marker file that is removed when the group is closed normally.
 
     Only entries up to `last_index`, the end of the log when it was opened, are recorded. New
     entries therefore incur no overhead.
@@ -50,7 +50,7 @@ class CrashCounter:
             self._crash_count = previous_crashes + 1
 
     def on_entry(self, index: int) -> None:
-        """Record that an entry is about to be applied. Raise `CrashLoop` if it keeps crashing."""
+        """Record the entry about to be applied. Raise `CrashLoop` if it caused too many crashes."""
         if index > self._last_index:
             return
         crashes = self._crash_count if index == self._crash_index else 0
@@ -63,7 +63,7 @@ class CrashCounter:
         if crashes >= CRASHES_MAX:
             raise CrashLoop(
                 f"The raftnode has crashed {crashes} times in a row while applying entry {index}, "
-                f"possibly because it ran out of memory. It will retry in {PAUSE_S:.0f} seconds."
+                f"possibly for lack of memory. The entry will be retried in {PAUSE_S:.0f} seconds."
             )
 
     def close(self) -> None:

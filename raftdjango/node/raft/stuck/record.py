@@ -1,4 +1,4 @@
-"""Stores the entries that this node must not apply, so that the information survives a restart."""
+"""Persists the indexes of the entries that this node must not apply, even after a restart."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """A promise not to apply an entry until the log passes `until_ms` without rejecting it.
+    """A promise to apply an entry only if the log passes `until_ms` without a `Reject` for it.
 
     The field names are stored on disk and must not be changed.
     """
@@ -29,8 +29,8 @@ class Promise:
     lost: tuple[str, ...] = ()
     """The members that an operator has declared lost. Their promises are not required."""
     restarted: tuple[str, ...] = ()
-    """The members that may promise even though they could have applied the entry before they were
-    restarted."""
+    """The restarted members that are allowed to make the promise, even though they may have
+    applied the entry before restarting."""
 
 
 class RejectionRecord:

@@ -58,7 +58,7 @@ TICK_S = 0.2
 REPORT_S = 1.0
 """Interval between the reports that a stuck node sends to the other members."""
 REPORT_VALID_S = 5.0
-"""Time for which a report remains valid. A node whose applier has failed also waits this long to
+"""How long a report remains valid. A node whose applier has failed also waits this long to
 see whether the other members fail too."""
 PROMISE_MS = 10_000
 """The duration of a promise, in cluster time."""
@@ -84,8 +84,8 @@ class Rejection(Component):
     ) -> None:
         """Install the applier's gate and restore any promise that is stored on disk.
 
-        `passed_index` is the value of that property from the last time this process had the group
-        open, or None if the process is opening the group for the first time.
+        `passed_index` is carried over from the previous `Rejection` instance for this group. It is
+        None if the process is opening the group for the first time.
         """
         opened = state.opened
         self._state = state
@@ -276,7 +276,7 @@ class Rejection(Component):
 
     @property
     def _is_first_attempt(self) -> bool:
-        """Whether the entry may have caused the failure and no earlier run can have applied it."""
+        """Whether the entry is a possible cause of the failure and is new in this run."""
         error = self._error
         is_new_entry = self._applier.state.applied_index >= self._previous_run_index
         return error is not None and is_new_entry and may_be_caused_by_entry(error)
@@ -289,7 +289,7 @@ class Rejection(Component):
         return sorted(members | {self._state.node_id})
 
     def _build_report(self, index: int, *, is_response: bool = False) -> StuckEntry:
-        """Return this node's report about an entry. It includes a promise only if it is durable."""
+        """Return this node's report about an entry, omitting any promise that is not durable."""
         applier = self._applier
         promise = self._promise
         report = StuckEntry(
@@ -351,7 +351,7 @@ class Rejection(Component):
             self._propose_decision()
 
     def _is_new_or_extended(self, promise: Promise) -> bool:
-        """Return whether the promise is new or extends the current one, and can still be made."""
+        """Return whether the node can accept the promise, either as new or as an extension."""
         current = self._promise
         if current is not None and (
             current.index != promise.index or current.until_ms >= promise.until_ms
@@ -417,7 +417,7 @@ class Rejection(Component):
                 self._raft.loop.touch()
 
     def _check_for_decision(self, promise: Promise) -> None:
-        """Reopen the group once the decision is in the log and the applier has left the entry."""
+        """Reopen the group once the decision is committed and work on the entry has stopped."""
         state = self._state
         decision = self._decision
         assert decision is not None
@@ -437,8 +437,8 @@ class Rejection(Component):
             state.reopen()
         elif state.now() > self._stopped_at + INTERRUPT_TIMEOUT_S:
             state.process.fail(
-                f"The raftnode is exiting because it could not interrupt entry {promise.index} of "
-                f"group {state.name}. Restart the raftnode."
+                "The raftnode is exiting because the applier could not be interrupted while "
+                f"applying entry {promise.index} of group {state.name}. Restart the raftnode."
             )
         else:
             self._applier.interrupt()

@@ -1,4 +1,4 @@
-"""Send this machine's write statistics to all members, and collect their statistics in return.
+"""Exchanges write statistics between this machine and the other members.
 
 As a result, every raftnode can report the last hour's activity for the whole cluster, including
 machines that have since failed. A raftnode requests the earlier statistics from the other members
@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 REPORT_INTERVAL_S = 1.0
 LONG_LOCK_S = 0.1
-"""A lock hold or wait that lasts at least this long triggers an early report, as does its end."""
+"""An early report is sent when a lock has been held or awaited for this long, and again when the
+hold or wait ends."""
 STALE_S = 2.5
 """Time without a report after which a machine's lock holder and waiters are no longer shown."""
 BACKFILL_REQUESTS = 3
@@ -71,7 +72,7 @@ class ActivityExchange(Component):
         """Record the loss of the leader, or count an election if a new term has a leader."""
         state = self._state
         if state.leader is None:
-            # A node never has a leader when it starts, so that case is not recorded.
+            # Every node starts without a leader, so do not record that as an outage.
             if self._has_had_leader:
                 self._last_hour.add_leaderless()
             return

@@ -1,4 +1,4 @@
-"""Aggregate the last hour's write statistics from all machines, using a bounded amount of memory.
+"""Aggregates the last hour's write statistics from all machines in a bounded amount of memory.
 
 Each report is attributed to the time of its arrival, so the machines' clocks do not need to be
 synchronized.
@@ -97,7 +97,7 @@ class _TimeSeries(Generic[T]):
 
 
 class LastHour:
-    """The last hour's chart data and per-caller statistics. Must only be used on the event loop."""
+    """The last hour's chart data and per-caller statistics. Use only on the event loop."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -149,7 +149,7 @@ class LastHour:
         return past
 
     def backfill(self, past: Activity.Past) -> None:
-        """Replace the statistics with those of another member if they cover a longer period.
+        """Adopt another member's statistics if they cover a longer period than the local data.
 
         The two sets are not added together, because the other member has also received this
         machine's reports, which would then be counted twice.

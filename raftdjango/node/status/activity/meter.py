@@ -1,4 +1,4 @@
-"""Measure the commits and locks of this machine's application processes.
+"""Measures the commits and locks of this machine's application processes.
 
 The application socket calls the meter for every write, so each call only updates a few counters.
 """
@@ -24,7 +24,7 @@ BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 
 """The upper bounds of the histogram buckets."""
 LOCK_EVENT_NAMES = {number: name.lower() for name, number in LockEvent.Event.items() if number}
 CALLERS_MAX = 100
-"""Number of callers that remain after pruning, which happens when there are twice as many."""
+"""Number of callers to keep when pruning. Pruning is triggered at twice this number."""
 NAME_MAX = 200
 """Maximum length of a caller or process name."""
 LOCKING_MAX = 20
@@ -154,7 +154,7 @@ class _LockUse:
 
 
 class Meter:
-    """The write statistics of one group on this machine. Must only be used on the event loop."""
+    """The write statistics of one group on this machine. Use only on the event loop."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -231,7 +231,7 @@ class Meter:
                 self.on_end(token)
 
     def long_running(self, seconds: float) -> set[bytes]:
-        """Return the tokens of the transactions that have held or waited for at least `seconds`."""
+        """Return the tokens of transactions whose lock hold or wait has reached `seconds`."""
         cutoff = self._now() - seconds
         return {token for token, use in self._lock_uses.items() if use.since <= cutoff}
 

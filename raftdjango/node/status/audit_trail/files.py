@@ -1,4 +1,4 @@
-"""Store a group's audit trail in the group's directory.
+"""Stores a group's audit trail in the group's directory.
 
     audit_trail   the events known to the raftnode, encoded as an `AuditTrail` message
     audit-*.note  a single event that another process has submitted to the raftnode

@@ -1,4 +1,4 @@
-"""Record a group's events, and keep the audit trail in sync across all members.
+"""Records a group's events and keeps the audit trail in sync across all members.
 
 The audit trail is not stored in the Raft log because it is needed most when nothing can be
 committed. Instead, each member report includes a digest of the audit trail, and members whose
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import EventStatus, MemberStatus, Status
 
 OUTAGE_START_SUFFIX = "stopped answering."
-"""The end of the text of an event that marks the start of an outage. Do not reword it: all
+"""The suffix that identifies an event as the start of an outage. Do not reword it: all
 supported releases match this suffix in stored events to determine whether an outage is ongoing."""
 
 

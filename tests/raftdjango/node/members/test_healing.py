@@ -146,13 +146,13 @@ def test_a_copy_asks_for_the_write_lock(gives_way):
     with formed(2) as cluster, closing(sqlite3.connect(cluster.database("n2"))) as shell:
         shell.execute("BEGIN IMMEDIATE")
         resync(cluster)
-        await_log(cluster, "n2", "holds its write lock. End that program's transaction")
+        await_log(cluster, "n2", "holds the file's write lock. End that program's transaction")
         if gives_way:
             shell.rollback()
             await_copy(cluster)
         else:
             cluster["n2"].stop()
-            assert "holds its write lock" in cluster.await_end("n2")
+            assert "holds the file's write lock" in cluster.await_end("n2")
 
 
 @pytest.mark.parametrize("place", ["the copy", "the database", "the reopening"])

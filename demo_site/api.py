@@ -1,8 +1,8 @@
 """Base classes and helpers for the example HTTP APIs.
 
-The APIs are built on Django REST framework, but they validate requests more strictly than it does
-by default. A misspelled field or a repeated parameter causes an error response that explains the
-problem, instead of being ignored.
+The APIs are built on Django REST framework, but validate requests more strictly than its defaults.
+Instead of being ignored, a misspelled field or a repeated parameter causes an error response that
+explains the problem.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class JSONParser(parsers.JSONParser):
 
 
 class JSONRenderer(renderers.JSONRenderer):
-    """A JSON renderer whose output ends with a newline, so that it is readable in a terminal."""
+    """A JSON renderer that appends a newline to make the output easier to read in a terminal."""
 
     compact = False
     # An error message may quote input that cannot be encoded as UTF-8, such as a lone surrogate.

@@ -132,7 +132,7 @@ def register_process(node_directory: Path, filename: str = SITE_FILE) -> None:
 def find_manually_started(
     directory: Path, exclude: Iterable[DemoProcess] = ()
 ) -> list[DemoProcess]:
-    """Return the running processes that use the demo's directory, except those in `exclude`.
+    """Return the running processes that use the demo's directory and are not in `exclude`.
 
     The result is in shutdown order: web servers and Celery workers first, followed by raftnodes.
     """
@@ -151,7 +151,7 @@ def _read_registered_process(path: Path) -> DemoProcess | None:
     try:
         return DemoProcess(*json.loads(path.read_text()))
     except (OSError, ValueError, TypeError):
-        # The process deleted the file when it exited, or was killed while writing it.
+        # The process either removed the file on exit or was killed while writing the file.
         return None
 
 

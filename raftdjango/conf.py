@@ -43,7 +43,7 @@ class Settings:
     secret: str = ""
     """The key used to sign messages between nodes. Required unless all addresses are loopback."""
     secret_fallbacks: tuple[str, ...] = ()
-    """Additional keys used only to verify messages, for rotating the secret without downtime."""
+    """Extra keys that are accepted when verifying messages, to allow rotating the secret."""
     ca_file: str = ""
     """Path to the CA certificates to trust for `https` addresses. Defaults to certifi's bundle."""
     cert_file: str = ""
@@ -95,7 +95,7 @@ class Settings:
 
     @property
     def serves_tls(self) -> bool:
-        """Whether the raftnode terminates TLS itself, as opposed to using a proxy or plain HTTP."""
+        """Whether the raftnode terminates TLS itself rather than using a proxy or plain HTTP."""
         return bool(self.cert_file) and urlsplit(self.url).scheme == "https"
 
     @property
@@ -127,7 +127,7 @@ def raw_settings() -> dict[str, Any]:
 
 
 def lists_several_nodes() -> bool:
-    """Return whether `NODES` lists more than one node, or False if it is missing or invalid."""
+    """Return True if the `NODES` setting is valid and lists more than one node."""
     try:
         return len(raw_settings()["NODES"]) > 1
     except (ImproperlyConfigured, KeyError, TypeError):

@@ -66,7 +66,7 @@ class TransactionConflict(ReplicationError):
 
 
 class ConstraintConflict(TransactionConflict, IntegrityError):
-    """The transaction satisfied a constraint locally but violates it after a concurrent write.
+    """A concurrent write caused the transaction to violate a constraint at commit time.
 
     This exception is also an `IntegrityError`, so `get_or_create()` handles it. Like any other
     conflict, it causes `atomic_retry` to retry the transaction.
@@ -77,7 +77,7 @@ class ClusterUnavailable(ReplicationError):
     """The operation timed out waiting for a majority or the write lock. Nothing was written."""
 
     _reason: tuple[str, bool] | None = None
-    """The reason for the failure, and whether it includes a remedy. See `failure_reason`."""
+    """A `(reason, includes_remedy)` pair that describes the failure. See `failure_reason()`."""
 
 
 class CommitUncertain(ReplicationError):

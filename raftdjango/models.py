@@ -128,7 +128,7 @@ class Member(SystemTableModel):
 
 
 class Key(SystemTableModel):
-    """The lowest auto-increment primary key of a table that has not been reserved yet."""
+    """The next unreserved auto-increment primary key for a table."""
 
     table_name = models.TextField(_("table"), primary_key=True)
     next_key = models.PositiveBigIntegerField(_("next key"))
@@ -218,10 +218,10 @@ class JobRun(InternalModel, ReplicatedModel):
 
     job = models.CharField(_("job"), max_length=100, db_index=True)
     started_ms = models.BigIntegerField(_("started at"))
-    """The Unix time at which the command started, according to the clock of its machine."""
+    """The Unix time at which the command started, as measured on the machine that ran it."""
     machine = models.TextField(_("machine"))
     exit_status = models.IntegerField(_("exit status"), null=True)
-    """The job's exit status, or None if it is still running or the status could not be recorded."""
+    """The exit status, or None if the job is still running or its status could not be recorded."""
 
     class Meta:
         db_table = "raft_job_run"
@@ -234,7 +234,7 @@ class JobRun(InternalModel, ReplicatedModel):
 
 
 class Cluster(models.Model):
-    """A model without a table that provides the permissions and admin link for the cluster page."""
+    """A placeholder model that provides the cluster page's permissions and admin link."""
 
     class Meta:
         managed = False

@@ -34,7 +34,7 @@ def replicated_alias_of(model: type[Model]) -> str | None:
 class ReplicatedRouter:
     """Database router that sends each `ReplicatedModel` to its replicated database.
 
-    Other models are not migrated in replicated databases, except for `default` if it is replicated.
+    Other models are kept out of all replicated databases except `default`.
     """
 
     dumped_alias = ""

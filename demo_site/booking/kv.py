@@ -48,7 +48,7 @@ class PreconditionFailed(exceptions.APIException):
 
 
 class TextRenderer(renderers.BaseRenderer):
-    """Renders a key-value pair as just its value, and errors as one line each."""
+    """Renders plain text: the value of a key, or one line per error."""
 
     media_type = "text/plain"
 
@@ -100,8 +100,8 @@ def _compare_and_set(request: Request, key: str, new: Pair | None) -> Pair | Non
 
     The transaction ensures that no other write can occur between the check and the update.
     """
-    # Because this is a write, it also waits until a leader is available and this node has caught
-    # up with it. The version that is read next is therefore current.
+    # Like any write, this deletion waits until the node has caught up with the leader, so the
+    # version that is read below is current.
     Pair.objects.expired().delete()
     old = Pair.objects.filter(key=key).first()
     _check_preconditions(request, old)
@@ -130,7 +130,7 @@ def _check_preconditions(request: Request, pair: Pair | None) -> None:
 
 
 class WatchView(Endpoint):
-    """Lists the keys that have a given prefix, first waiting for a change if `after` is given."""
+    """Lists the keys with a given prefix. If `after` is given, waits for a change first."""
 
     parameters = {"GET": ["after", "wait"]}
 

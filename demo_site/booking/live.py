@@ -44,7 +44,7 @@ def current_index() -> int | None:
 
 @require_GET
 def changes(request: HttpRequest, event_id: int) -> HttpResponseBase:
-    """Stream a message for each change made to the event after the log index `after`."""
+    """Stream a message for each change to the event, starting from the log index in `after`."""
     after = request.headers.get("Last-Event-ID") or request.GET.get("after", "")
     if not (after.isascii() and after.isdigit() and len(after) < 18):
         return HttpResponseBadRequest("The 'after' query parameter must be a log index.")

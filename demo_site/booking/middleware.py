@@ -81,8 +81,8 @@ def unavailable_response(request: HttpRequest, error: BaseException | None) -> H
             body = {"error": error_class.__name__, "detail": str(error)}
             return JsonResponse(body, status=503, headers=headers)
         context = {"title": title, "advice": advice, "reason": _reason(error)}
-        # Don't pass the request to the template. Loading its user requires a database query, which
-        # could also fail.
+        # Don't pass the request to the template, because loading `request.user` requires a
+        # database query that could also fail.
         page = render_to_string("booking/unavailable.html", context)
         return HttpResponse(page, status=503, headers=headers)
     return None

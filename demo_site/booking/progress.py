@@ -16,7 +16,7 @@ BAR_WIDTH = 30
 
 
 class ProgressBar:
-    """Displays progress toward `total` items, of which an earlier run completed `start`."""
+    """Displays progress toward `total` items. `start` is the number of items already done."""
 
     def __init__(self, out: OutputWrapper, label: str, *, total: int, start: int = 0) -> None:
         self._out = out

@@ -77,7 +77,7 @@ def cancel(booking_id: int, user: User) -> Event:
 def pay(booking_id: int, user: User) -> Booking:
     """Mark one of the user's bookings as paid and queue the task that emails the ticket.
 
-    The task is queued as part of the transaction, so it is sent if and only if the payment commits.
+    The task is queued as part of the transaction, so it runs if and only if the payment commits.
     """
     booking = Booking.objects.select_for_update().get(pk=booking_id, user=user)
     if booking.paid_at is None:

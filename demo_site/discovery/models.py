@@ -12,7 +12,7 @@ validate_dns_label = RegexValidator(
 
 
 class Instance(models.Model):
-    """A running instance of a service, registered until `expires_at` unless it renews."""
+    """A running instance of a service. Its registration lapses at `expires_at` unless renewed."""
 
     service = models.CharField(max_length=62, validators=[validate_dns_label])
     name = models.CharField(max_length=63, validators=[validate_dns_label])

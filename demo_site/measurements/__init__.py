@@ -1,1 +1,1 @@
-"""A time series store like InfluxDB or Sky that accepts batches and reports counts and means."""
+"""A time series store, similar to InfluxDB or Sky, with batch uploads and aggregate queries."""

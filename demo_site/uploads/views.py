@@ -1,8 +1,8 @@
 """The HTTP API for uploading, downloading and deleting files.
 
-A file's id is its name in the storage, so this application needs no model. A model's rows would be
-in a different database from the files. A row could then be committed without its file, or be
-replicated to a node later than the file.
+A file's id is its name in the storage, so this application needs no model. This avoids keeping
+rows and files in separate databases, where a row could be committed without its file or reach a
+node later than the file.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rest_framework.request import Request
 
 EXTENSION_PATTERN = r"(\.[a-z0-9]{1,10})?"
-"""Matches the optional file extension in an id. `serve()` uses it to choose the content type."""
+"""Matches a file id's optional extension, from which `serve()` derives the content type."""
 
 
 class UploadSerializer(StrictSerializer):

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 def check_archive(**kwargs: Any) -> list[CheckMessage]:
     """Check that the archive location is private and usable (E018, W005, W006).
 
-    This check makes no requests to a remote storage.
+    This check does not access remote storage.
     """
     archive = LenientSettings().valid.get("ARCHIVE")
     if not archive:
@@ -59,7 +59,7 @@ def _check_group_directories(storage: Storage) -> list[CheckMessage]:
     in `MEDIA_ROOT` even if the archive's root directory is private.
     """
     for alias in replicated_aliases():
-        # Malformed OPTIONS cause an AttributeError. They are reported as E017.
+        # A malformed OPTIONS value raises AttributeError here and is reported as E017.
         with suppress(AttributeError):
             if reason := exposure_reason(storage, group_of(alias)):
                 message = f"RAFTDJANGO['ARCHIVE'] cannot be used for database {alias!r}. {reason}"

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @register("raftdjango")
 def check_commands(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about commands that conflict with an extended (W095) or operator (W096) command."""
+    """Warn about other apps' commands that conflict with raftdjango's commands (W095, W096)."""
     if not replicated_aliases():
         return []
     messages = []
@@ -44,7 +44,7 @@ def check_commands(**kwargs: Any) -> list[CheckMessage]:
 
 
 def _check_override(name: str, other_app: str) -> CheckMessage | None:
-    """Return a warning if an app's command cannot be combined with raftdjango's version of it."""
+    """Return a warning if an app's command cannot be combined with raftdjango's command `name`."""
     try:
         other_class = command_class(other_app, name)
         if not extends_django(other_class, name):
@@ -60,14 +60,14 @@ def _check_override(name: str, other_app: str) -> CheckMessage | None:
         return warning(
             "W095",
             f"The flush command in {other_app!r} defines its own --all option, which overrides "
-            "raftdjango's.",
+            "raftdjango's option of the same name.",
             "Rename the option, or flush each database separately with --database.",
         )
     return None
 
 
 def _not_a_subclass_warning(name: str, other_app: str) -> CheckMessage:
-    """Return the warning for an app's command that replaces Django's instead of extending it."""
+    """Return the warning for an app's command that does not subclass the built-in command."""
     own_app = EXTENDED_COMMANDS[name]
     app_names = [config.name for config in apps.get_app_configs()]
     base_class = f"django.core.management.commands.{name}.Command"
@@ -75,7 +75,7 @@ def _not_a_subclass_warning(name: str, other_app: str) -> CheckMessage:
         return warning(
             "W095",
             f"The {name} command in {other_app!r} is not a subclass of Django's command, so "
-            f"raftdjango's {name} runs instead of it.",
+            f"raftdjango's {name} command is used instead.",
             f"Make the command a subclass of {base_class}, or rename it.",
         )
     message = (

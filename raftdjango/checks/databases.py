@@ -123,7 +123,7 @@ def _check_reset_db() -> Iterator[CheckMessage]:
 def check_unadopted_files(**kwargs: Any) -> list[CheckMessage]:
     """Warn about database files that contain tables but do not belong to a cluster (W023).
 
-    The `raftnode` command reports this problem itself, so it skips checks with this tag.
+    The `raftnode` command skips this check because it reports the problem itself.
     """
     messages = []
     for alias in conf.replicated_aliases():

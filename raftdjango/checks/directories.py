@@ -1,4 +1,4 @@
-"""System checks for `DATA_DIR` and for group names, which are used as its subdirectory names."""
+"""System checks for `DATA_DIR` and for the names of Raft groups."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def check_directories(**kwargs: Any) -> list[CheckMessage]:
 
 
 def _raft_options(alias: str) -> dict[str, Any] | None:
-    """Return a database's `OPTIONS["raft"]`, or None if it or `OPTIONS` is not a dictionary."""
+    """Return a database's `OPTIONS["raft"]`, or None if the options are not dictionaries."""
     options: Any = django_settings.DATABASES[alias].get("OPTIONS") or {}
     if not isinstance(options, dict):
         return None

@@ -79,7 +79,7 @@ def _check_read_your_writes_position(paths: list[str]) -> list[CheckMessage]:
 
 
 def find_middleware(paths: list[str], middleware_class: type) -> int | None:
-    """Return the index of the first entry that is `middleware_class` or a subclass, or None."""
+    """Return the index of `middleware_class` (or a subclass) in `paths`, or None if absent."""
     for position, path in enumerate(paths):
         try:
             middleware = import_string(path)

@@ -25,7 +25,7 @@ GENERATION_HINT = (
 
 @register(Tags.security)
 def check_secret(**kwargs: Any) -> list[CheckMessage]:
-    """Report a missing (E041) or short (W046) secret, which lets attackers impersonate a node."""
+    """Report a secret that is missing (E041) or too short to prevent impersonation (W046)."""
     settings = LenientSettings()
     return [*_check_missing_secret(settings), *_check_short_secrets(settings)]
 
@@ -41,8 +41,8 @@ def _check_missing_secret(settings: LenientSettings) -> Iterator[CheckMessage]:
             "E041",
             f"RAFTDJANGO['SECRET'] is missing, but {', '.join(exposed_addresses)} can be reached "
             "from other machines. Without a secret, any of those machines can impersonate a node.",
-            "Set SECRET to the same long random string on every node, and load it from an "
-            "environment variable or a file. If your settings already do this, run this command "
+            "Set SECRET to the same long random string on every node, and load the value from an "
+            "environment variable or a file. If your settings already do so, run the command "
             "with the service's environment (the EnvironmentFile in its systemd unit). "
             f"{GENERATION_HINT}",
         )
@@ -58,7 +58,7 @@ def _check_short_secrets(settings: LenientSettings) -> Iterator[CheckMessage]:
         if any(len(value.encode()) < SECRET_BYTES_MIN for value in values):
             yield warning(
                 "W046",
-                f"RAFTDJANGO[{key!r}] contains a secret of less than {SECRET_BYTES_MIN} bytes. An "
+                f"RAFTDJANGO[{key!r}] contains a secret shorter than {SECRET_BYTES_MIN} bytes. An "
                 "attacker who captures one signed message could find the secret by brute force.",
                 f"Use the same long random string on every node. {GENERATION_HINT}",
             )
@@ -75,7 +75,7 @@ def check_deployment(**kwargs: Any) -> list[CheckMessage]:
             warning(
                 "W042",
                 f"RAFTDJANGO['NODES'] lists an even number of nodes. A {node_count}-node cluster "
-                f"tolerates no more failures ({(node_count - 1) // 2}) than a "
+                f"tolerates only {(node_count - 1) // 2} node failure(s), the same as a "
                 f"{node_count - 1}-node cluster.",
                 "Use an odd number of nodes, such as three or five.",
             )

@@ -88,8 +88,8 @@ def _check_node_id(settings: LenientSettings) -> Iterator[CheckMessage]:
             f"RAFTDJANGO['NODE_ID'] is {settings.node_id!r}, which is not listed in NODES "
             f"({node_ids}).",
             f"Set NODE_ID or the {conf.NODE_ID_VARIABLE} environment variable to this machine's "
-            "id in NODES, or add this machine to NODES on every machine. If this machine is a "
-            "replica, leave it out of NODES and start its raftnode with --follow URL first.",
+            "id in NODES, or add the id to NODES on all machines. If this machine is a replica, "
+            "do not add it to NODES. Instead, first start its raftnode with --follow URL.",
         )
 
 
@@ -127,8 +127,8 @@ def _check_mixed_loopback(settings: LenientSettings) -> Iterator[CheckMessage]:
             "RAFTDJANGO['NODES'] contains remote addresses, but uses a loopback address for "
             f"{', '.join(loopback_ids)} ({urls[loopback_ids[0]]}). Other machines cannot reach a "
             "node at a loopback address.",
-            "Use addresses that all machines can reach, and use the same NODES setting on every "
-            "machine.",
+            "Use addresses that are reachable from all machines, and keep the NODES setting "
+            "identical on all of them.",
         )
 
 

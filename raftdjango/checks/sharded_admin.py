@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 QUERY_OPTIONS = ("search_fields", "list_filter", "ordering", "list_display", "date_hierarchy")
-"""`ModelAdmin` options that name fields by which the changelist is filtered or sorted."""
+"""`ModelAdmin` options that specify fields for filtering or sorting the changelist."""
 
 
 @register(Tags.admin)
@@ -71,7 +71,7 @@ def _queried_paths(model_admin: Any) -> Iterator[tuple[str, str, object]]:
 
 
 def _is_queried(model_admin: Any, option: str, path: str) -> bool:
-    """Return whether an entry can affect the query. A column does so only if it is sortable."""
+    """Return whether an entry can affect the query. Unsortable `list_display` columns cannot."""
     if option != "list_display" or model_admin.sortable_by is None:
         return True
     return path in model_admin.sortable_by

@@ -69,10 +69,10 @@ def reject_disabled_triggers(connection: Any, **kwargs: Any) -> None:
 
 
 def _is_replicated(name: object) -> bool:
-    """Return whether a replicated alias also uses this file.
+    """Return whether a replicated database in `DATABASES` also uses this file.
 
-    If so, the project is still using raftdjango, and the plain alias is not the result of
-    switching `ENGINE` back.
+    If so, the project is still using raftdjango and has not simply switched `ENGINE` back to
+    Django's backend.
     """
     names = (settings.DATABASES[alias].get("NAME") for alias in replicated_aliases())
     return str(name) in map(str, names)

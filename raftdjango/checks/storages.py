@@ -17,7 +17,7 @@ BACKEND = "raftdjango.storage.ReplicatedStorage"
 
 
 def storage_databases() -> dict[str, str]:
-    """Map the alias of each `ReplicatedStorage` in `STORAGES` to the alias of its database."""
+    """Return the database alias of each `ReplicatedStorage`, keyed by its `STORAGES` alias."""
     storages: dict[str, Any] = settings.STORAGES
     return {
         alias: (config.get("OPTIONS") or {}).get("database", "files")

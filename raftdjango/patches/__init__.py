@@ -1,1 +1,1 @@
-"""Patches that raftdjango applies to Django. They are listed in and applied by `table.py`."""
+"""Patches that raftdjango applies to Django. See `table.py` for the full list."""

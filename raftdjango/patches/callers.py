@@ -62,7 +62,7 @@ def track_command(execute: Callable[..., Any]) -> Callable[..., Any]:
 _outer_callers: ContextVar[tuple[HttpRequest | str | None, ...]] = ContextVar(
     "raftdjango_around_tasks", default=()
 )
-"""Stack of callers to restore as the running `django.tasks` tasks finish, innermost last."""
+"""Stack of previous callers. The last item is restored when a `django.tasks` task finishes."""
 
 
 def _on_task_started(task_result: Any, **kwargs: Any) -> None:

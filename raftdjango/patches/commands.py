@@ -1,8 +1,8 @@
 """Patches that combine raftdjango's management commands with other apps' overrides.
 
 If several apps define a command with the same name, Django runs only the command from the app that
-is listed first in `INSTALLED_APPS`. This would silently disable either the other app's `migrate`
-or raftdjango's, which acquires the migration lock. Two patches ensure that both take effect:
+is listed first in `INSTALLED_APPS`. For `migrate`, this would silently disable either the other
+app's changes or raftdjango's migration lock. Two patches ensure that both commands take effect:
 
 * `prefer_app_command` loads the other app's class regardless of the order of `INSTALLED_APPS`.
 * `mix_in_extensions` mixes raftdjango's class into every instance of Django's command, including

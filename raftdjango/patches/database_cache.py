@@ -1,9 +1,9 @@
 """Patches that keep `DatabaseCache` reads working while the cluster has no majority.
 
 Reading from this cache can cause writes: `get()` deletes expired entries, and `cache_page` stores
-the page after every cache miss. Django ignores a failed `set()`, but only after waiting for it to
-fail, and it propagates errors from the other writes. Inside a transaction, any of these failures
-would abort the transaction.
+the page after every cache miss. Django ignores errors from `set()`, but the call still blocks until
+the write fails. Errors from the other writes are propagated. Any of these failures would also abort
+an enclosing transaction.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def best_effort(write: Callable[..., bool]) -> Callable[..., bool]:
 
 
 def track_reads(get_many: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `get_many()` to set a flag that distinguishes its deletions from explicit deletions."""
+    """Wrap `get_many()` to record that a cache read is in progress."""
 
     @functools.wraps(get_many)
     def wrapper(*args: Any, **kwargs: Any) -> Any:

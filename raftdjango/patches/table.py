@@ -1,12 +1,12 @@
-"""The registry of raftdjango's patches to Django and of the Django internals that it relies on.
+"""Registry of the Django internals that raftdjango patches or relies on.
 
 The entries are grouped by feature. A feature's patches are applied only if the project needs the
-feature and Django provides all the names that it uses. If a name is missing,
+feature and Django provides all the required names. If a name is missing,
 `checks/django_internals.py` reports the feature as unavailable. For that check to run, modules that
 `django.setup()` imports must not access any of these names at import time.
 
 The patches are documented in docs/ref/django.md. tests/raftdjango/patches/test_table.py verifies
-that both the code and that page match this table.
+that both the code and the documentation match this registry.
 
 Names omit the leading `django.` and take one of two forms:
 
@@ -436,7 +436,7 @@ def _on_setting_changed(*, setting: str, **kwargs: Any) -> None:
 
 
 def _locate(name: str) -> tuple[Any, str]:
-    """Resolve a `module:Class.name` string to its class or module and the attribute name."""
+    """Resolve a `module:Class.name` string to an `(owner, attribute name)` pair."""
     module, _, path = name.partition(":")
     owner, _, attribute = path.rpartition(".")
     return resolve_name(f"{module}:{owner}"), attribute

@@ -33,7 +33,7 @@ class AdminShardMiddleware(ShardMiddleware):
     """
 
     def get_choices(self, request: HttpRequest) -> Mapping[Any, object]:
-        """Return a mapping of the shard keys that this staff user may select to their labels."""
+        """Return the shard keys that this staff user may select, as a `{key: label}` mapping."""
         raise NotImplementedError(
             "Subclasses of AdminShardMiddleware must provide a get_choices(request) method."
         )
@@ -118,6 +118,6 @@ def _select_key(request: Any) -> HttpResponse:
     rotate_token(request)
     match = request.resolver_match
     if "object_id" in match.kwargs and request.shard_key is not None:
-        # The object on this page belongs to the previous shard key, so go to the admin index.
+        # The object on this page belongs to the previous shard key, so redirect to the admin index.
         return HttpResponseRedirect(reverse(f"{match.namespace}:index"))
     return HttpResponseRedirect(escape_leading_slashes(request.get_full_path()))

@@ -27,8 +27,7 @@ class OneDatabaseCommand(BaseCommand):
     shards_hint = ""
     """Instructions for running the command on the shards. If empty, no warning is printed."""
     has_database_option = True
-    """Whether `--database` was given, in which case the user expects other databases to be skipped.
-    """
+    """Whether `--database` was given. If so, no warning about skipped shards is printed."""
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Default `--database` to None so that an explicit `--database default` can be detected."""

@@ -1,8 +1,8 @@
 """Track the current shard.
 
-The current shard is stored in a context variable, so it propagates to asyncio tasks and to threads
-that asgiref runs code in. Generators do not have their own context. If a generator yields inside a
-`with shard(...)` block, that shard therefore remains current in the calling code.
+The current shard is stored in a context variable, so it propagates to asyncio tasks and to
+asgiref's threads. Generators do not have their own context, so if a generator yields inside a
+`with shard(...)` block, that shard remains current in the calling code.
 """
 
 from __future__ import annotations

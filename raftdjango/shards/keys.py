@@ -1,9 +1,9 @@
 """Look up the shard for a shard key, and assign new keys to shards.
 
 An assignment never changes once it has been recorded, so a row found by a local read is correct no
-matter how far this machine lags behind. A missing row proves nothing, so it is confirmed with a
-linearizable read before the key is assigned. If several processes assign the same key concurrently,
-the primary key constraint ensures that only one insert succeeds.
+matter how far this machine lags behind. If no row is found, the local database may simply be stale,
+so the lookup is repeated as a linearizable read before the key is assigned. If several processes
+assign the same key concurrently, the primary key constraint ensures that only one insert succeeds.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class UnknownShardKey(LookupError):
 
 
 class shard:  # noqa: N801 - Context managers are conventionally named in lowercase.
-    """Context manager that makes a key's shard the current shard and returns its alias.
+    """Context manager that activates the shard for a shard key and returns the shard's alias.
 
     It supports both `with` and `async with`. An unknown key is assigned to a shard, unless `create`
     is false, in which case `UnknownShardKey` is raised.
@@ -106,7 +106,7 @@ def _assigned_shard(key: str) -> str | None:
 
 
 def _resolve_shard(key: str, *, create: bool) -> str:
-    """Return the alias of a key's shard, assigning the key first if necessary and allowed."""
+    """Return the alias of a key's shard. If `create` is true, assign unknown keys to a shard."""
     if not is_set_up():
         raise ImproperlyConfigured(SETUP_HINT)
     blocks = connections[KEYS_ALIAS].atomic_blocks
@@ -123,7 +123,7 @@ def _resolve_shard(key: str, *, create: bool) -> str:
         if alias is None:
             if not create:
                 raise UnknownShardKey(f"The shard key {key!r} has not been assigned to a shard.")
-            # If another process assigns the key first, the next iteration reads its assignment.
+            # If another process assigns the key first, the next iteration reads that assignment.
             with suppress(IntegrityError, TransactionConflict):
                 alias = _assignments().create(key=key, database=_least_used_shard()).database
     return current.ensure_configured(alias)

@@ -1,8 +1,8 @@
 """Lookups that reject objects from another shard in filters such as `filter(order=order)`.
 
-Django reduces a model instance to its key when it builds a lookup, but the query's database is not
-known until the lookup is compiled. These lookups record each instance's shard when they are built
-so that it can be checked at compile time.
+When Django builds a lookup, it replaces each model instance with its key. However, the query's
+database is not known until the lookup is compiled. These lookups therefore record each instance's
+shard up front and check the shard at compile time.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ShardIn(_SameShardMixin, RelatedIn):
 
 
 def register_lookups() -> None:
-    """Register the lookups on sharded models' relation fields. This covers reverse queries too."""
+    """Register the lookups for forward and reverse relations of all sharded models."""
     for model in filter(is_sharded, apps.get_models(include_auto_created=True)):
         for field in model._meta.local_fields:
             if field.get_lookup("exact") is RelatedExact:

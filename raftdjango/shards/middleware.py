@@ -36,7 +36,7 @@ class ShardMiddleware(Middleware):
         return self.get_key(request)
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Process the request with its key's shard as the current shard."""
+        """Activate the shard for the request's shard key and process the request."""
         if self._async:
             return self._call_async(request)
         if (key := self._resolve_key(request)) is None:

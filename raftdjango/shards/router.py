@@ -44,8 +44,8 @@ class ShardRouter:
             if current_alias not in {None, alias}:
                 raise ValueError(
                     f"This {hints['instance']._meta.label} belongs to {alias!r}, but the current "
-                    f"shard is {current_alias!r}. To modify or reference the object, use a "
-                    "shard() block for its shard key."
+                    f"shard is {current_alias!r}. To modify or reference the object, wrap the "
+                    "code in `with shard(key):`, using the object's shard key."
                 )
         return alias
 

@@ -1,4 +1,4 @@
-"""Test mode, in which a project's tests run against a single-node cluster in their own process.
+"""Test mode, in which a project's tests run against an in-process, single-node cluster.
 
 A project does not need to import anything to enable test mode. Django's test runner creates each
 test database through `creation.py`, which connects the database to the in-process cluster.

@@ -30,7 +30,7 @@ class NestedApplier:
     """Applies entries inside the open transaction of a test's connection, without committing."""
 
     def __init__(self, connection: sqlite3.Connection, pinning: Pinning) -> None:
-        """Share `connection` and its existing `pinning` with the database backend."""
+        """Create an applier that reuses the database backend's `connection` and `pinning`."""
         self._connection = connection
         self._machine = StateMachine(
             connection,

@@ -35,8 +35,8 @@ class ParentServer:
     def listen(self) -> str:
         """Open the listening socket if necessary, and return its address.
 
-        Return an empty address if the socket cannot be opened. The address is still passed to child
-        processes, which only fail if they try to use it.
+        Return an empty string if the socket cannot be opened. Child processes can still start in
+        that case, and fail only when they send a request.
         """
         if self._listener is None:
             try:
@@ -98,7 +98,7 @@ class ParentClient:
         self._thread_state = threading.local()
 
     def call(self, *request: Any) -> Any:
-        """Send a request to the parent. Return its result, or re-raise its exception."""
+        """Send a request to the parent and return the result. Re-raise any remote exception."""
         # The connection is only stored again after a complete exchange. If an interrupted
         # connection were reused, the next call would receive the response to this request.
         connection = vars(self._thread_state).pop("connection", None)
@@ -110,8 +110,8 @@ class ParentClient:
         except (EOFError, OSError) as connection_error:
             raise ClusterUnavailable(
                 "Could not reach the test process, which handles all writes to the test database. "
-                "It has either exited or failed to open a socket. Make sure that the test waits "
-                "for its child processes to finish."
+                "That process has either exited or failed to open a socket. Make sure that the "
+                "test waits for its child processes to finish."
             ) from connection_error
         self._thread_state.connection = connection
         if error is not None:

@@ -100,7 +100,7 @@ class InProcessCluster:
 
     @classmethod
     def inherit(cls, path: str, address: str) -> None:
-        """Route a spawned process's writes to `path` through the parent process at `address`."""
+        """In a spawned process, forward all writes for `path` to the parent at `address`."""
         with cls._lock:
             path = _absolute(path)
             if path not in cls._allowed_paths:
@@ -122,8 +122,8 @@ class InProcessCluster:
         with cls._lock:
             if path not in cls._allowed_paths:
                 raise ClusterUnavailable(
-                    f"{path} is not one of this process's test databases. Writes to it must go "
-                    "through its raftnode."
+                    f"{path} is not one of this process's test databases, so it can only be "
+                    "modified through a raftnode."
                 )
             if path not in cls._clusters:
                 cls._clusters[path] = cls(path)
@@ -221,7 +221,7 @@ _server = children.ParentServer(_child_session)
 
 
 class _ForkHooks:
-    """Fork handlers that keep the clusters in the parent and give the child proxies for them."""
+    """Fork handlers that replace each cluster in the child with a proxy to the parent."""
 
     def before(self) -> None:
         InProcessCluster._lock.acquire()
@@ -408,4 +408,4 @@ class InProcessClient:
 
 
 PARTS = Parts(InProcessClient, CommitterUnderTest, ConsistentReadsUnderTest)
-"""The classes that replace their production counterparts in connections to a test database."""
+"""The classes that test database connections use instead of the production classes."""

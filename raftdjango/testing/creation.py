@@ -32,9 +32,9 @@ SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - files are created in a dedicate
 _PREFIX = f"raftdjango-test-{os.getuid() if hasattr(os, 'getuid') else 0}"
 _RUN_ID = os.getpid()
 _ADDRESSES_VARIABLE = "RAFTDJANGO_TEST_DATABASES"
-"""Environment variable that maps explicitly named test databases to their cluster's address.
+"""Environment variable through which spawned child processes find the test process.
 
-Spawned child processes use it to find the test process.
+Its value maps the path of each explicitly named test database to the cluster's address.
 """
 
 
@@ -198,7 +198,7 @@ class DatabaseCreation(creation.DatabaseCreation):
     # -- parallel test runs ---------------------------------------------------------------------
 
     def get_test_db_clone_settings(self, suffix: str) -> dict[str, Any]:
-        """Return the settings for a clone, which is stored in the same directory as its source."""
+        """Return the settings for a clone, which is stored next to the source database."""
         settings = self.connection.settings_dict
         root, extension = os.path.splitext(str(settings["NAME"]))  # noqa: PTH122
         return {**settings, "NAME": f"{root}_{suffix}{extension}"}

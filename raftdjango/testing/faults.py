@@ -1,4 +1,4 @@
-"""Fault injection, for testing how your code handles commits that fail in a cluster.
+"""Fault injection for testing how your code handles failed commits.
 
     with inject(conflict, times=2):
         book(seat)  # The first two attempts fail with a conflict, and the third commits.
@@ -113,7 +113,7 @@ def _check_triggered(injection: Injection, using: str) -> None:
 
 
 def _commit_deferred_writes(using: str) -> None:
-    """Perform any commit that a `TestCase` connection has deferred, such as that of a `delete()`.
+    """Commit any writes that are still pending in a `TestCase`, for example after a `delete()`.
 
     Otherwise, a write made before `inject()` could trigger the fault, and a write made at the end
     of the block could miss it.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from django.db import connections
 
+from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
 from raftdjango.client import Outcome
 from raftdjango.entries import (
     ApplyResult,
@@ -108,7 +109,7 @@ class Injection:
             if table:
                 message = ""  # The backend builds the message from the table and the key.
             else:
-                message = f"Another transaction committed first {INJECTED}. Retry the transaction."
+                message = f"A conflicting transaction committed first {INJECTED}. {RETRY_ADVICE}"
             return ApplyResult(ApplyResultKind.CONFLICT, table=table, key=key, message=message)
         names = ", ".join(f"{table}.{column}" for column in columns)
         # This imitates SQLite's error message and must not be reworded.
@@ -125,7 +126,7 @@ _injections: dict[str, list[Injection]] = {}
 
 
 def activate(using: str, injection: Injection) -> None:
-    """Add an injection to a database. It takes effect once all earlier injections are exhausted."""
+    """Queue an injection, which takes effect once all earlier injections are exhausted."""
     with _lock:
         _injections.setdefault(using, []).append(injection)
 
@@ -165,7 +166,7 @@ def has_injections(using: str) -> bool:
 
 
 def _claim_next_injection(using: str) -> Injection | None:
-    """Return the first injection that is not exhausted, after incrementing its counter."""
+    """Find the first injection that is not exhausted, increment its counter and return it."""
     with _lock:
         for injection in _injections.get(using, ()):
             if not injection.is_exhausted:

@@ -1,4 +1,4 @@
-"""The leader of a test database. It runs the raftnode's locking code in the test's threads."""
+"""An in-process leader that runs the raftnode's locking code in the test's threads."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class InProcessLeader:
         self._changed = threading.Condition()
         self._held: dict[bytes, _Proposal] = {}
         self._log: deque[_Proposal] = deque()
-        """Proposals that are appended but not yet applied. Each thread applies its own proposal."""
+        """Proposals that have been appended but not yet applied by their respective threads."""
         self.leader: str | None = self.node_id
         self.applied_index = 1
         self.last_index = 1
@@ -93,7 +93,7 @@ class InProcessLeader:
         return responses[0]
 
     def keep_alive(self, token: bytes) -> LockState:
-        """Report whether the transaction still holds the write lock and whether it is contended."""
+        """Report whether the transaction still holds the write lock and whether others need it."""
         with self._changed:
             return self.locks.keep_alive(token)
 

@@ -192,7 +192,7 @@ class CommitterUnderTest(committer.Committer):
         self._has_kept_rows = True
 
     def try_autocommit_write(self, statement: UserStatement) -> bool:
-        """Commit an autocommit write. Return False if the caller must open a transaction for it.
+        """Execute a write in autocommit mode. Return False if the write needs a transaction.
 
         This always returns True in a `TestCase`, where no other transaction can be opened.
         """

@@ -106,7 +106,7 @@ class TestSettings:
             ({"NODES": PEERS}, "E041", "SECRET"),
             ({"LISTEN": "0.0.0.0:7001"}, "E041", "LISTEN"),
             ({"SECRET": "x" * 15}, "W046", "SECRET"),
-            ({"NODES": PEERS, "SECRET": "é"}, "W046", "less than 16 bytes"),
+            ({"NODES": PEERS, "SECRET": "é"}, "W046", "shorter than 16 bytes"),
             ({"SECRET": "s" * 16, "SECRET_FALLBACKS": ["x"]}, "W046", "SECRET_FALLBACKS"),
         ],
     )

@@ -239,7 +239,7 @@ def test_check_reports_a_migrate_that_is_no_subclass(install, settings, fenced):
     run("migrate")
     assert fenced == {("default", True)}
     (message,) = check_commands()
-    assert "raftdjango's migrate runs instead of it" in message.msg
+    assert "raftdjango's migrate command is used instead" in message.msg
 
 
 def test_check_reports_a_command_that_cannot_be_imported(install):

@@ -40,7 +40,7 @@ NODES_MAX = 9
 START_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 40.0
 POLL_S = 0.2
-STOPPED_MESSAGE = "Stopped. The data has been kept and will be used the next time the demo starts."
+STOPPED_MESSAGE = "Stopped. Your data will still be available the next time you start the demo."
 OTHER_BASE_PORTS = (17000, 27000, 37000, 47000)
 COMMANDS_BY_KIND = {
     "node": "raftnode",
@@ -229,7 +229,7 @@ class Command(BaseCommand):
         self.stdout.write("\n".join([*lines, ""]))
 
     def _make_line_logger(self, directory: Path) -> Callable[[str, str], None]:
-        """Return a callback that logs each line of a child's output and also prints errors."""
+        """Return a callback that logs a child's output and echoes error lines to the terminal."""
 
         def log_line(name: str, line: str) -> None:
             with _log_path(directory, name).open("a", encoding="utf-8") as log:

@@ -1,4 +1,4 @@
-"""Defines the structure of a cluster id, which shows whether a cluster was recovered from another.
+"""Defines the format of cluster ids. An id shows whether a cluster was recovered from another.
 
 A new cluster has a random 16-byte id. The id of a recovered cluster has the following layout:
 

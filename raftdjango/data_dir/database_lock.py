@@ -2,8 +2,8 @@
 
 The lock is held on a separate file, `.NAME.lock`, which is next to the database and identifies the
 lock holder. Symbolic links are resolved first. The database file itself cannot be locked, because
-healing replaces it and because closing a descriptor for it would release SQLite's locks. The
-leading dot keeps the lock file from being deleted by a command such as `rm NAME*`.
+healing replaces the file and because closing any of its descriptors would release SQLite's locks.
+The leading dot keeps the lock file from being deleted by a command such as `rm NAME*`.
 
 Two hard links to the same database are therefore treated as different files. Rejecting all files
 with multiple links is not an option, because that would also stop a node whose database is merely
@@ -84,7 +84,7 @@ def check_not_in_use(database: Path, data_dir: Path) -> None:
     """Raise `DatabaseInUse` if a node with a different `DATA_DIR` has locked the database.
 
     This check does not write anything. Run it before checking the database's contents, because
-    following the advice in those error messages would harm the node that is using the file.
+    following the advice that the content checks give would harm the node that is using the file.
     """
     with suppress(OSError):  # The startup permission check reports these errors more helpfully.
         holder = _read_holder(database)

@@ -1,4 +1,4 @@
-"""A marker file that records that this node's database has diverged or may have diverged.
+"""A marker file that records a known or suspected divergence of this node's database.
 
 The marker prevents a restart from putting a diverged database back into service.
 """

@@ -25,7 +25,7 @@ class SnapshotNeeded(StartupError):
         self.reason = reason
         """A short description of the problem, as a complete sentence."""
         self.index_min = index_min
-        """The lowest applied index that a snapshot must have for the log to continue from it."""
+        """The minimum applied index of a snapshot that leaves no gap before the local log."""
 
 
 class LogLost(SnapshotNeeded):
@@ -38,8 +38,8 @@ class LogLost(SnapshotNeeded):
         super().__init__(
             reason,
             text=(
-                f"This node cannot continue. {reason} It knows of no other member that could "
-                "provide a snapshot, so its files were left unchanged. If the cluster has other "
+                f"This node cannot continue. {reason} No other member is available to provide a "
+                "snapshot, so this node's files were left unchanged. If the cluster has other "
                 "members, add them to RAFTDJANGO['NODES']. Otherwise, to continue with the data "
                 "on this machine, run: manage.py raftctl recover. If that command cannot read the "
                 f"log, move {group_dir / layout.LOG_DIR} elsewhere and try again."

@@ -44,7 +44,7 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
     path = group_dir / layout.IDENTITY
     if not path.exists():
         if any((group_dir / layout.LOG_DIR).glob("*")):
-            raise LogLost(f"the identity file {path} is missing but a log exists", group_dir)
+            raise LogLost(f"A Raft log exists, but the identity file {path} is missing.", group_dir)
         identity = Identity(group, node_id, os.urandom(INCARNATION_BYTES))
         group_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_identity(group_dir, identity)
@@ -120,7 +120,7 @@ def _read_identity(path: Path) -> Identity:
             cluster_id=bytes.fromhex(fields["cluster_id"]),
         )
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise LogLost(f"the identity file {path} cannot be read ({error})", path.parent) from error
+        raise LogLost(f"The identity file {path} cannot be read ({error}).", path.parent) from error
 
 
 def _checksum(fields: object) -> int:

@@ -84,7 +84,7 @@ class DataDirLock:
                 with suppress(OSError):  # Most likely the disk is full.
                     (self._path.parent / layout.EXIT_REASON).write_text(reason, encoding="utf-8")
             # Application processes use the modification time to determine when the raftnode
-            # exited. Updating it can fail if the disk is faulty.
+            # exited. The update can fail if the disk is faulty.
             with suppress(OSError):
                 os.utime(self._descriptor)
             os.close(self._descriptor)
@@ -95,7 +95,7 @@ class DataDirLock:
 
 
 def last_exit_reason(data_dir: Path) -> str | None:
-    """Return the reason why the last raftnode in this directory failed, or None if it did not."""
+    """Return why the last raftnode in this directory failed, or None if no failure was recorded."""
     try:
         return (data_dir / layout.EXIT_REASON).read_text(encoding="utf-8")
     except OSError:

@@ -4,7 +4,7 @@
 * `layout.CLAIM` is locked by a process that needs exclusive use of `DATA_DIR`, such as `manage.py
   raftnode`. The on-demand raftnode then exits and is not restarted while the lock is held.
 
-File locks are used instead of process ids because the kernel releases them when a process is
+File locks are used instead of process ids because the kernel releases a lock when a process is
 killed, whereas a process id could be stale or belong to another container. These files only
 determine which process waits. Mutual exclusion between raftnodes is enforced by `lock.py`.
 """
@@ -30,7 +30,7 @@ EXIT_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True)
 class Report:
-    """The status of the most recent on-demand raftnode. It is empty after a clean shutdown.
+    """The status of the most recent on-demand raftnode. A clean shutdown leaves an empty report.
 
     The field names are used as JSON keys in the file, so they must not be renamed.
     """
@@ -132,6 +132,6 @@ def read_report(data_dir: Path) -> Report:
 
 
 def on_demand_port(data_dir: Path) -> int:
-    """Return the loopback port of the on-demand raftnode, or 0 if it is not running."""
+    """Return the on-demand raftnode's loopback port, or 0 if no such raftnode is running."""
     port = read_report(data_dir).port
     return port if port and is_locked(data_dir / layout.ON_DEMAND) else 0

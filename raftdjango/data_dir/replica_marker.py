@@ -31,6 +31,6 @@ def check_not_replica(data_dir: Path) -> None:
     if is_replica(data_dir):
         raise StartupError(
             f"{data_dir} is the DATA_DIR of a replica. Start the replica with: manage.py raftnode "
-            "--follow URL. To make this machine a member instead, move that directory and the "
+            "--follow URL. To make this machine a member instead, move DATA_DIR and the "
             "database files elsewhere."
         )

@@ -35,7 +35,7 @@ Names = list[str]
 CHUNK_BYTES = 1024 * 1024
 PRIVATE_MODE = 0o600
 ABANDONED_S = 24 * 3600
-"""Time after which a partial file that is no longer being written is considered abandoned."""
+"""A partial file is considered abandoned if it has not been modified for this many seconds."""
 _NOT_ATOMIC = "{backend} exposes partially written files and lets concurrent writers corrupt them."
 _UNSAFE_BACKENDS = {
     "storages.backends.apache_libcloud": "{backend} does not list directories.",
@@ -237,7 +237,7 @@ class StorageLocation(Location):
 
     @contextmanager
     def temporary_name(self, name: str) -> Iterator[str]:
-        """Yield the name to save a file under, so that it is called `name` after the block exits.
+        """Yield a name under which to save a file. The file is named `name` after the block.
 
         This implementation yields `name` itself. Subclasses that can rename files yield a temporary
         name instead, and raise `FileExistsError` if `name` already exists when the block exits.

@@ -1,4 +1,4 @@
-"""Restricts files that contain the site's data to their owner, regardless of the umask.
+"""Creates the site's data files with owner-only permissions, regardless of the umask.
 
 A file must be created with the correct mode, because a process that has already opened the file can
 still read it after a `chmod`. SQLite creates the `-wal`, `-shm` and `-journal` files with the same
@@ -45,7 +45,7 @@ def create_private(path: Path | str) -> None:
 
 
 def copy_permissions(old_path: Path, new_path: Path) -> None:
-    """Copy the group and mode from a file, if it exists, to the private file that replaces it."""
+    """Copy the group and mode of `old_path`, if it exists, to the private file `new_path`."""
     # If the group cannot be changed, leave the new file private. Applying the same mode with a
     # different group would grant access to the wrong users.
     with suppress(FileNotFoundError, PermissionError):

@@ -55,7 +55,7 @@ def inaccessible_reason(path: Path) -> str:
     user = current_user_name()
     owner = owner_of(path)
     if owner == user:
-        return f"{path} is write-protected, even for its owner {user}."
+        return f"{path} is write-protected, even for its owner, {user}."
     return f"{path} is owned by {owner}, but this process is running as {user}."
 
 

@@ -34,7 +34,7 @@ An "authenticated" ACL counts as public because it applies to every customer of 
 
 
 def exposure_reason(storage: Storage, name: str = "") -> str | None:
-    """Explain why files in a storage may be publicly accessible, or return None if they are not.
+    """Explain why files in a storage may be publicly accessible, or return None otherwise.
 
     If `name` is given, check that particular path within the storage.
     """

@@ -1,7 +1,7 @@
 """Measures free disk space and recognizes errors caused by a full disk.
 
 Unlike a disk failure, a full disk does not make the raftnode exit. The raftnode reopens the group
-instead, and rereads its files to find out what state the failed write left them in.
+instead, and rereads the group's files to determine their state after the failed write.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ def bytes_needed_to_replace(database: Path, size: int) -> int:
 
 def describe_shortage(
     directories: Iterable[Path], size: int = LOW_BYTES, fraction: float = LOW_FRACTION
-) -> str:
-    """Describe the first directory that is low on disk space, or return "" if there is none.
+) -> str | None:
+    """Return a message about the first directory that is low on space, or None if there is none.
 
     A directory is low on space if its free space is less than both `size` bytes and `fraction` of
-    the disk's capacity. Like the text of an `OSError`, the description is meant to follow a colon.
+    the disk's capacity.
     """
     for directory in directories:
         try:
@@ -58,8 +58,8 @@ def describe_shortage(
         except OSError:  # The next write to this directory will report the error.
             continue
         if disk.free < min(size, fraction * disk.total):
-            return f"the disk is nearly full: {disk.free >> 20} MiB are free in {directory}"
-    return ""
+            return f"The disk is nearly full: {disk.free >> 20} MiB are free in {directory}."
+    return None
 
 
 def is_writable(directory: Path) -> bool:

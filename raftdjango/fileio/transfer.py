@@ -80,7 +80,7 @@ class IncomingFile:
                 self._flusher.flush(file.fileno())
         self._hash.update(data)
         if is_last and self._hash.digest() != self.digest:
-            raise CorruptedInTransit("the file was corrupted in transit")
+            raise CorruptedInTransit("The file was corrupted in transit.")
         self.received = received
 
 

@@ -564,7 +564,7 @@ class Archiver(Component):
             [location.root], size + LOG_KEPT_BYTES, 1
         )
         if reason:
-            raise ArchiveError(f"The archive shares a disk with the database, and {reason}.")
+            raise ArchiveError(f"The archive shares a disk with the database. {reason}")
 
 
 def _writer_status(writer: SegmentWriter | None) -> tuple[str | None, int | None, str | None]:

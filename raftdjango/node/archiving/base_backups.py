@@ -100,7 +100,7 @@ class BaseBackupStaging:
         """Raise `ArchiveError` if staging `size` bytes would leave too little space for writes."""
         self.directory.mkdir(mode=0o700, exist_ok=True)
         if reason := describe_shortage([self.directory], size + LOG_KEPT_BYTES, 1):
-            raise ArchiveError(f"Cannot take a base backup because {reason}.")
+            raise ArchiveError(f"Cannot take a base backup. {reason}")
 
     @contextmanager
     def verified_snapshot(self, check_stop: Callable[[], None]) -> Iterator[tuple[int, Path]]:

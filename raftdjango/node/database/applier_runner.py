@@ -99,8 +99,8 @@ class ApplierRunner:
 
         `members` reads the members table. It is called in whichever thread applied the batch.
 
-        `find_lock_holder` identifies the process that holds SQLite's write lock. Because it may be
-        slow, it is called only in the applier thread, which must wait for that process anyway.
+        `find_lock_holder` identifies the process that holds SQLite's write lock. The lookup may be
+        slow, so it runs only in the applier thread, which must wait for that process anyway.
         """
         self._find_lock_holder = find_lock_holder
         self._applier = applier
@@ -120,15 +120,15 @@ class ApplierRunner:
         self._reported_index = 0
         """The index of the last entry whose result the event loop has received from the thread."""
         self.is_stopped = False
-        """Whether the runner has been stopped or has failed. If so, it starts no new batches."""
+        """Whether the runner has been stopped or has failed. No further batches are started."""
         self.winners = ConflictWinners()
         self._job: Callable[[], object] | None = None
-        """A function that the thread must run before its next batch. Only the thread clears it."""
+        """A job for the applier thread to run before the next batch. Reset only by that thread."""
         self._submitted_bytes = 0
         self._applied_bytes = 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self.locked_since = 0.0
-        """The monotonic time since which another process has held SQLite's write lock, or 0."""
+        """The monotonic time when SQLite's write lock was first found busy, or 0 if it is free."""
         self.lock_holder = ""
         """The process that held SQLite's write lock when the thread last failed to acquire it."""
 
@@ -165,7 +165,7 @@ class ApplierRunner:
             self.schedule_job(job)
 
     def schedule_job(self, job: Callable[[], object]) -> bool:
-        """Run `job` in the applier thread before the next batch, so it can use the connection.
+        """Run `job` in the applier thread, with access to the connection, before the next batch.
 
         Return False if another job is pending or the runner has stopped. A job that raises `Locked`
         is retried. This method must be called on the event loop.

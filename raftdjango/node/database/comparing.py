@@ -99,7 +99,7 @@ class Comparer(Component, ABC):
         self._set_marker(read_marker(context.directory))
         self.foreign_write_after = 0
         """The applied index at which the node last detected a stale index or a write by another
-        program. Only a comparison at a higher index can clear the suspicion."""
+        program. The database remains suspect until it passes a comparison at a higher index."""
         self.verified_index = 0
         """The index of the last comparison in which this database matched the other nodes."""
         self.on_comparison: Callable[[int, Future[bool]], None] = lambda index, is_equal: None
@@ -158,7 +158,7 @@ class Comparer(Component, ABC):
         return CallEnvelope()
 
     async def serve_confirmed_digests(self, call: GetDigests, caller: object) -> CallEnvelope:
-        """Serve digests to a replica, but only after this node's comparison has confirmed them.
+        """Serve digests to a replica, but only after they have been confirmed by other nodes.
 
         A replica trusts its source, so unconfirmed digests could make a correct replica resync.
         """
@@ -210,14 +210,14 @@ class Comparer(Component, ABC):
         finally:
             del self._checks[index]
         if check.stale_indexes:
-            # Pass the previous index so that the current comparison can clear the suspicion.
+            # Pass the previous index so that the current comparison can clear the suspect flag.
             self._on_stale_indexes(check.stale_indexes, index - 1)
         self._last_intact_index = max(self._last_intact_index, index)
         self._corruption_monitor.on_check_passed()
         return digests
 
     async def _handle_corruption(self, index: int, corruption: CorruptionFound) -> None:
-        """Request a new database, unless the other nodes have found the same corruption."""
+        """Request a snapshot, unless the other nodes have found the same corruption."""
         # Once corruption is known to be shared, do not query the other nodes again. They may skip
         # a later comparison, or may have repaired their databases by then.
         async with self._corruption_lock:
@@ -254,7 +254,7 @@ class Comparer(Component, ABC):
     def _on_stale_indexes(self, names: set[str], applied_index: int) -> None:
         """Schedule a rebuild of the indexes and mark the database as suspect.
 
-        `stale_indexes.py` explains why a stale index casts doubt on the rows.
+        `stale_indexes.py` explains why a stale index may indicate corrupt rows.
         """
         # An index that cannot be rebuilt shows up in every check and has a separate warning.
         if names - self._applier.unbuilt_indexes.keys():
@@ -300,8 +300,8 @@ class Comparer(Component, ABC):
             detail = "The database has lost commits and is being compared with the other nodes."
         elif marker.is_suspect:
             detail = (
-                "The database is being compared with the other nodes because another program or "
-                "a disk fault may have modified it."
+                "Another program or a disk fault may have modified the database, so it is being "
+                "compared with the other nodes."
             )
         else:
             detail = ""
@@ -309,7 +309,7 @@ class Comparer(Component, ABC):
 
 
 def _evict_oldest(results: dict[int, Any]) -> None:
-    """Delete the results with the lowest log indexes to make room for one new result."""
+    """Delete the oldest results, by log index, to make room for a new result."""
     for index in sorted(results)[: 1 - RETAINED_RESULTS_MAX]:
         del results[index]
 
@@ -323,7 +323,7 @@ def encode_digests(digests: Digests) -> CallEnvelope:
 
 
 class DigestDeadline:
-    """The deadline for receiving a node's digests. It is extended whenever the node progresses."""
+    """The deadline for receiving a node's digests, extended whenever the node reports progress."""
 
     def __init__(self, database_bytes: int) -> None:
         self.timeout_s = PEER_TIMEOUT_S + database_bytes / SLOWEST_BYTES_PER_S

@@ -1,7 +1,7 @@
 """Detects that the files of an open database are corrupt or missing, and requests a replacement.
 
-An error that suggests corruption, whether in the applier or in an application process, is treated
-only as a suspicion. All nodes could hit the same error, and if they all left service, no node could
+An error that suggests corruption, whether in the applier or in an application process, is not
+treated as proof. All nodes could hit the same error, and if they all left service, no node could
 provide a snapshot. The node therefore runs SQLite's integrity check on the whole file first.
 
 Even the integrity check can fail on all nodes, for example if a new version of SQLite is stricter.
@@ -24,6 +24,7 @@ from raftdjango.data_dir.corruption_report import (
     report_corruption,
 )
 from raftdjango.node.context import Component
+from raftdjango.node.database.integrity_check import CorruptionFound
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.problems import Kind
@@ -62,11 +63,11 @@ class CorruptionMonitor(Component):
         self._next_check_at = 0.0
         """The earliest time for the next integrity check, or infinity while a check is running."""
         self.compare: Callable[[], bool] = lambda: False
-        """A callback that proposes a comparison and returns whether it was able to do so."""
+        """A callback that proposes a comparison and returns True on success."""
         self.on_stale_indexes: Callable[[set[str]], None] = lambda names: None
-        """Called with the names of the computed indexes that an integrity check found stale."""
+        """Called with the names of any stale computed indexes found by an integrity check."""
         self.shared_finding = ""
-        """The corruption that the last comparison found on a majority that includes this node."""
+        """The corruption that a majority, including this node, reported in the last comparison."""
         is_reported = is_corruption_reported(context.directory)
         context.problems[Kind.MAY_BE_DAMAGED] = BEING_CHECKED if is_reported else ""
         if is_reported:
@@ -77,12 +78,10 @@ class CorruptionMonitor(Component):
 
     def on_corruption(self, finding: str) -> None:
         """Request a replacement for the database because an integrity check found corruption."""
-        # Do not reword this text. Members of all supported releases search for it in each other's
-        # error responses to find out whether they share the corruption (`members/majority.py`).
-        self._mark_corrupt(f"its database is damaged ({finding})")
+        self._mark_corrupt(CorruptionFound(finding).message)
 
     def on_shared_corruption(self, finding: str) -> None:
-        """Keep the database in service because a majority of members has the same corruption."""
+        """Keep the database in service because most members have the same corruption."""
         context = self._context
         self.shared_finding = finding
         if index_name := index_named_in(finding):
@@ -143,7 +142,7 @@ class CorruptionMonitor(Component):
             finding = await offload(partial(check_file, self._path, on_stale=stale_indexes.add))
         except (sqlite3.Error, ValueError, MemoryError) as error:
             logger.warning("Could not check %s for corruption: %s", self._path, error)
-            finding = ""
+            finding = None
         self._next_check_at = context.now() + max(CHECK_AGAIN_S, 10 * (context.now() - started_at))
         if context.corruption or self.detect_lost_files():
             return
@@ -166,8 +165,8 @@ def check_file(
     progress: Progress | None = None,
     *,
     on_stale: Callable[[str], object] = lambda index: None,
-) -> str:
-    """Return a description of the first corruption in a database file, or "" if it is intact.
+) -> str | None:
+    """Describe the first corruption in a database file, or return None if the file is intact.
 
     Without a `progress` callback, the check releases the GIL for its whole duration and cannot be
     interrupted by a signal.
@@ -177,7 +176,7 @@ def check_file(
             closing(open_database(database, for_applier=False)) as connection,
             ProgressEstimator(connection, progress).counting() if progress else nullcontext(),
         ):
-            return find_corruption(connection, on_stale=on_stale)
+            return find_corruption(connection, on_stale=on_stale) or None
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not may_be_corruption(error):
             raise

@@ -1,8 +1,8 @@
 """Downloads a snapshot from another node and installs it as this node's database.
 
 The file name of a partial download contains the snapshot's digest, so the download can be resumed
-even after a restart. If the node is able to open its database, it deletes the partial download
-instead, because it would then request a newer snapshot anyway.
+even after a restart. However, the partial download is deleted if the database can be opened,
+because the node would then request a newer snapshot anyway.
 
 Before a snapshot is installed, a corrupt database is moved to quarantine. If the database file then
 has no data and no process has it open, the snapshot is renamed over it. Otherwise, the contents of
@@ -50,15 +50,15 @@ POLL_DELAYS_S = 0.05, 0.2
 """The initial and maximum delay between requests while the sender is preparing a snapshot."""
 PROGRESS_INTERVAL_S = 5.0
 LOCK_WAIT_S = 2.0
-"""Extra time to wait for SQLite's write lock after application processes should have yielded it."""
+"""Time to wait for SQLite's write lock, in addition to the `lock_yield_ms` setting."""
 
 
 class SnapshotUnconfirmed(OSError):
-    """Raised when a download is complete but the sender has not confirmed its integrity check."""
+    """Raised when the sender does not confirm that a fully downloaded snapshot is intact."""
 
 
 def received_snapshot_path(context: Context) -> Path:
-    """Return the path at which a downloaded snapshot is stored until it is installed."""
+    """Return the path where a downloaded snapshot is kept until installation."""
     return context.directory / layout.RECEIVED_SNAPSHOT
 
 
@@ -128,7 +128,7 @@ class Download:
         shortage = describe_shortage(context.directories, needed_bytes, 1)
         if not shortage:
             return None
-        return f"There is not enough space for a snapshot of {header.size >> 20} MiB: {shortage}."
+        return f"There is not enough space for a snapshot of {header.size >> 20} MiB. {shortage}"
 
     async def receive_snapshot(self, node: Callee, header: CallEnvelope) -> None:
         """Download the snapshot and wait until the sender has checked its integrity.
@@ -253,7 +253,7 @@ def _has_orphaned_files(database: Path) -> bool:
 
 
 def _is_open(database: Path) -> bool:
-    """Return whether the database may be open. SQLite deletes `-wal` when it is no longer open."""
+    """Return whether the database may be open. The last connection to close deletes `-wal`."""
     return database.with_name(f"{database.name}-wal").exists()
 
 
@@ -277,8 +277,8 @@ def _install_by_renaming(snapshot: Path, database: Path) -> bool:
             return False
         with database.open("r+b", buffering=0) as old_file:
             snapshot.replace(database)
-            # Invalidate the old file, so that a process that has just opened it cannot read it
-            # together with the new database's `-wal` file.
+            # Invalidate the old file. Otherwise, a process that has just opened it could combine
+            # the old pages with the new database's `-wal` file.
             with suppress(OSError):
                 old_file.write(bytes(512))
                 old_file.truncate()

@@ -1,4 +1,4 @@
-"""The local part of a comparison: running SQLite's integrity check and computing table digests.
+"""Runs SQLite's integrity check and computes the local table digests for a comparison.
 
 A large database is read by a low-priority child process. Inside the raftnode, the SQLite driver
 would acquire the GIL for every row, and each write would have to wait for the GIL many times. A
@@ -51,12 +51,13 @@ sys.path[:] = sys.argv[2:]
 from raftdjango.node.database.integrity_check import run_child_check
 run_child_check(connection)
 """
-"""The source code of the child process. Writes are blocked until the child has opened its snapshot,
-so it does that before any slow imports. The child exits when its standard input is closed, which
+"""The source code of the child process. The child opens its snapshot before any slow imports,
+because writes are blocked until then. The child exits when its standard input is closed, which
 ensures that it does not outlive the raftnode."""
 NICENESS = 10
 """At this niceness, the child receives a tenth of a CPU when it competes with a busy process. At a
-lower priority it would starve while its open snapshot makes SQLite's write-ahead log grow."""
+lower priority, the child could be starved, and its open snapshot would cause SQLite's write-ahead
+log to keep growing."""
 
 
 class CorruptionFound(OSError):
@@ -68,11 +69,16 @@ class CorruptionFound(OSError):
         super().__init__(f"its database is damaged ({finding})")
         self.finding = finding
 
+    @property
+    def message(self) -> str:
+        """The error as a complete sentence that includes the text that other members search for."""
+        return f"The node found that {self}."
+
 
 class IntegrityCheck:
     """Checks a snapshot of a database and computes its digests.
 
-    The constructor opens the snapshot. No transaction may commit until it returns, because the
+    The constructor opens the snapshot. No transaction may commit in the meantime, because the
     raftnode and the child process must see the same data.
     """
 
@@ -100,7 +106,7 @@ class IntegrityCheck:
             return check_and_digest(connection, self._on_progress, self.stale_indexes)
 
     def stop(self) -> None:
-        """Make `run` raise an error soon if it is still running. This method is thread-safe."""
+        """Cancel the check, causing `run` to raise an exception. This method is thread-safe."""
         self._is_stopped = True
         if self._child is not None:
             self._child.kill()

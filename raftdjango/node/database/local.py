@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 APPLIER_LOCK_TIMEOUT_S = 1.0
 """How long the applier waits for SQLite's write lock before it checks whether it should stop."""
 LOCK_WAIT_S = 1.0
-"""Time after the applier's first lock timeout at which the applier is considered blocked."""
+"""The applier is considered blocked this many seconds after its first lock timeout."""
 STOP_TIMEOUT_S = 5.0
 """Time allowed for the applier to finish its current batch when the database is being closed."""
 INTERRUPT_INTERVAL_S = 0.5
@@ -114,7 +114,7 @@ class LocalDatabase(Component):
         if not self.is_locked:
             return ""
         # A process that holds the cluster's write lock is allowed to hold SQLite's lock as well,
-        # because it can only delay entries that change no rows.
+        # because the only entries that can be delayed are those that change no rows.
         if self.write_lock is not None and self.write_lock.is_held_here:
             return ""
         return self.runner.lock_holder

@@ -59,7 +59,7 @@ def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
 
 
 def _prepare_destination(database: Path, label: str) -> Path:
-    """Return the path of the first quarantine slot if it is free, or else clear the second slot."""
+    """Return the first quarantine path if it is unused. Otherwise, clear and return the second."""
     first_slot = _add_suffix(database, f".{label}-1")
     if not first_slot.exists() and not _add_suffix(first_slot, "-wal").exists():
         return first_slot
@@ -79,9 +79,9 @@ def _transfer_permissions(quarantined: Path, database: Path) -> None:
 
 
 def _remove_empty_database(database: Path) -> None:
-    # A connection to an empty database deletes the `-wal` file on every read, and that file will
-    # soon belong to the new database. To prevent this, make the old file nonempty after unlinking
-    # it, when no new connection can open it.
+    # A connection to an empty database deletes the `-wal` file on every read, which would destroy
+    # the new database's write-ahead log. To prevent this, make the old file nonempty. Unlink the
+    # file first so that no new connection can open it.
     with suppress(FileNotFoundError), database.open("r+b") as file:
         database.unlink()
         os.ftruncate(file.fileno(), 512)

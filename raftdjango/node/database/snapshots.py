@@ -49,7 +49,7 @@ class _OpenSnapshot(NamedTuple):
 
 
 class SnapshotServer(Component):
-    """Serves at most one snapshot of a group's database, and discards it when it becomes idle."""
+    """Serves one snapshot of a group's database at a time, discarding it after an idle timeout."""
 
     def __init__(self, context: Context, core: RaftCore | None) -> None:
         """Pass None as `core` to serve replicas, whose snapshots need no Raft metadata."""
@@ -61,7 +61,7 @@ class SnapshotServer(Component):
         self._snapshot: _OpenSnapshot | None = None
         self._is_creating = False
         self._last_error: str | None = None
-        """The reason why the last snapshot failed. It is returned to the next node that asks."""
+        """The error from the last failed snapshot, to be sent in response to the next request."""
         self._last_request_at = 0.0
         for leftover in context.directory.glob(layout.SNAPSHOTS):
             leftover.unlink()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 WAL_WRITE_LOCK = 120
-"""The offset of the byte in the `-shm` file that SQLite locks to write in WAL mode."""
+"""The byte offset of SQLite's write lock within the `-shm` file in WAL mode."""
 
 
 def process_with_lock(database: Path) -> str:

@@ -1,4 +1,4 @@
-"""Decides when a node rebuilds its indexes. `sql/computed_indexes.py` explains why it must.
+"""Decides when a node rebuilds its indexes. See `sql/computed_indexes.py` for the rationale.
 
 A node rebuilds indexes in the following cases:
 
@@ -58,7 +58,7 @@ ALL_STALE = {"are_all_stale": True}
 
 
 def software_versions() -> dict[str, str]:
-    """Return the versions of all components that can affect the value of an SQL expression."""
+    """Return the versions of all software that can affect the value of an SQL expression."""
     # These keys are stored on disk. Renaming a key would make every node rebuild its indexes.
     return {
         "SQLite": sqlite3.sqlite_version,

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def read_stored_state(database: Path) -> tuple[AppliedState, tuple[MemberRow, ...]]:
-    """Return the database's applied state and members. Both are empty if it cannot be read."""
+    """Return the applied state and the members, or empty values if the database is unreadable."""
     with suppress(sqlite3.Error, EnvironmentFault, ValueError):
         if not is_lost(database):
             with closing(connect_read_only(database)) as connection:

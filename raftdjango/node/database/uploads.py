@@ -1,7 +1,7 @@
 """Receives and stores uploaded files that will replace the database, as in `raftctl restore`.
 
-The entry that refers to an uploaded file is proposed only after a majority has the file on disk. A
-node keeps the file until it has replaced the database or until its expiry time has passed. The
+The entry that refers to an uploaded file is proposed only after a majority has the file on disk.
+The file is kept until the database has been replaced or the file's expiry time has passed. The
 expiry time is a cluster time and is part of the file name. Deleting an expired file is safe,
 because every node treats an entry that arrives after that time as expired.
 """
@@ -149,8 +149,8 @@ class Uploads(Component):
 
 def describe_restore_shortage(
     directory: Path, database: Path, size: int, stored: int | None = None
-) -> str:
-    """Return a message if there is too little space to restore `size` bytes, otherwise "".
+) -> str | None:
+    """Return a message if there is not enough space to restore `size` bytes, or None otherwise.
 
     `stored` is the number of bytes that will be written to `directory` before the restore, and
     defaults to `size`. The calculation also reserves space for the log.

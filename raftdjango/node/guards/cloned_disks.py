@@ -1,4 +1,4 @@
-"""Distinguishes a machine that has moved from a clone of its disk, before Raft starts.
+"""Determines, before Raft starts, whether this machine is a clone or has only changed address.
 
 The original and the clone have the same identity, which only one of them may use. On every start,
 the raftnode therefore calls the address that the cluster has recorded for this member. The raftnode
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
 
 PROBE_TIMEOUT_S = 5.0
 OWN_ADDRESS_TIMEOUT_S = 1.0
-"""Timeout for probing this machine's own address. It is short because some networks drop the
-packets that a machine sends to itself."""
+"""Timeout for probing this machine's own address. The timeout is short because some networks drop
+the packets that a machine sends to itself."""
 
 
 class RunningMember(NamedTuple):
@@ -185,7 +185,7 @@ def _has_only_new_addresses(
 
 
 async def _check_for_original(caller: Caller, urls: Sequence[str]) -> None:
-    """Raise `StartupError` if this machine is a known clone or its original responds at `urls`."""
+    """Raise `StartupError` if this machine is a known clone or the original responds at `urls`."""
     settings = caller.settings
     identity = caller.identity
     name = identity.node_id

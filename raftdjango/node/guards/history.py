@@ -80,7 +80,7 @@ def extend(history: History, entries: Sequence[Entry]) -> None:
 def save_history(group_dir: Path, encoded: bytes) -> None:
     """Write the encoded history to disk. This function blocks.
 
-    Call it before a compaction or a snapshot removes entries from the log.
+    The history must be saved before a compaction or a snapshot removes entries from the log.
     """
     write_atomically(group_dir / layout.TERMS, encoded)
 

@@ -9,8 +9,8 @@ Members whose histories have diverged ignore each other. A member that is left w
 takes itself out of service and keeps its database until the operator resyncs it. The divergence is
 not stored on disk, because the first reports after a restart reveal it again.
 
-Before resyncing, the member saves its database to a separate file. The status lists that file until
-the operator moves it elsewhere.
+Before resyncing, the member saves its database to a separate file. `raftctl status` lists that file
+until the operator moves it elsewhere.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class LostWrites(Component):
         return {Resync: self._on_resync}
 
     def describe(self, member: str, report: MemberReport) -> None:
-        """Add this node's recent terms to a report, and state where `member` diverges from them."""
+        """Add this node's recent terms to a report, with the index at which `member` diverges."""
         history = self._state.history
         report.history.last_index = history.last_index
         report.history.terms.extend(history.terms[-TERMS_PER_REPORT:])
@@ -101,7 +101,7 @@ class LostWrites(Component):
                 self._is_saving = True
                 state.tasks.start(self._save_and_resync())
         elif not state.cluster_id:
-            # The node will download a snapshot when it is admitted, so it needs no second snapshot.
+            # A resync is unnecessary because the node will download a snapshot when it joins.
             raise Declined("The node has not joined a cluster yet.")
         elif state.is_alone:
             raise Declined("There is no other member that could provide a snapshot.")
@@ -123,7 +123,7 @@ class LostWrites(Component):
         }
 
     def _update_service_state(self) -> None:
-        """Leave service if no majority of voters shares this history, and resume once one does."""
+        """Keep the node in service only while a majority of the voters shares its history."""
         state = self._state
         diverged_peers = self._diverged_peers()
         voters = {row.node_id for row in state.roster.rows.values() if row.role is MemberRole.VOTER}
@@ -162,15 +162,15 @@ class LostWrites(Component):
         if path is None:
             return ""
         return (
-            f"{state.machine} has saved writes that the cluster has lost. They are in {path} on "
-            "that machine, so perform the following steps there. "
+            f"The cluster has lost some writes, but {state.machine} has saved them in {path}. "
+            "Perform the following steps on that machine. "
             f"{describe_row_recovery(state.name, str(path))} When you have finished, move the file "
             "to another directory."
         )
 
 
 def save_if_writes_lost(database: Path, terms: bytes, *, has_joined: bool) -> None:
-    """Save the database if it has writes that are missing from the snapshot that will replace it.
+    """Save a copy of the database if installing the snapshot would discard any writes.
 
     A node receives no reports while its database is closed, so it cannot detect lost writes in the
     usual way. Instead, this function compares the last applied entry with `terms`, the snapshot's
@@ -213,11 +213,11 @@ def _save_database(
         with closing(open_snapshot(database)) as source:
             copy_database(source, partial_file, progress=lambda done, total: None)
         if apply_log is not None:
-            # Stop at an entry that restores a backup. The rows written before it are still useful.
+            # Stop at an entry that restores a backup. The earlier rows are still worth saving.
             with suppress(FileMissing):
                 apply_log(partial_file)
     logger.critical(
-        "%s contains writes that the cluster has lost. They have been saved in %s.",
+        "%s contains writes that the cluster has lost. A copy of the database was saved as %s.",
         database,
         destination,
     )

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 UNCOUNTED = -1
 ROWS_MAX = 5_000_000
-"""Maximum number of rows to count, which takes about a second. If both clusters have this many
-rows, the remaining criteria, such as the applied index, determine precedence."""
+"""Maximum number of rows to count. Counting this many takes about a second. If both clusters reach
+the limit, the remaining criteria, such as the applied index, determine precedence."""
 
 
 def count_rows(database: Path) -> int:
@@ -59,7 +59,7 @@ def precedence_reason(first: ClusterInfo, second: ClusterInfo) -> str | None:
         ),
         (
             first.has_tables - second.has_tables,
-            f"Cluster {name} takes precedence because only it has tables.",
+            f"Cluster {name} takes precedence because the other cluster has no tables.",
         ),
         (
             first.rows - second.rows,
@@ -114,9 +114,10 @@ def describe_conflict(staying: ClusterInfo, yielding: ClusterInfo, group: str) -
     else:
         sentences.append(f"Cluster {yielding_id} has no tables, so nothing is lost by removing it.")
     sentences.append(
-        f"To resolve the conflict, stop all raftnodes of cluster {yielding_id}, move their "
-        f"directory DATA_DIR/{group} and this database's file elsewhere, and start them again. If "
-        "the clusters are meant to be separate, correct NODES and give each cluster its own SECRET."
+        f"To resolve the conflict, stop all raftnodes of cluster {yielding_id}. On each of their "
+        f"machines, move DATA_DIR/{group} and the database file elsewhere, and then restart the "
+        "raftnode. If the clusters are meant to be separate, correct NODES and give each cluster "
+        "its own SECRET."
     )
     return " ".join(sentences)
 

@@ -46,12 +46,12 @@ FIRST_RESPONSES_TIMEOUT_S = 3.0
 limit, an unresponsive DNS server would delay the startup for longer."""
 RESPONSE_TIMEOUT_S = 2.0
 CONFLICT_EXPIRY_S = 8.0
-"""Time after the other cluster's last response at which a conflict expires. Most restarts take less
-time, so they do not interrupt the conflict."""
+"""A conflict expires this many seconds after the other cluster's last response. The delay is long
+enough for a conflict to persist across a typical restart."""
 RELAYED_CONFLICT_EXPIRY_S = 3.0
-"""Time after which a conflict expires if it was reported by another member of this cluster."""
+"""Expiry time for a conflict that was reported by another member of this cluster."""
 CLONE_WARNING_S = 60.0
-"""How long the status shows the warning about a cloned disk."""
+"""How long `raftctl status` shows the warning about a cloned disk."""
 
 
 class _Outcome(Enum):
@@ -61,7 +61,7 @@ class _Outcome(Enum):
     TOLD_TO_YIELD = auto()
     """Another member has reported that the node's cluster yields."""
     MAY_YIELD = auto()
-    """The node yields but does not report the outcome. It has no leader, so its row count and
+    """The node yields but does not report the outcome. Without a leader, the node's row count and
     applied index may be out of date."""
 
 
@@ -85,7 +85,7 @@ class SplitBrainGuard(Component):
         self._conflicts: dict[bytes, _Conflict] = {}
         """The current conflicts, keyed by the id of the other cluster."""
         self._logged_outcomes: dict[bytes, bool] = {}
-        """For each conflict, whether the last logged outcome was that this cluster stays."""
+        """For each conflict, whether the last log message said this cluster stays in service."""
         self._row_count_task: asyncio.Task[int] | None = None
         """The task that counts the rows. The count is reused for the duration of a conflict so that
         later writes cannot reverse the outcome."""
@@ -190,7 +190,7 @@ class SplitBrainGuard(Component):
             return
         self._last_contact_at = state.now()
         task = self._row_count_task
-        # Count again if the node was behind during the last count, which may have missed rows.
+        # Count again if the node was lagging during the last count and may have missed rows.
         if task is None or (task.done() and not self._is_row_count_current):
             self._is_row_count_current = self._cluster_info().has_leader
             task = state.tasks.start(offload(count_rows, state.database))

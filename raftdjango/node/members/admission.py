@@ -6,7 +6,7 @@ carries out the decision. A rejected machine keeps retrying, so a rejection last
 its rule matches.
 
 No invitation is needed. A machine that has the secret and an unused name is admitted. Taking over
-an existing member's name is harder, because an unresponsive member may only be restarting. The
+an existing member's name is harder, because an unresponsive member may just be restarting. The
 member must be unresponsive, and the machine must also respond at the member's address, present the
 member's incarnation (the random id of its data directory), or have been announced with
 `raftctl add` or `raftctl replace`. The exception is an initial member that has never run: any
@@ -35,8 +35,8 @@ After `decide` has admitted a machine:
   (`members/join_requests.py`).
 * A member that has lost its log cannot rejoin a different cluster (`members/fetching.py`).
 
-Whenever two nodes exchange Raft messages. This also covers nodes that never send a join request,
-such as the machines that form the cluster and members that restart:
+Whenever two nodes exchange Raft messages (including nodes that never send a join request, such as
+initial members and members that restart):
 
 * `Roster.admit` (`link/roster.py`) rejects a peer that belongs to another cluster, is not in the
   members table, or has a member's name but a different incarnation. Unless both nodes have the
@@ -118,7 +118,7 @@ class ClusterView:
     namesake: MemberRow | None
     """The existing member with the same name as the applicant, if any."""
     is_expected: bool
-    """Whether an operator announced the applicant or an earlier request already admitted it."""
+    """Whether the applicant was announced by an operator or admitted by an earlier request."""
     is_first_member: bool
     """Whether the applicant is an initial member: it was listed in `NODES` when the cluster
     formed, and no other incarnation has been recorded under its name.
@@ -242,8 +242,8 @@ _UNSUPPORTED_FORMAT_VERSION = (
     "as on the other members."
 )
 _NOT_AT_ADDRESS = (
-    "Node {name} is already a member and may only be restarting. This machine could not be "
-    "contacted at that member's address, {probe.member.url}. {probe.failure} If this is an "
+    "Node {name} is already a member and may just be restarting. This machine could not be "
+    "reached at that member's address, {probe.member.url}. {probe.failure} If this is an "
     "additional machine, give it its own NODE_ID and address. If {name} is permanently lost, run "
     "this command on a member: manage.py raftctl replace {name}."
 )
@@ -256,7 +256,7 @@ RULES = (
         "{case.release_error}",
     ),
     # An initial member that starts late is already a member. It needs no membership change, and its
-    # vote counts even before it has the data. One of the next five rules always matches it.
+    # vote counts even before it has the data. One of the next five rules always applies.
     Rule(
         "first_member_uses_log",
         lambda case: (

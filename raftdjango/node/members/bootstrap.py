@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 UNFORMED_LOG_ENTRIES_MAX = 10_000
-"""Maximum number of log entries to search at startup for a cluster id that is not applied yet."""
+"""Maximum number of log entries to search at startup for an unapplied cluster id."""
 POLL_S = 0.1
 
 
@@ -58,7 +58,8 @@ class Bootstrap(Component):
         """The cluster ids in this node's log, keyed by log index. Cleared once an id is applied."""
         self._is_being_added = False
         """Whether the database is being added to an existing site. This is set when fewer than a
-        majority of nodes have the database in their settings, and cleared once it is ready."""
+        majority of nodes have the database in their settings, and cleared once the database is
+        ready."""
         self._logged_wait_reason = ""
         self._load()
         roster = state.roster
@@ -203,7 +204,8 @@ class Bootstrap(Component):
         state = self._state
         roster = self._roster
         # A machine that is waiting to replace a removed member receives the Raft messages that are
-        # addressed to that member. Its Raft core may then wrongly report that it was removed.
+        # addressed to that member. The machine's Raft core may then wrongly report that it was
+        # removed.
         if not roster.is_outside_cluster:
             if state.core.removed:
                 state.process.fail(roster.removed)

@@ -48,7 +48,7 @@ class MembershipChanges(Component):
         self._raft = raft
         self._proposals = raft.proposals
         self._pending_promotion: str | None = None
-        """The id of the member being promoted, until the completed promotion has been logged."""
+        """The id of the member being promoted. Cleared after the promotion has been logged."""
 
     async def run(self) -> None:
         await run_periodically(1.0, self._reconcile)
@@ -108,7 +108,7 @@ class MembershipChanges(Component):
                     yield change
 
     def _change_for_role(self, status: Status, member_id: str, role: MemberRole) -> Change | None:
-        """Return the next change toward a member's role, or None if none is needed or possible."""
+        """Return the next change needed to give a member its role, or None if there is none."""
         membership = status.membership
         if member_id not in membership.members:
             return AddLearner(member_id)

@@ -158,8 +158,8 @@ class Fetcher:
                 # The next attempt waits until enough disk space is available.
                 reason = "This machine's disk is full."
             else:
-                # Prefer this member for the download. If it has just admitted this machine, it is
-                # known to have applied the entry that the snapshot must include.
+                # Prefer this member for the download. A member that has just admitted this machine
+                # is known to have applied the entry that the snapshot must include.
                 self._prefer_member(name)
                 return result
             if failure_message and self._logged_errors.get((name, urls[0])) != reason:
@@ -180,7 +180,7 @@ class Fetcher:
         self._errors[name] = reason
         names_by_error: dict[str, list[str]] = {}
         for member, error in self._errors.items():
-            names_by_error.setdefault(error.rstrip("."), []).append(member)
+            names_by_error.setdefault(error, []).append(member)
         failures = [
             with_reason(f"The last request to {', '.join(names)} failed.", error)
             for error, names in names_by_error.items()
@@ -195,12 +195,12 @@ class Fetcher:
     async def _join_through(
         self, request: Join, name: str, member: Remote
     ) -> Admitted | AlreadyMember:
-        """Send the join request to one member and store the cluster id if it is accepted.
+        """Send the join request to one member, and store the cluster id on success.
 
         Raise `CallFailed` if the request is rejected.
         """
         # Check the member's release first. Otherwise, a cluster that runs an unsupported release
-        # would add a member that it cannot communicate with.
+        # would add this machine but be unable to communicate with it.
         if await member.exchange_cluster_info(ClusterInfo()) is None:
             raise CallFailed("old_release", too_old("That node"))
         try:
@@ -218,7 +218,7 @@ class Fetcher:
         return Admitted(response.index)
 
     async def _store_cluster_id(self, member: Remote, *, is_rejoining: bool) -> None:
-        """Save the cluster id of the member that admitted this machine in the local identity.
+        """Store the admitting member's cluster id in this machine's identity file.
 
         Raise `CallFailed` if the member has no cluster id, or if this machine is rejoining and
         belongs to a different cluster.
@@ -238,7 +238,7 @@ class Fetcher:
         self._caller = Caller.of_machine(context.settings, context.name, self.identity)
 
     async def _resumable_index(self, member: Remote) -> int | None:
-        """Return the log index of the member's snapshot if its download can be resumed, or None.
+        """Return the log index of the member's snapshot, or None if no download can be resumed.
 
         A snapshot that was partially downloaded before a restart predates the current join
         request. It is still usable because it already lists this machine as a member.

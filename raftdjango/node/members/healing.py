@@ -1,9 +1,9 @@
 """Handles a database that becomes corrupt or is deleted while a member is running.
 
 The member goes out of service, but continues to vote and store entries while it downloads a
-snapshot. The only member of a cluster cannot obtain a snapshot. If its database was deleted, it
-recreates the database from the files that it still has open. If its database is corrupt, it reports
-recovery instructions to the operator.
+snapshot. In a single-node cluster, no snapshot is available. The node then recreates a deleted
+database from the files that are still open, or gives the operator recovery instructions if the
+database is corrupt.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Healer(CorruptionMonitor):
         if not state.opened.identity.cluster_id:  # The database contained no data yet.
             state.reopen()
         elif state.is_alone and not self._tasks.is_closed:
-            # This task is not one of the group's tasks, which are canceled on shutdown. It must
+            # Create the task outside the group so that a shutdown does not cancel it. The task must
             # finish because the data exists nowhere else.
             self._recreate_task = asyncio.create_task(self._recreate_database(reason))
         else:
@@ -144,8 +144,8 @@ class Healer(CorruptionMonitor):
         indexes and can then provide snapshots to the other members.
         """
         state = self._state
-        # Other members search for this exact text (see `MemberComparer._is_shared`).
-        state.problems[Kind.DAMAGED] = str(corruption)
+        # Other members search this message for their own finding (see `MemberComparer._is_shared`).
+        state.problems[Kind.DAMAGED] = corruption.message
         if not await self.is_shared(corruption):
             self.on_corruption(corruption.finding)
             return
@@ -188,7 +188,7 @@ class Healer(CorruptionMonitor):
         return None
 
     async def _recreate_database(self, reason: str) -> None:
-        """Recreate the only node's database from the deleted files that the applier has open."""
+        """Recreate a single-node cluster's database from the deleted files that are still open."""
         state = self._state
         state.problems[Kind.DAMAGED] = join_sentences(
             reason, "The node is recreating the database from the files that it still has open."

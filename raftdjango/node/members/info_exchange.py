@@ -5,8 +5,8 @@ member, and which members need a snapshot. Each member reports its address if it
 the highest format version that it supports.
 
 The cluster's format version determines which entries are allowed while members run different
-releases. The leader raises it once all members have recently reported a higher version. It never
-decreases.
+releases. The leader raises it once all members have recently reported a higher version. The format
+version never decreases.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 UNKNOWN_URL = "http://unknown.invalid"
-"""A placeholder for a member that has not reported its new address yet. RFC 6761 guarantees that
+"""The placeholder URL of a member whose new address is unknown. RFC 6761 guarantees that
 the host name does not resolve."""
 INFO_INTERVAL_S = 1.0
 FORMAT_VERSION_TTL_S = 3.0
-"""How long a member's reported format version remains valid. It must expire because the member may
-be downgraded."""
+"""How long a member's reported format version remains valid. The report must expire because the
+member may be downgraded."""
 
 
 class InfoExchange(Component):
@@ -97,7 +97,7 @@ class InfoExchange(Component):
                 self._raft.proposals.submit_internal(ChangeMember(sender, info.url))
 
     def _request_snapshot_if_safe(self, leader: str, term: int, index_min: int) -> None:
-        """Request a snapshot as instructed by the leader, unless it could discard local writes."""
+        """Request a snapshot as instructed by the leader, unless local writes could be lost."""
         state = self._state
         if (
             term == state.term

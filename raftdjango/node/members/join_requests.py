@@ -134,7 +134,7 @@ class JoinRequests(Component):
             failure = await offload(
                 probe_address, member.url, request.process, state.settings.ca_file
             )
-            return Probe(member, failure=failure or None)
+            return Probe(member, failure=failure)
         # The call is expected to fail if the rejoining machine itself is at that address.
         with suppress(CallFailed):
             if await probe_member(

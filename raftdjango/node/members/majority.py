@@ -74,11 +74,11 @@ class MemberComparer(Comparer):
         return await super().serve_digests(call, caller)
 
     async def is_corruption_shared(self, corruption: CorruptionFound) -> bool:
-        """Return whether a majority, including this node, is out of service for this corruption."""
+        """Return whether this corruption has taken a majority of the members out of service."""
         return await self._is_shared(NO_COMPARISON, corruption)
 
     def resync(self, reason: str = "The node is downloading a snapshot from another node.") -> None:
-        """Request a snapshot from another member. The group is not ready until it is installed."""
+        """Resync from another member. The group is not ready until the snapshot is installed."""
         self._state.problems[Kind.RESYNCING] = reason
         self._state.request_snapshot(reason)
 
@@ -94,7 +94,7 @@ class MemberComparer(Comparer):
             return diverged_tables
         if disputed_tables := diverging_tables(own_digests, peer_digests, suspect=True):
             logger.critical(
-                "Group %s: At entry %d, the databases of the nodes differ in %s, and there is no "
+                "Group %s: At entry %d, the nodes have different data in %s, and there is no "
                 "majority to determine which version is correct. Run this command on each machine "
                 "whose database is incorrect: %s.",
                 state.name,
@@ -164,13 +164,13 @@ class MemberComparer(Comparer):
         if not state.settings.auto_resync:
             reason = join_sentences(
                 marker.differs,
-                f"To replace it with a snapshot from another node, run: {resync_command}.",
+                f"To resync the database from another node, run: {resync_command}.",
             )
         elif len(marker.recent_resyncs(state.cluster_time_ms())) > RESYNCS_MAX:
             reason = join_sentences(
                 marker.differs,
-                f"It has already been resynced {RESYNCS_MAX} times in the last 24 hours. Find the "
-                "program that is writing to the database, or replace the disk. Then run: "
+                f"This node has already been resynced {RESYNCS_MAX} times in the last 24 hours. "
+                "Find the program that is writing to the database, or replace the disk. Then run: "
                 f"{resync_command}.",
             )
         else:

@@ -107,7 +107,7 @@ class JoinPlan(Plan):
 
 @dataclass(frozen=True, kw_only=True)
 class RejoinPlan(Plan):
-    """The plan for a member that may have lost its votes and must rejoin as a new incarnation."""
+    """The plan for a member that has lost its log and must rejoin as a new incarnation."""
 
     successor: Successor
 
@@ -149,7 +149,7 @@ class Installed:
 
 @dataclass(frozen=True, slots=True)
 class TooOld:
-    """The snapshot was not installed because it is missing writes that were visible locally."""
+    """The snapshot was not installed because it predates writes that were visible locally."""
 
     index_min: int
     """The log index that the next snapshot must include."""

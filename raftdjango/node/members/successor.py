@@ -1,7 +1,7 @@
 """Creates a new incarnation for a machine whose log or identity file is corrupt.
 
 Such a node may have lost the record of its votes and acknowledgments, so it must never act under
-its former identity again. Instead, the machine replaces its former member by joining under a new
+its former identity again. Instead, the machine replaces its old membership by joining under a new
 incarnation, which a majority of the other voters must commit. The leader promotes the new member to
 a voter once it has caught up.
 
@@ -26,7 +26,6 @@ from raftdjango.data_dir.identity import open_identity, with_cluster, write_iden
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.node.errors import LogLost, StartupError
-from raftdjango.node.problems import with_reason
 from raftdjango.node.raft.watermarks import mark_entries_lost, remove_watermarks
 from raftdjango.node.startup_checks import check_owner
 from raftdjango.system_tables.schema import AppliedState
@@ -66,7 +65,7 @@ class Successor:
     def take_over(self) -> Path | None:
         """Quarantine the log and switch to the new identity. Return the log's new path, if any.
 
-        This method blocks. It is idempotent, so the installation of the snapshot can be retried
+        This method blocks and is idempotent, so the installation of the snapshot can be retried
         if the database is locked.
         """
         if self._has_taken_over:
@@ -95,8 +94,8 @@ class Successor:
         except LogLost as error:
             if row is None or not row.incarnation or applied.group_name != context.name:
                 raise StartupError(
-                    f"{with_reason('This node cannot start.', error.reason)} "
-                    f"Its former identity cannot be determined from {context.database}. Move "
+                    f"This node cannot start. {error.reason} "
+                    f"The node's former identity cannot be determined from {context.database}. Move "
                     f"that file and {context.directory} elsewhere, and then join the cluster "
                     "again by running: manage.py raftnode --join."
                 ) from error

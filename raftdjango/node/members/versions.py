@@ -53,7 +53,7 @@ def version_warnings(peer: str, peer_versions: Mapping[str, str]) -> Iterator[st
 
 
 def mixed_releases_warning(members: Iterable[Mapping[str, Any]]) -> str | None:
-    """Return a warning if the members listed in a status run different releases, or None."""
+    """Return a warning if the given members run different releases, or None otherwise."""
     names_by_release: dict[str, list[str]] = {}
     for member in members:
         member_versions = member.get("versions") or {}

@@ -108,11 +108,10 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
 def check_free_space(state: GroupState) -> None:
     """Update the `DISK_LOW` problem, and log a warning when the problem first appears."""
     problems = state.problems
-    shortage = "" if problems[Kind.DISK_FULL] else describe_shortage(state.directories)
-    if not shortage:
+    detail = None if problems[Kind.DISK_FULL] else describe_shortage(state.directories)
+    if not detail:
         problems[Kind.DISK_LOW] = ""
         return
-    detail = sentence(shortage[0].upper() + shortage[1:])
     if not problems[Kind.DISK_LOW]:
         logger.warning("Group %s, node %s: %s", state.name, state.machine, detail)
     problems[Kind.DISK_LOW] = detail

@@ -100,7 +100,7 @@ def _copy(
     def check_space(size: int, remaining: int) -> None:
         if reason := find_shortage(size, remaining):
             raise OperationAborted(
-                gettext("There is not enough free space to prepare the file: %(reason)s.")
+                gettext("There is not enough free space to prepare the file. %(reason)s")
                 % {"reason": reason}
             )
 

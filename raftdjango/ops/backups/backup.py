@@ -95,7 +95,7 @@ def writing_backup(
     if reason := describe_shortage([target.parent], size + SPARE_BYTES, 1):
         raise OperationAborted(
             gettext(
-                "There is not enough free space for a backup: %(reason)s. Choose another directory."
+                "There is not enough free space for a backup. %(reason)s Choose another directory."
             )
             % {"reason": reason}
         )

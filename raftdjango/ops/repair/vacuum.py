@@ -92,8 +92,8 @@ def _rebuild(connection: sqlite3.Connection, directories: list[Path]) -> VacuumR
     if shortage := describe_shortage(directories, required_bytes, 1):
         raise OperationAborted(
             gettext(
-                "Nothing was changed, because the command needs %(size)d MiB of free disk space: "
-                "%(shortage)s."
+                "Nothing was changed, because the command needs %(size)d MiB of free disk space. "
+                "%(shortage)s"
             )
             % {"size": (required_bytes >> 20) + 1, "shortage": shortage}
         )

@@ -69,11 +69,11 @@ class DatabaseCheck:
 
     def __init__(self, alias: str) -> None:
         self._database = database_path(alias)
-        self._result: Future[str] | None = None
+        self._result: Future[str | None] | None = None
         self._progress: Progress = no_progress
         self._is_closed = False
 
-    def begin(self) -> Future[str]:
+    def begin(self) -> Future[str | None]:
         """Start the check, unless it has been started already."""
         if self._result is None:
             (self._result,) = start_threads(self._check, [self._database])
@@ -99,7 +99,7 @@ class DatabaseCheck:
         """Ask the check to stop, because its read transaction makes the write-ahead log grow."""
         self._is_closed = True
 
-    def _check(self, database: Path) -> str:
+    def _check(self, database: Path) -> str | None:
         return check_file(database, self._on_progress)
 
     def _on_progress(self, done: int, total: int) -> None:
@@ -136,7 +136,7 @@ def create_undo_point(
         directory, database, restored_bytes, stored=database.stat().st_size
     ):
         raise OperationAborted(
-            gettext("There is not enough space for a backup of the current database: %(reason)s.")
+            gettext("There is not enough space for a backup of the current database. %(reason)s")
             % {"reason": reason}
         )
     try:

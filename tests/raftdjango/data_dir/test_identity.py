@@ -65,7 +65,7 @@ def test_a_log_without_an_identity_is_refused(tmp_path):
     """A new incarnation over an old log could vote twice."""
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "segment").touch()
-    with pytest.raises(StartupError, match="missing but a log exists"):
+    with pytest.raises(StartupError, match="log exists, but the identity file"):
         open_identity(tmp_path, group="g", node_id="n1")
 
 

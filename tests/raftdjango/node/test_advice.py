@@ -188,7 +188,7 @@ def a_machine_has_run_alone(cluster, patch):
     cluster.add("n4")
     run_alone(cluster, "n4")
     cluster.start("n4")
-    yield "n4", "and this database's file elsewhere, and start them again"
+    yield "n4", "and the database file elsewhere, and then restart the raftnode"
     cluster.stop("n4")
     cluster.lose_disk("n4")
     cluster.start("n4")

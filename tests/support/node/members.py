@@ -91,7 +91,7 @@ def ask(cluster, name, request, *, through="n1"):
     settings = cluster.settings(name)
     caller = Caller.of_machine(cluster.settings(through), GROUP)
     with caller.member(settings.node_id, settings.url) as client:
-        return cluster[through].process.run(cluster.begin, client.ask, request).result()
+        return cluster[through].process.run(cluster.begin, client.call_blocking, request).result()
 
 
 def stored_members(cluster):

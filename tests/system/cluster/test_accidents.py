@@ -101,7 +101,7 @@ def test_writes_that_only_one_machine_has_come_back(bare_cluster, tmp_path):
         wait_until(lambda n=name: "the cluster has lost" in summary(cluster, n), "the advice")
     (resync,) = re.findall(r"raftctl (.*?)\.(?: |$)", summary(cluster, "n2"))
     cluster.raftctl("n2", *shlex.split(resync), "--yes")
-    wait_until(lambda: "n1 has saved writes" in summary(cluster, "n2"), "the next advice")
+    wait_until(lambda: "n1 has saved them" in summary(cluster, "n2"), "the next advice")
     advice = summary(cluster, "n2").replace("TABLE", "project.Item")
     (restore,) = map(shlex.split, re.findall(r"raftctl (.*?)\.(?: |$)", advice))
     cluster.raftctl("n1", *restore, "--yes")

@@ -93,7 +93,7 @@ def database(tmp_path: Path) -> Path:
 
 
 def test_an_index_that_lacks_a_row_is_damage(database: Path) -> None:
-    assert check_file(database) == ""
+    assert check_file(database) is None
     damage.flip_bit(database, database.read_bytes().rindex(b"abcdef"))
     assert "index by_name" in check_file(database)
 
@@ -111,7 +111,7 @@ def test_what_equal_databases_have_alike_is_no_damage(database: Path) -> None:
         )
     with closing(open_database(database)) as connection:
         assert len(connection.execute("PRAGMA integrity_check").fetchall()) == 2
-    assert check_file(database) == ""
+    assert check_file(database) is None
 
 
 def test_a_schema_that_is_no_text_any_more_is_damage(database: Path) -> None:
@@ -153,7 +153,7 @@ def test_a_connection_to_the_old_file_leaves_the_new_one_alone(
         old.execute("SELECT * FROM sqlite_master").fetchall()
         old.close()
         assert damage.beside(database, "-wal").stat().st_size
-        assert check_file(database) == ""
+        assert check_file(database) is None
 
 
 def test_damage_that_keeps_coming_back_slows_healing_down(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -172,7 +172,7 @@ def test_a_beginning_that_the_disk_has_changed_is_never_installed(cluster, notes
     damage.flip_bit(*parts(cluster, "r1"), MIDDLE // 2)
     cluster.start("r1").await_ready("r1")
     cluster.assert_equal()
-    assert "the file was corrupted in transit" in cluster.log_of("r1")
+    assert "The file was corrupted in transit" in cluster.log_of("r1")
 
 
 def test_a_member_whose_database_opens_deletes_the_beginning(cluster, notes):

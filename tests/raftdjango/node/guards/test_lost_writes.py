@@ -205,7 +205,7 @@ def test_the_file_is_kept_on_the_disk_of_a_linked_database(cluster):
     cluster.database("n1").symlink_to(disk / "db.sqlite3")
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
     ask(cluster, "n1", Resync(), through="n2")
-    await_advice(cluster, "n1 has saved writes", *cluster.names)
+    await_advice(cluster, "n1 has saved them", *cluster.names)
     assert take_kept_rows(cluster, disk) == LOST
 
 

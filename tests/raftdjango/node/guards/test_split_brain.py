@@ -50,7 +50,11 @@ def test_exactly_one_of_any_two_precedes() -> None:
     ("staying", "yielding", "why"),
     [
         (facts(recovered_id(X), rows=1), facts(X, 3, applied_index=900, rows=9), "recover"),
-        (facts(Y, rows=0), facts(X, 3, has_tables=False, rows=0), "only it has tables"),
+        (
+            facts(Y, rows=0),
+            facts(X, 3, has_tables=False, rows=0),
+            "the other cluster has no tables",
+        ),
         (facts(Y, rows=2), facts(X, 3, applied_index=900, rows=1), "more rows"),
         (facts(Y, rows=2), facts(recovered_id(X), rows=1), "more rows"),
         (facts(Y, applied_index=101, rows=1), facts(X, 3, rows=1), "more entries"),
@@ -72,7 +76,7 @@ def test_a_node_that_may_be_behind_does_not_say_that_nothing_is_lost() -> None:
 
 def test_the_advice_spares_the_other_databases_of_the_machines() -> None:
     text = describe_conflict(facts(Y, 2), facts(X), "events")
-    assert "move their directory DATA_DIR/events and" in text
+    assert "move DATA_DIR/events and" in text
     assert text.count("--database events FILE") == 2
 
 

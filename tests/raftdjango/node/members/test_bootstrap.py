@@ -230,7 +230,9 @@ def test_two_clusters_meet(machines):
 
     # The empty cluster yields, although it is the larger one.
     for name in ("n2", "n3"):
-        assert "nothing is lost" in await_reason(cluster, name, "because only it has tables")
+        assert "nothing is lost" in await_reason(
+            cluster, name, "because the other cluster has no tables"
+        )
         assert not cluster.status(name)["may_serve_reads"]
     with pytest.raises(ClusterUnavailable, match="two clusters"):
         make_table(cluster.client("n2"))
@@ -275,7 +277,7 @@ def test_strays_disturb_no_member(cluster):
         run_sql(cluster.start("n4").client("n4"), "DELETE FROM note")
     assert "exists nowhere else" in await_reason(cluster, "n4", "because it has more rows")
 
-    await_log(cluster, "copy", "may only be restarting")
+    await_log(cluster, "copy", "may just be restarting")
     cluster.start("n2").await_ready("n2")
     write(cluster, cluster.client("n2"), 3)
     assert [row["member"] for row in cluster.status("n1")["members"]] == ["n1", "n2", "n3"]

@@ -169,9 +169,9 @@ def test_a_copy_fills_no_disk(cluster, notes):
     cluster["n3"].free_bytes = 9 << 20
     notes.assert_everywhere()
     log = cluster.log_of("n3")
-    error = "The node could not create a snapshot: the disk is nearly full: 9 MiB"
+    error = "The node could not create a snapshot. The disk is nearly full: 9 MiB"
     assert f"{NO_COPY_FROM_N1}. {error}" in log
-    assert log.count("MiB: the disk is nearly full: 0 MiB are free") == 1
+    assert log.count("MiB. The disk is nearly full: 0 MiB are free") == 1
 
 
 def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
@@ -183,7 +183,7 @@ def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
     cluster.network.carry_answer = flip
     cluster.start("n3")
     notes.assert_everywhere()
-    assert f"{NO_COPY_FROM_N1}: the file was corrupted in transit" in cluster.log_of("n3")
+    assert f"{NO_COPY_FROM_N1}. The file was corrupted in transit" in cluster.log_of("n3")
 
 
 def test_without_a_peer_it_waits_until_it_is_told_to_stop(cluster, notes):

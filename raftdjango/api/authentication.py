@@ -77,15 +77,15 @@ def find_served(request: HttpRequest, name: str) -> Group | Replica:
         if life_cycle.context.process.stop.is_set():
             detail = "The raftnode is stopping."
             raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "stopping", detail)
-        # Leave out `wait_reason`. It quotes the error responses of other nodes, so nodes that are
-        # all closed would keep quoting each other's responses.
+        # Omit `wait_reason` because it quotes other nodes' error responses. If several nodes were
+        # closed, they would quote each other recursively.
         detail = with_reason("The database is temporarily closed.", life_cycle.closed_reason)
         raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
     return served
 
 
 def find_group(request: HttpRequest, name: str) -> Group:
-    """Return the named group like `find_served`, but reject the request on a replica."""
+    """Return the named group as `find_served` does, but reject the request on a replica."""
     served = find_served(request, name)
     node = node_of(request)
     if node.kind == "replica":
@@ -110,7 +110,7 @@ def verify(request: HttpRequest, signing: Transport | Source) -> Envelope:
 
 
 class StaffAuthentication(BasicAuthentication):
-    """Authenticates a project user with HTTP Basic authentication, or a client with a token."""
+    """Authenticates users by HTTP Basic authentication and monitoring clients by bearer token."""
 
     www_authenticate_realm = "raftdjango"
 

@@ -1,4 +1,4 @@
-"""Converts exceptions into JSON error responses of the form `{code, detail, leader}`.
+"""Convert exceptions into JSON error responses of the form `{code, detail, leader}`.
 
 The project's `REST_FRAMEWORK` settings are ignored, because other nodes rely on this format.
 """

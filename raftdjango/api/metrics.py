@@ -1,4 +1,4 @@
-"""Renders the status of a node's groups in the Prometheus text format.
+"""Render the status of a node's groups in the Prometheus text format.
 
 All metrics are derived from the status, except for the certificate and task queue metrics. If a
 value is missing from the status, its sample is omitted.
@@ -69,7 +69,7 @@ def _section(find: Callable[[Status], T | None]) -> _Section[T]:
 
 
 _node = _section(lambda status: status)
-# A replica reports only its own health, which the alert rules would mistake for the cluster's.
+# Omit a replica's health, which the alerting rules would mistake for the health of the cluster.
 _health = _section(lambda status: None if "replica" in status else status.get("health"))
 _last_backup = _section(lambda status: status.get("last_backup"))
 _last_comparison = _section(lambda status: status.get("last_comparison"))
@@ -187,7 +187,7 @@ METRICS = (
     Metric(
         "archive_complete_since_timestamp_seconds",
         _archive(lambda archive: archive["complete_since"]),
-        "Unix time since which the archive has had no gaps.",
+        "Unix time at which the archive's most recent gap-free period begins.",
     ),
     Metric(
         "elections_total",
@@ -213,7 +213,7 @@ METRICS = (
     Metric(
         "member_match_index",
         _member(lambda member: member["match_index"]),
-        "Highest log index known by the leader to be replicated to the member.",
+        "Highest log index replicated to the member, as reported by the leader.",
     ),
     Metric(
         "member_silence_seconds",
@@ -245,8 +245,8 @@ METRICS = (
         _member(lambda member: member["free_bytes"]),
         "Free space on the member's disk.",
     ),
-    # Replica metrics reported by members. They are not labeled by replica, because there may be
-    # thousands of replicas.
+    # Metrics that members report about replicas. There is no per-replica label, because a cluster
+    # may have thousands of replicas.
     Metric(
         "replicas",
         _replicas(lambda replicas: replicas["count"]),
@@ -255,7 +255,7 @@ METRICS = (
     Metric(
         "replicas_behind",
         _replicas(lambda replicas: replicas["behind"]),
-        "Number of replicas that are lagging behind.",
+        "Number of replicas that are not up to date.",
     ),
     Metric(
         "replicas_largest_lag",
@@ -383,7 +383,7 @@ METRICS = (
     Metric(
         "turns_held",
         _locks(lambda locks: locks["held"]),
-        "Number of writes outside a transaction that the leader is delaying until a lock is free.",
+        "Number of non-transactional writes that are waiting on the leader for a lock.",
     ),
     Metric(
         "turns_rows",
@@ -393,7 +393,7 @@ METRICS = (
     Metric(
         "turns_longest_seconds",
         _locks(lambda locks: locks["longest_s"]),
-        "Time for which the oldest lock has been held, as reported by the leader.",
+        "Age of the oldest lock that is currently held, as reported by the leader.",
     ),
     Metric(
         "turns_granted_total",
@@ -433,7 +433,9 @@ QUEUES: dict[Metric, Callable[[Queue], float]] = {
         "queue_depth", _no_samples, "Number of tasks in the queue that are due but not yet started."
     ): attrgetter("depth"),
     Metric(
-        "queue_age_seconds", _no_samples, "Time since the oldest waiting task in the queue was due."
+        "queue_age_seconds",
+        _no_samples,
+        "Time since the oldest waiting task in the queue became due.",
     ): attrgetter("age_s"),
     Metric("queue_aside", _no_samples, "Number of dead-lettered tasks from the queue."): attrgetter(
         "dead_lettered"

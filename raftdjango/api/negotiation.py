@@ -1,4 +1,4 @@
-"""Bypasses content negotiation, which would take as long as the rest of a view."""
+"""Bypass content negotiation, which would otherwise double the time spent in a view."""
 
 from __future__ import annotations
 

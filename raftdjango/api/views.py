@@ -301,16 +301,16 @@ class ReadsView(ReadyView):
 def _groups_to_check(groups: dict[str, Status]) -> dict[str, Status]:
     """Return the groups that determine the result of a health check.
 
-    A database that is being added is ignored unless there are no other databases. It cannot become
-    ready until other machines have been restarted, and a rolling restart may wait for this check
-    to pass before it restarts them.
+    A database that is being added is ignored unless there are no other databases. The new database
+    cannot become ready until the other machines have been restarted, but a rolling restart may wait
+    for this check to pass before moving on to those machines.
     """
     established = {name: status for name, status in groups.items() if not status.get("being_added")}
     return established or groups
 
 
 def _first_warning(groups: dict[str, Status]) -> object | None:
-    """Return the most important warning of any group, or None if there are no warnings."""
+    """Return the most important warning across all groups, or None if there are no warnings."""
     for key in ("other_cluster", "disk_low"):
         for status in groups.values():
             if warning := status.get(key):

@@ -1,4 +1,4 @@
-"""The archive's file format and its reader, which needs neither a raftnode nor a database.
+"""The archive's file format and reader. Reading requires neither a raftnode nor a database.
 
 docs/internals/formats.md describes the files, and `raftdjango.node.archiving` writes them.
 """

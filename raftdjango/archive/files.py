@@ -30,7 +30,7 @@ BASES = "bases"
 MERGED = "entries"
 """Subdirectory of a timeline that holds merged segments."""
 RECENT = "recent"
-"""Subdirectory for new segments. It is kept small because writers list it every few seconds."""
+"""Subdirectory for new segments. Writers list it every few seconds, so it is kept small."""
 
 # File extensions. They omit ".gz" because some storage backends would otherwise decompress the
 # files in transit.
@@ -39,7 +39,7 @@ ENTRIES = "entries"
 RESTORE = "restore"
 
 SEGMENT_BYTES = 8 * 1024 * 1024
-"""Target size of a segment. The entry that reaches this size is the last in the segment."""
+"""Target size of a segment. A segment ends as soon as it reaches this size."""
 GZIP_LEVEL = 1
 """Compression level. Higher levels save about 10% of the space but triple the CPU time."""
 

@@ -51,7 +51,7 @@ class Archive:
         return sorted(non_empty, key=Timeline.times)
 
     def find_timelines(self, prefix: str) -> list[Timeline]:
-        """Return the timeline named `prefix` if it exists, otherwise all that match the prefix.
+        """Return the timeline named `prefix`, or all timelines whose names start with `prefix`.
 
         Raise `ArchiveError`, listing the available timelines, if nothing matches.
         """
@@ -73,13 +73,13 @@ class TimelineSelector:
         """`timelines` must be sorted from oldest to newest.
 
         If `is_one_site` is true, each timeline is treated as a continuation of the previous
-        timeline, which is ignored from the log index at which its successor starts.
+        timeline. Where two timelines overlap, the entries of the older timeline are ignored.
         """
         self.timelines = timelines
         self._is_one_site = is_one_site
 
     def last_index_of(self, timeline: Timeline) -> int:
-        """Return the last log index that belongs to a timeline, even if it was never archived."""
+        """Return the index of a timeline's last entry, even if that entry was never archived."""
         successors = self.timelines[self.timelines.index(timeline) + 1 :]
         if successors and self._is_one_site:
             return successors[0].start.first - 1

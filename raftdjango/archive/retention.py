@@ -1,7 +1,7 @@
 """Merge a timeline's small segments and prune files that are past the retention period.
 
-A file is deleted only after its replacement has been read back and verified. It is therefore safe
-for several machines to run these operations concurrently, or to be killed at any point.
+A file is deleted only after its replacement has been read back and verified. These operations can
+therefore run on several machines concurrently and can safely be interrupted at any point.
 
 The `check_stop` callback is called between files. It can raise an exception to abort the operation.
 """
@@ -125,7 +125,7 @@ def prune(
     is_expired: Callable[[ArchiveFile], bool],
     check_stop: Callable[[], object],
 ) -> ArchiveFile | None:
-    """Delete all files that precede the newest expired base backup that is intact.
+    """Find the newest base backup that is both expired and intact, and delete all earlier files.
 
     Return that base backup, or None if there is no such backup.
     """

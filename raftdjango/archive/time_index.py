@@ -58,7 +58,7 @@ class Jump(NamedTuple):
     before: EntryTime
     after: EntryTime
     held_ms: int = 0
-    """How long, in cluster time, subsequent entries kept the same timestamp as `before`."""
+    """The amount of cluster time during which timestamps did not advance after `before`."""
 
     @property
     def size_ms(self) -> int:
@@ -93,7 +93,7 @@ class LookupResult(NamedTuple):
     """The entries that a Unix time may refer to."""
 
     last: EntryTime | None
-    """The entry preceding the first with a later timestamp. None if the timeline starts later."""
+    """The last entry before timestamps exceed the requested time, or None if there is none."""
     next_index: int
     """Index of the next archived entry after `last`, or one past the end of the timeline."""
     indexes: list[int]
@@ -205,7 +205,7 @@ class TimeIndex:
     # -- Detecting clock jumps -----------------------------------------------------------------
 
     def _sample_entry_times(self, lookup_times_ms: tuple[int, ...]) -> Iterator[EntryTime]:
-        """Yield the time of the last entry in each file.
+        """Yield the time of each file's last entry.
 
         For files that contain a lookup time or may contain a jump, yield the time of every entry.
         """
@@ -262,8 +262,8 @@ class TimeIndex:
             since_ms -= UNCONFIRMED_JUMP_WAIT_MS
         until_ms: float = after.cluster_ms + max(offsets)
         if jump.size_ms < -SMALL_JUMP_MS:
-            # Either the clock had been ahead since a matching forward jump, or it stayed behind
-            # until a matching forward jump. If there is no such jump, the range is open-ended.
+            # The clock was either ahead since an earlier forward jump of at least the same size, or
+            # behind until a later one. If there is no such jump, the range is open-ended.
             previous_jump = _matching_forward_jump(previous_jump, jump)
             next_jump = _matching_forward_jump(next_jump, jump)
             if previous_jump:

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 SITE = "site"
-"""Subdirectory for site marks: marker files named after the main database's cluster id."""
+"""Subdirectory for marker files that are named after the cluster id of the site's main database."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ class Timeline:
         self.bases = self.list_files(files.BASES)
 
     def marks(self) -> set[bytes]:
-        """Return the cluster ids of the main database that writers have recorded with `mark()`."""
+        """Return the cluster ids that writers have recorded with `mark()`."""
         names = self.location.list(f"{self.path}/{SITE}")[1]
         return {bytes.fromhex(name) for name in names if re.fullmatch("[0-9a-f]{32}", name)}
 
@@ -189,7 +189,7 @@ class Timeline:
     # -- Finding a point in time ---------------------------------------------------------------
 
     def latest(self, at_most: int | None = None) -> PointInTime | None:
-        """Return the latest reachable point, optionally limited to log index `at_most`."""
+        """Return the latest reachable point. If given, `at_most` is the maximum log index."""
         for span in reversed(self.spans()):
             if at_most is None or span.last <= at_most:
                 return PointInTime(self, span.last, span.last_ms)

@@ -44,7 +44,8 @@ def open_private_location(where: str | Path) -> Location:
         )
     if reason:
         raise ArchiveError(
-            f"The archive contains passwords and sessions, so it cannot be stored in {where}. {reason}"
+            f"The archive contains passwords and sessions, so it cannot be stored in {where}. "
+            f"{reason}"
         )
     return open_location(where)
 

@@ -1,5 +1,6 @@
 # Prometheus alerting rules for raftdjango. See "Monitoring" in the manual for how to respond to
-# each alert. The rules expect one scrape job per cluster, whose name starts with "raftdjango".
+# each alert. The rules expect one scrape job per cluster, with a job name that starts with
+# "raftdjango".
 groups:
   - name: raftdjango-cluster
     rules:
@@ -81,7 +82,7 @@ groups:
         expr: raftdjango_damage == 1 or (raftdjango_healed == 1 unless raftdjango_healed offset 1h == 1)
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has corrupt files or has recently repaired corrupt files. Check its disk."
+          summary: "{{ $labels.instance }} has detected or recently repaired file corruption. Check its disk."
       - alert: RaftdjangoDiskLow
         expr: raftdjango_disk_low == 1
         for: 1m

@@ -35,7 +35,14 @@ from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Component
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.node.problems import DIVERGED_KINDS, Blocks, Kind, sentence
+from raftdjango.node.problems import (
+    DIVERGED_KINDS,
+    Blocks,
+    Kind,
+    join_sentences,
+    sentence,
+    with_reason,
+)
 from raftdjango.node.tasks import Stopped, offload, post_to_loop, run_periodically
 
 if TYPE_CHECKING:
@@ -132,7 +139,7 @@ class Archiver(Component):
         self._had_base_at = now
         self._barrier_proposed_at = now
         self._poll_duration_s = 0.0
-        """Duration of the last poll. Writers are given more time when the storage is slow."""
+        """Duration of the last poll, used to extend the takeover delay when storage is slow."""
         self._archive_ahead_since = 0.0
         self._failures: dict[str, _Failure] = {}
         """Failing jobs by name. Other threads read this dict, so it is replaced, never mutated."""
@@ -162,7 +169,7 @@ class Archiver(Component):
         await offload(self._segment_thread.join, SHUTDOWN_TIMEOUT_S)
 
     async def close(self) -> None:
-        """Signal both threads to stop. Don't join them, since they may be blocked on storage."""
+        """Signal both threads to stop, but don't wait, because they may be blocked on I/O."""
         self._is_closed.set()
         self._is_stopping.set()
         self._needs_maintenance.set()
@@ -176,7 +183,8 @@ class Archiver(Component):
             self._had_base_at = now
         elif self._is_stalled(now):
             # Only unarchived entries trigger a takeover. An idle cluster produces no entries, so
-            # propose one to make a node become the writer and take the missing base backup.
+            # propose a barrier. A node will then take over as writer and take the missing base
+            # backup.
             self._barrier_proposed_at = now
             self._proposals.submit_internal(Barrier())
 
@@ -241,7 +249,7 @@ class Archiver(Component):
 
     @property
     def _needs_base(self) -> bool:
-        """Whether this node's latest entries are not known to be reachable from a base backup."""
+        """False only if this node's latest entries are known to be reachable from a base backup."""
         if self._maintenance is None or self._writer is None:
             return True
         has_gap = self._writer.would_leave_gap and not self._is_blocked()
@@ -267,7 +275,7 @@ class Archiver(Component):
             "complete_since": spans[-1].first_ms / 1000 if spans and has_base else None,
             "clock_ahead_s": round(self._feed.clock.ahead_ms() / 1000),
             "error": failure.message,
-            "problem": sentence(problem.strip()) if problem else "",
+            "problem": problem or "",
         }
 
     def _estimate_lag_s(self, now: float) -> float:
@@ -282,17 +290,18 @@ class Archiver(Component):
         """Describe the most serious archiving problem, or return None if there is none."""
         machine = self._state.machine
         if lag_s >= PROBLEM_THRESHOLD_S:
-            return (
-                f"Node {machine} reports that the latest writes have not been archived. "
-                f"{failure.message}"
+            return join_sentences(
+                f"Node {machine} reports that the latest writes have not been archived.",
+                failure.message,
             )
         if now - self._had_base_at >= PROBLEM_THRESHOLD_S and not has_base:
-            return (
+            return join_sentences(
                 "The archive does not yet have a base backup from which the latest writes can be "
-                f"restored. {failure.message}"
+                "restored.",
+                failure.message,
             )
         if now - failure.since >= PROBLEM_THRESHOLD_S:
-            return f"Archiving is failing on node {machine}. {failure.message}"
+            return join_sentences(f"Archiving is failing on node {machine}.", failure.message)
         if self._maintenance and self._maintenance.corruption_errors:
             return f"{self._maintenance.corruption_errors[0]} Delete this file."
         return None
@@ -348,7 +357,7 @@ class Archiver(Component):
             feed.catch_up()
 
     def _poll(self, writer: SegmentWriter) -> None:
-        """Find the end of the timeline, and request maintenance unless it has simply advanced."""
+        """Poll the archive. Request maintenance if the timeline is new or empty, or has shrunk."""
         previous_end = writer.end
         previous_name = writer.timeline.name
         started_at = self._state.now()
@@ -400,8 +409,8 @@ class Archiver(Component):
             failure = self._failures.get(_MAINTENANCE_JOB)
             if failure is None or self._state.now() - failure.since < PROBLEM_THRESHOLD_S:
                 return True
-            # Maintenance keeps failing on this node. Let another node take over, since it may
-            # have enough disk space for a base backup.
+            # Maintenance keeps failing on this node. Hand over to another node, which may have
+            # enough disk space for a base backup.
             delay_s += GAP_DELAY_S
         elif writer.end is None:
             delay_s -= TAKEOVER_DELAY_S
@@ -509,7 +518,7 @@ class Archiver(Component):
     # -- Shared by both threads ----------------------------------------------------------------
 
     def _run_job(self, job: str, function: Callable[[], None]) -> None:
-        """Call `function`, and record whether the job succeeded instead of propagating errors."""
+        """Call `function` and record whether the job succeeded. Exceptions are not propagated."""
         try:
             self._check_stop()
             function()
@@ -526,12 +535,14 @@ class Archiver(Component):
                 logger.info("Group %s: Archiving is working again.", self._state.name)
 
     def _record_failure(self, job: str, error: Exception) -> None:
-        """Store a job's error for the status, and log it unless the job was already failing."""
-        message = str(error)
-        if not isinstance(error, ArchiveError):
-            message = (
-                f"Node {self._state.machine} cannot write to the archive: {message.rstrip('.')}."
-            )
+        """Record a job's error, and log a warning unless the job was already failing."""
+        statement = f"Node {self._state.machine} cannot write to the archive"
+        if isinstance(error, ArchiveError):
+            message = str(error)
+        elif isinstance(error, FeedGap):
+            message = with_reason(statement, str(error))
+        else:
+            message = sentence(f"{statement}: {error}")
         previous = self._failures.get(job, _Failure(self._state.now(), ""))
         self._failures = self._failures | {job: _Failure(previous.since, message)}
         if not previous.message:
@@ -552,7 +563,7 @@ class Archiver(Component):
             raise Stopped
 
     def _check_space(self, size: int) -> None:
-        """Raise `ArchiveError` if writing `size` bytes could fill the database's or log's disk."""
+        """Raise `ArchiveError` if writing `size` bytes could fill a disk that the node needs."""
         assert self._archive is not None
         location = self._archive.location
         if not isinstance(location, DirectoryLocation) or not location.root.is_dir():
@@ -568,7 +579,7 @@ class Archiver(Component):
 
 
 def _writer_status(writer: SegmentWriter | None) -> tuple[str | None, int | None, str | None]:
-    """Return the timeline name, the last verified index and the writing machine, where known."""
+    """Return the timeline name, last verified index and writer name. Unknown values are None."""
     if writer is None:
         return None, None, None
     timeline_name = None if writer.is_timeline_uncertain else writer.timeline.name

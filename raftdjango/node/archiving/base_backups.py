@@ -88,7 +88,7 @@ class BaseBackupStaging:
         return self.directory / layout.RESTORED_BASE.format(index)
 
     def is_restore_complete(self, index: int) -> bool:
-        """Return whether a restore's staged file is complete, which may not hold after a crash."""
+        """Return whether a restore's staged file is complete. A crash can leave it incomplete."""
         state = local_state(self.restore_path(index))
         return state is not None and state.applied_index == index
 
@@ -119,8 +119,8 @@ class BaseBackupStaging:
                 check_stop()
             if not is_equal.result():
                 raise ArchiveError(
-                    "The base backup was discarded because no other member confirmed that its "
-                    "database matches this node's database."
+                    "The base backup was discarded because no other member could verify it "
+                    "in a database comparison."
                 )
             yield index, path
         finally:

@@ -1,4 +1,4 @@
-"""The clock used to timestamp archived entries, which tolerates one machine's clock being wrong."""
+"""A clock for timestamping archived entries that tolerates an incorrect system clock."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ class _PendingJump(NamedTuple):
 class SteadyClock:
     """A wall clock that advances monotonically from the last trusted reading.
 
-    The clock follows the majority of the members' clocks. Without a majority, it accepts a jump
-    only if the jump persists, which suggests that it was a deliberate correction.
+    The clock follows the majority of the members' clocks. Without a majority, a jump is accepted
+    only if it persists, since a lasting jump is probably a deliberate correction.
 
     `now_ms()` can be called from any thread.
     """
@@ -91,7 +91,8 @@ class SteadyClock:
     def _select_boot_time(self, boot_times: list[int]) -> tuple[int, bool]:
         """Return the most plausible boot time, and whether a majority of the clocks supports it.
 
-        The local reading is first in the list. It is preferred because it has no network delay.
+        The local reading comes first in the list, and is preferred because it is not affected by
+        network delay.
         """
         median_ms = median_low(boot_times)
         agreeing = [boot_ms for boot_ms in boot_times if abs(boot_ms - median_ms) <= SKEW_MS]

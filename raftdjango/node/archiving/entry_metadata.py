@@ -1,4 +1,4 @@
-"""Store the apply result and Unix time of each applied entry, which the log does not record."""
+"""Store the entry metadata that the log does not record, such as apply results and Unix times."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class EntryMetadataStore:
     def read(self, first: int, last: int) -> list[EntryMetadata]:
         """Return the metadata of the entries from `first` to `last`, inclusive.
 
-        Raise `sqlite3.DatabaseError` if any of it is missing or corrupt.
+        Raise `sqlite3.DatabaseError` if any metadata is missing or corrupt.
         """
         metadata: list[EntryMetadata] = []
         next_index = first
@@ -83,7 +83,7 @@ class EntryMetadataStore:
                 self._path, isolation_level=None, check_same_thread=False
             )
             # With synchronous = NORMAL, a power failure can lose the most recent batches. That is
-            # acceptable because their apply results can be recovered from the main database.
+            # acceptable because the lost apply results can be recovered from the main database.
             self._connection.executescript(
                 "PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
                 "PRAGMA wal_autocheckpoint = 100;"

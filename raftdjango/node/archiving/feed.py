@@ -48,7 +48,7 @@ logger = logging.getLogger("raftdjango.node")
 
 CLOSE_TIMEOUT_S = 5.0
 CLOCK_WAIT_TICKS = 5
-"""Number of one-second ticks to delay the first entries while other members confirm the time."""
+"""Maximum number of one-second ticks to wait at startup for other members to confirm the time."""
 
 
 def remove_entry_metadata(group_dir: Path) -> None:
@@ -58,7 +58,7 @@ def remove_entry_metadata(group_dir: Path) -> None:
 
 
 class Feed(Component):
-    """The stream of a group's applied entries. It must be created before the applier starts."""
+    """The stream of a group's applied entries. Must be created before the applier starts."""
 
     def __init__(self, state: GroupState, clocks: Callable[[], Sequence[int]] = tuple) -> None:
         """`clocks()` returns the current Unix time, in milliseconds, of each reachable member."""
@@ -123,7 +123,7 @@ class Feed(Component):
         self._queue.append((batch.applied, batch.last_term, applied_at_ms))
 
     def unneeded_index(self, index: int) -> int:
-        """Return the highest index, at most `index`, up to which the log may be compacted."""
+        """Return the index up to which the log may be compacted, capped at `index`."""
         # When the disk is nearly full, accepting writes takes priority over archiving.
         limit_bytes = LOG_COMPACT_BYTES if self._state.problems[Kind.DISK_LOW] else FEED_KEPT_BYTES
         read_index = max(self.read_index, self.first_index - 1)
@@ -230,7 +230,7 @@ class Feed(Component):
         self._has_failed = False
 
     def _resume(self, database: sqlite3.Connection, applied_state: AppliedState) -> None:
-        """Align the metadata store with the applied index, since a crash can leave them apart."""
+        """Reconcile the metadata store with the applied index. They may differ after a crash."""
         applied_index = applied_state.applied_index
         self._metadata.delete_after(applied_index)
         first, last = self._metadata.index_range() or (0, -1)

@@ -1,6 +1,6 @@
 """Timeline maintenance: taking base backups, merging segments and enforcing retention.
 
-These operations are slow, so they run in a different thread from the one that writes new segments.
+These operations are slow, so they run in their own thread to avoid delaying new segments.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ logger = logging.getLogger("raftdjango.node")
 HOUR_MS = 3_600_000
 BASE_INTERVAL_MS = 24 * HOUR_MS
 EARLY_BASE_ENTRIES = 1_000_000
-"""Number of entries that triggers an early base backup, at most hourly, to keep restores fast."""
+"""To keep restores fast, take a new base backup after this many entries, but at most hourly."""
 MERGE_COUNT = 150
 """Number of recent segments that triggers a merge. A busy site writes this many in five minutes."""
 POLL_INTERVAL_S = 0.5
@@ -45,7 +45,8 @@ RESTORE_WAIT_S = 600.0
 class TimelineMaintenance:
     """Runs the maintenance tasks for one timeline.
 
-    Only the maintenance thread calls its methods, but the event loop reads its public attributes.
+    Methods are called only from the maintenance thread, but the event loop reads the public
+    attributes.
     """
 
     def __init__(
@@ -72,18 +73,18 @@ class TimelineMaintenance:
         self._check_stop = check_stop
         self._check_space = check_space
         self._unlisted_files: list[ArchiveFile] = []
-        """Files written by this node that an eventually consistent storage may not list yet."""
+        """Files that this node has written but that may not appear in storage listings yet."""
         self._restore_seen_at: dict[int, float] = {}
         self.spans: list[Span] = []
         self.needs_base = True
-        """Whether the end of the timeline is unreachable from every base backup."""
+        """Whether the timeline lacks a base backup from which its last entry can be reached."""
         self.corruption_errors: list[str] = []
 
     def run(self, *, is_writer: bool, is_trusted: bool, cluster_ms: int, base_after: int) -> None:
         """Refresh the timeline and run the maintenance tasks that are due.
 
-        Only the writer takes regular base backups, merges and prunes. A node whose data is not
-        trusted does not modify the archive at all.
+        Only the writer takes regular base backups, merges segments and prunes old files. A node
+        whose data is not trusted does not modify the archive at all.
 
         If `base_after` is not 0, replaying past that log index may not reproduce the database, so
         a newer base backup is required.
@@ -129,7 +130,7 @@ class TimelineMaintenance:
             del timeline.unusable[file]
 
     def _add_unlisted_files(self) -> bool:
-        """Add this node's files that the listing omitted, and return whether there were any."""
+        """Add newly written files that are missing from the listing. Return True if any were."""
         timeline = self.timeline
         known_files = {*timeline.bases, *timeline.segments, *timeline.unusable}
         candidates = self._unlisted_files
@@ -200,7 +201,7 @@ class TimelineMaintenance:
         )
 
     def _upload_restored_files(self, *, is_writer: bool) -> None:
-        """Upload staged restore files as base backups, and delete them once no longer needed."""
+        """Upload restored databases as base backups, and delete obsolete staged files."""
         restore_segments = {
             segment.last: segment
             for segment in self.timeline.segments

@@ -52,7 +52,7 @@ class OtherTimelines:
             f"under {directories}. Commands run on this site ignore those files. Configure a "
             "separate ARCHIVE for the newer site (for example, staging) and restart its "
             "raftnodes. This warning clears shortly after you move that site's directory out of "
-            "this archive, or one day after its last write."
+            "this archive, or one day after that site stops writing."
         )
 
     def refresh(self, own_name: str, now_ms: int) -> None:
@@ -105,7 +105,7 @@ class OtherTimelines:
 
 
 def _is_active(other: Timeline, own: Timeline, now_ms: int) -> bool:
-    """Return whether `other` was written to recently, and after `own` had started."""
+    """Return whether the last write to `other` is recent and postdates the start of `own`."""
     with suppress(ArchiveError):  # This site may not have access to another site's directory.
         end = max(other.list_files(files.RECENT), key=lambda segment: segment.last, default=None)
         if end is not None and now_ms - end.latest_ms < ACTIVE_MS:

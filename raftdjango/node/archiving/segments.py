@@ -7,9 +7,10 @@ reach the storage. Committed entries are identical on every node, so concurrent 
 produce overlapping segments.
 
 A cluster that runs on cloned disks, or on disks that were reverted to an earlier state, has the
-same cluster id as the original but a different history. A node detects this by comparing the
-cluster times of archived entries with its own log. If a timeline contains an entry from a different
-history (a *foreign* entry), the node forks: it abandons that timeline and starts a new one.
+same cluster id as the original but a different history. A node detects such a divergence by
+comparing the cluster times of archived entries with those in its own log. If a timeline contains an
+entry from a different history (a *foreign* entry), the node forks: it abandons that timeline and
+starts a new one.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class SegmentWriter:
         self.recent_count = 0
         """Number of segments in the timeline's directory of recent segments."""
         self.restore_count = 0
-        """Number of restore entries that this node has archived. Each requires a base backup."""
+        """Number of restores that this node has archived. Each restore requires a base backup."""
 
     @property
     def index(self) -> int:
@@ -89,7 +90,7 @@ class SegmentWriter:
 
     @property
     def is_timeline_uncertain(self) -> bool:
-        """Whether the cluster id has several timelines and the current choice is unverified."""
+        """Whether the selected timeline is an unverified choice among several for this cluster."""
         return self.end is not None and not self.own_index and len(self._timeline_numbers) > 1
 
     @property
@@ -120,7 +121,7 @@ class SegmentWriter:
         """Determine why the archive is ahead of this node, and fork if the histories differ.
 
         Either this node is merely lagging, or its disk was reverted to an earlier state.
-        `has_all_entries` rules out lag: it means that this node has every committed entry.
+        If `has_all_entries` is true, this node has every committed entry and cannot be lagging.
         """
         index = self._feed.last_index
         if index == self._checked_index:
@@ -231,7 +232,7 @@ class SegmentWriter:
         return {int(number) for cluster_hex, _, number in parts if cluster_hex == self._cluster_hex}
 
     def _select_timeline(self) -> None:
-        """Switch to the newest timeline whose last entry matches this node's log, if any does."""
+        """Switch to the newest timeline, if any, whose last entry matches this node's log."""
         self._timeline_numbers = self._list_timeline_numbers()
         candidates = self._timeline_numbers - self._abandoned_numbers
         if candidates <= {self.timeline.number}:
@@ -279,7 +280,7 @@ class SegmentWriter:
         return segment not in self.timeline.unusable and self.timeline.location.exists(segment.name)
 
     def _fork(self, common_index_max: int) -> None:
-        """Start a new timeline. The two histories agree at most up to `common_index_max`."""
+        """Start a new timeline. The histories share no entries after `common_index_max`."""
         previous = self.timeline
         self._abandoned_numbers.add(previous.number)
         self._switch_to(self._get_timeline(max(self._abandoned_numbers) + 1))

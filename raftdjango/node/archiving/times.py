@@ -1,9 +1,9 @@
 """Estimate the Unix time at which each entry was committed. The log only records cluster time.
 
 Within a term, cluster time is the leader's monotonic clock plus a constant. The best estimate of
-that constant comes from the entry that this node applied with the least delay. Using it for the
-whole term gives every entry its commit time, even if the entry had to wait for the applier. Each
-term needs its own estimate, because cluster time may be paused between terms.
+that constant comes from the entry that this node applied with the least delay. Using that estimate
+for the whole term yields the commit time of every entry, even if the entry had to wait for the
+applier. Each term needs its own estimate, because cluster time may be paused between terms.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 DRIFT = 1e-4
-"""Maximum relative rate at which this machine's clock is assumed to gain on the leader's clock."""
+"""Maximum assumed drift of this machine's clock relative to the leader's, as a fraction."""
 
 
 class CommitTimes:
@@ -62,8 +62,8 @@ class CommitTimes:
         """Estimate the offset of an entry from a term that this node did not observe.
 
         A proposal id starts with a timestamp from the application process, whose clock may be
-        wrong. The true offset only grows, when cluster time is paused, so the estimate is clamped
-        between the previous entry's offset and the current offset.
+        wrong. The true offset increases while cluster time is paused and never decreases, so the
+        estimate is clamped between the previous entry's offset and the current offset.
         """
         offset = self._current_offset
         if proposal_id or self._last_offset is not None:

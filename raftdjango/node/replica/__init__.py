@@ -1,4 +1,4 @@
-"""Replicas, which are nodes that receive a database's entries without being members.
+"""Support for replicas: nodes that receive a database's entries but are not cluster members.
 
 A replica follows a source, which is a member or another replica, and has one stream to its source
 for each group. The source sends applied entries over that stream. In the opposite direction, the

@@ -27,14 +27,14 @@ if TYPE_CHECKING:
 BATCH_BYTES = 256 * 1024
 """Maximum size of the entries in one frame. A larger entry is sent in a frame of its own."""
 TAIL_BYTES = 8 * 1024 * 1024
-"""Size of the recent entries that a replica retains for other replicas that may switch to it."""
+"""Total size of the recent entries that a replica retains in case it becomes a source."""
 APPLY_RESULTS_MAX = 16384
 """Maximum number of apply results that a member retains for its replicas. Older entries are sent
 without their apply results."""
 
 
 def size_of(entries: Iterable[FeedEntry]) -> int:
-    """Return the size of the entries, as both ends of a stream count it for flow control."""
+    """Return the total size of the entries for the purpose of flow control."""
     return sum(ITEM_BYTES + len(entry.command or b"") for entry in entries)
 
 
@@ -56,7 +56,7 @@ def encode_entries(message: Entries, entries: Sequence[FeedEntry]) -> None:
 
 
 def decode_entries(message: Entries) -> list[FeedEntry]:
-    """Return the entries in a message. Their wall-clock time is 0 because it is not transmitted."""
+    """Return the entries in a message. Unix times are not transmitted, so they are set to 0."""
     return [
         FeedEntry(
             index,
@@ -97,7 +97,7 @@ class LogEntries:
         self._apply_results: OrderedDict[int, bytes] = OrderedDict()
         self._earlier_rejections: dict[int, str] = {}
         self._rejections_known_after = state.applied_index
-        """All rejections of entries after this index are known without scanning the log."""
+        """The log index after which all rejected entries are known without scanning the log."""
 
     @property
     def last_index(self) -> int:
@@ -117,7 +117,7 @@ class LogEntries:
                 # must be scanned for rejections.
                 self._earlier_rejections |= await offload(rejections_in, self._log, index)
             except (IndexError, StorageError, OSError) as error:
-                raise FeedGap(f"Cannot read entry {index} from the log: {error}") from error
+                raise FeedGap(f"Entry {index} could not be read from the log: {error}") from error
             self._rejections_known_after = min(index, self._rejections_known_after)
         return Position(index=index, term=term, cluster_ms=cluster_ms)
 
@@ -157,8 +157,8 @@ class Tail:
     def extend(self, entries: Sequence[FeedEntry], needed_after: int) -> None:
         """Append entries, and discard the oldest entries if the buffer has grown too large.
 
-        A downstream replica still needs the entries after the index `needed_after`, so those are
-        retained up to the higher limit `LOG_KEPT_BYTES`.
+        A downstream replica still needs the entries after the index `needed_after`, so the buffer
+        may grow to the higher limit `LOG_KEPT_BYTES` in order to retain them.
         """
         self._entries.update((entry.index, entry) for entry in entries)
         self._size_bytes += size_of(entries)

@@ -22,7 +22,7 @@ SOURCE = "source"
 REPLICA = "replica"
 
 WINDOW_BYTES = 8 * 1024 * 1024
-"""The flow control window: how many bytes of entries a source may send before it needs credit."""
+"""The flow control window: the number of bytes a source may send without further credit."""
 CONNECTION_CLOSED = "The connection was closed."
 
 
@@ -61,7 +61,7 @@ class Channel(SignedStream):
         raise NotImplementedError
 
     def on_drained(self) -> None:
-        """Handle the send queue becoming empty. Subclasses may override this to send more data."""
+        """Called when the send queue becomes empty. Subclasses may override this to send more."""
 
     def _on_writable(self) -> None:
         if self.is_drained:

@@ -1,6 +1,6 @@
 """Decide which clusters a replica may follow.
 
-A replica may follow its own cluster, or a cluster that `raftctl recover` created from its own.
+A replica may follow its own cluster, or a successor created by `raftctl recover`.
 After switching to a recovered cluster, the replica never returns to the previous cluster, because
 any members of that cluster that come back online have outdated data.
 """
@@ -44,8 +44,8 @@ class Lineage:
         """
         if self.has_left(source_id):
             return (
-                f"The source belongs to cluster {source_id.hex()}, which this replica has left in "
-                f"favor of a recovered cluster. {_SWITCH_ADVICE}"
+                f"The source belongs to cluster {source_id.hex()}, but this replica has already "
+                f"switched from that cluster to a recovered cluster. {_SWITCH_ADVICE}"
             )
         if not own_id or not source_id or own_id == source_id:
             return None

@@ -1,7 +1,7 @@
-"""Compare a replica's database with the database of its source.
+"""Compare a replica's database with its source's database.
 
-A source returns its digests only after its own comparison has confirmed them. If the digests
-differ, the replica has therefore diverged, and it replaces its database with a snapshot.
+A source returns its digests only after its own comparison has confirmed them. A mismatch therefore
+means that the replica has diverged and must replace its database with a snapshot.
 """
 
 from __future__ import annotations

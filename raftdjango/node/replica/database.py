@@ -1,8 +1,8 @@
-"""Open a replica's database, apply the source's entries to it, and replace it with a snapshot.
+"""Open a replica's database, apply entries to it, and replace it with a snapshot when necessary.
 
-Any problem with a replica's database can be repaired by installing a new snapshot. The old file can
-only contain data that the cluster does not have if the cluster has lost entries, and in that case
-the file is quarantined instead of being overwritten.
+Any problem with a replica's database can be repaired by installing a new snapshot. If the cluster
+has lost entries, the old file may hold the only copy of some data, so the file is quarantined
+instead of being overwritten.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftdjango.node.database.installing import install
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S, LocalDatabase
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.errors import SnapshotNeeded, StartupError
-from raftdjango.node.problems import sentence
+from raftdjango.node.problems import with_reason
 from raftdjango.node.replica.applied import position_of
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 MARK_BYTES = 128
-"""Length of a prefix of an encoded command that is long enough to include its proposal id."""
+"""Number of leading bytes of an encoded command that are sure to include its proposal id."""
 
 
 class ReplicaDatabase(LocalDatabase):
@@ -60,8 +60,8 @@ class ReplicaDatabase(LocalDatabase):
                 applied = read_state(connection) or AppliedState()
                 index = applied.applied_index
                 self.mark = last_proposal(connection) if index else (0, b"")
-                """The index and an excerpt of the last command. The source uses them to detect a
-                different history at the same position (see `Follow.mark`)."""
+                """The index and an excerpt of the last command. The source uses this pair to detect
+                diverged histories (see `Follow.mark`)."""
             except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
                 if not may_be_corruption(error):
                     message = f"Cannot open the database file {state.database}: {error}"
@@ -134,7 +134,7 @@ class ReplicaDatabase(LocalDatabase):
             state.fault = f"The disk that contains {state.database} is full."
             state.reopen()
         elif not self.corruption_monitor.detect_lost_files():
-            reason = sentence(f"The replica failed to apply an entry: {error}")
+            reason = with_reason("The replica failed to apply an entry.", str(error))
             state.corruption = reason if may_be_corruption(error) else ""
             state.reopen(SnapshotNeeded(reason))
 
@@ -146,8 +146,8 @@ def replace_database(state: ReplicaState) -> None:
         # saw in the old file.
         if former_path := quarantine_database(state.database, "former"):
             logger.warning(
-                "The previous database was moved to %s because it may contain writes that the "
-                "cluster has lost.",
+                "The previous database was moved to %s because it may contain writes that are "
+                "missing from the cluster.",
                 former_path,
             )
         write_marker(state.directory, DivergenceMarker())

@@ -16,7 +16,7 @@ from raftdjango.node.database.installing import Download, SnapshotUnconfirmed, p
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
-from raftdjango.node.problems import sentence, with_reason
+from raftdjango.node.problems import with_reason
 from raftdjango.node.replica.applied import decode_entries, size_of
 from raftdjango.node.replica.channel import REPLICA, WINDOW_BYTES
 from raftdjango.node.replica.clusters import Lineage
@@ -75,15 +75,15 @@ class Follower(Component):
         self._source_url: str | None = None
         self._has_source_url = asyncio.Event()
         self._link: Uplink | None = None
-        """The stream to the source. Unlike `state.link`, it is also set during a download."""
+        """The stream to the source. Unlike `state.link`, this is also set during a download."""
         self._admitted: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         """A future that is resolved with the index after which the source will send entries."""
         self._spool: Spool | None = None
         self._download_times: list[float] = []
         """The times of recent downloads and write faults, which are used for rate limiting."""
         self._had_feed_gap = False
-        """Whether a previous source no longer had the next entry. If that happens a second time,
-        the replica downloads a snapshot."""
+        """Whether a source has already reported that it no longer has the next entry. After a
+        second such report, the replica downloads a snapshot."""
 
     async def run(self) -> None:
         """Apply entries from the source, reconnecting as needed, until the database is closed."""
@@ -108,7 +108,7 @@ class Follower(Component):
         self._download_times.append(time.monotonic())
 
     def on_fault(self, error: Exception) -> Awaitable[None]:
-        """Record a database write error, and return a delay to await before retrying."""
+        """Record a database write error, and return an awaitable that delays the retry."""
         self._record_write_fault(error)
         self.reset()
         return asyncio.sleep(FAULT_RETRY_S)
@@ -174,7 +174,7 @@ class Follower(Component):
     # -- Using a source --------------------------------------------------------------------------
 
     async def _with_source(self, action: Callable[[Uplink], Awaitable[None]]) -> bool:
-        """Run `action` on the stream to the selected source, and return whether it succeeded.
+        """Call `action` with the stream to the selected source. Return True on success.
 
         Connect to the source first if no stream is open.
         """
@@ -201,7 +201,7 @@ class Follower(Component):
         return False
 
     def _on_source_error(self, url: str, error: Exception) -> None:
-        """Report a failed source. An error without a message does not count against the source."""
+        """Report that a source has failed. Errors with an empty message are ignored."""
         reason = str(error)
         if not reason:
             return
@@ -247,7 +247,7 @@ class Follower(Component):
         await link.wait_for(link.close_reason)
 
     async def _download(self, download: Download, link: Uplink) -> None:
-        """Download a snapshot from one source while spooling the entries that follow it."""
+        """Download a snapshot from one source, and spool the entries that arrive meanwhile."""
         state = self._state
         self._spool = Spool(state.directory)
         visible_index = 0 if read_marker(state.directory).has_forked else state.applied_index
@@ -357,7 +357,7 @@ class Follower(Component):
         return None
 
     def _handle_other_cluster(self, info: SourceInfo) -> str | None:
-        """Switch to the source's cluster, or return the reason why that is not safe."""
+        """Switch to the source's cluster, or return the reason why switching is unsafe."""
         state = self._state
         own_id = state.cluster_id
         if reason := self._lineage.rejection_reason(own_id, info.cluster_id):
@@ -400,7 +400,7 @@ class Follower(Component):
 
     def _record_write_fault(self, error: Exception) -> None:
         self._download_times.append(time.monotonic())
-        self._record_fault(sentence(f"The replica cannot write to its database: {error}"))
+        self._record_fault(with_reason("The replica cannot write to its database.", str(error)))
 
     def _record_fault(self, fault: str) -> None:
         if self._state.fault != fault:

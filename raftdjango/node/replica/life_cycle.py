@@ -42,10 +42,10 @@ if TYPE_CHECKING:
 
 
 class Replica(LifeCycle[ReplicaState]):
-    """One database of a replica. It also acts as the `SourceHost` for downstream replicas.
+    """Manages one database on a replica, and acts as the `SourceHost` for downstream replicas.
 
-    `url` is the address at which other replicas can reach this replica, or "" if it does not act
-    as a source.
+    `url` is the address at which other replicas can reach this replica, or "" if this replica does
+    not act as a source.
     """
 
     serves_while_fetching = False
@@ -62,7 +62,7 @@ class Replica(LifeCycle[ReplicaState]):
         self.call_handlers: Handlers = {}
         self.snapshots: SnapshotServer | None = None
         self._readiness = Readiness(state, self.first_ready)
-        self._parts: Components | None = None
+        self._components: Components | None = None
         self._tasks = Tasks()
 
     @property
@@ -102,14 +102,14 @@ class Replica(LifeCycle[ReplicaState]):
         self.snapshots = SnapshotServer(state, None)
         self.call_handlers = replica_call_handlers(self.snapshots, comparer)
         slowness = SlownessMonitor(state, database, self._relay.fairness)
-        self._parts = Components(
+        self._components = Components(
             state, self._follower, corruption_monitor, comparer, self.snapshots, database, slowness
         )
-        self._parts.start()
+        self._components.start()
 
     def _await_snapshot(self, snapshot_needed: SnapshotNeeded) -> None:
         # Start over with a new stream, because the snapshot that was downloaded over the current
-        # stream may be the reason why the database cannot be opened.
+        # stream may be what prevents the database from opening.
         self._follower.reset()
 
     async def _fetch(self, snapshot_needed: SnapshotNeeded) -> ReplicaState:
@@ -117,16 +117,16 @@ class Replica(LifeCycle[ReplicaState]):
         return self._state  # The state records which snapshot the follower has downloaded.
 
     async def _close(self) -> None:
-        parts = self._parts
-        if parts is None:
+        components = self._components
+        if components is None:
             return
-        self._parts = None
+        self._components = None
         self._state.local = None
         self.call_handlers = {}
         self.snapshots = None
         self._follower.reset()
         self.on_change()
-        await parts.close()
+        await components.close()
 
     def _install(self, fetched: ReplicaState) -> None:
         replace_database(fetched)
@@ -143,7 +143,7 @@ class Replica(LifeCycle[ReplicaState]):
     # -- Events ----------------------------------------------------------------------------------
 
     def on_change(self) -> None:
-        """Send this replica's state to its downstream replicas, and reevaluate its readiness."""
+        """Notify downstream replicas of this replica's state, and reevaluate readiness."""
         self.source.broadcast_info()
         self._readiness.has_changed()
 
@@ -173,8 +173,8 @@ class Replica(LifeCycle[ReplicaState]):
                 "write_lock_holder": None,
             }
         )
-        if self._parts is not None:
-            status.update(self._parts.status())
+        if self._components is not None:
+            status.update(self._components.status())
         source_name = state.source_info.name
         return status | {
             "role": "replica",

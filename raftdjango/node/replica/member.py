@@ -1,4 +1,4 @@
-"""The part that lets a member act as a source for replicas."""
+"""The component that lets a member act as a source for replicas."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class MemberSource(Component):
             self.source.on_applied()
 
     def report(self, status: Status) -> bytes:
-        """Send this member's state to its replicas, and return a replica report for its peers."""
+        """Notify the replicas of this member's state, and return a tree report for the peers."""
         self.source.broadcast_info()
         return self.tree.report(status)
 
@@ -61,7 +61,7 @@ class MemberSource(Component):
         return AppSession(connection, self._group, is_greeted=True)
 
     def source_info(self) -> SourceInfo:
-        """Return this member's state. Losing the leader does not stop it from feeding replicas."""
+        """Return this member's state. A member without a leader can still act as a source."""
         state = self._state
         can_feed = (
             state.has_caught_up

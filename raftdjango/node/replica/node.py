@@ -36,8 +36,8 @@ DEFAULT_PORT = 7001
 class ReplicaNode(Node[Replica]):
     """Runs all replicated databases of a replica in one process.
 
-    `url` is the address at which other replicas can reach this replica. By default, it is derived
-    from the machine's IP address.
+    `url` is the address at which other replicas can reach this replica. By default, the URL is
+    derived from the machine's IP address.
     """
 
     kind = "replica"
@@ -91,7 +91,7 @@ class ReplicaNode(Node[Replica]):
 
 
 def _default_url(settings: Settings, source_url: str) -> str:
-    """Return a URL for the host in `LISTEN`, or for the local address that routes to the source."""
+    """Build a URL from `LISTEN`, or from the local IP address that is used to reach the source."""
     host = ""
     port = DEFAULT_PORT
     if settings.listen:

@@ -1,4 +1,4 @@
-"""Serve a replica's application processes by relaying their requests to its source.
+"""Relay requests from a replica's application processes to the replica's source.
 
 Each request is ultimately handled by an ordinary session on a member. If the response refers to a
 log index, the replica defers the response until the local database has applied that entry, just as
@@ -6,8 +6,8 @@ a member would. As a result, consistency levels, the write lock and read-your-wr
 work on a replica without any further support.
 
 If the source is lost, every connection that has a pending request is closed. The application
-processes then retry, as they do after a raftnode restart. A retried proposal keeps its id, which
-prevents it from being applied twice.
+processes then retry, as they do after a raftnode restart. A retried proposal keeps its id, so it
+cannot be applied twice.
 """
 
 from __future__ import annotations
@@ -45,18 +45,18 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import Status
 
 GRANT_TIMEOUT_S = 0.5
-"""Default time that a replica has to catch up after a write lock grant before it must release the
-lock. `LockFairness` may adjust this timeout."""
+"""Default time allowed for a replica to catch up after it is granted the write lock. When this time
+expires, the replica releases the lock. `LockFairness` may adjust this timeout."""
 HOLDER_TIMEOUT_S = 1.0
 """Time without a renewal after which a transaction no longer counts as the write lock's holder."""
 INTERNAL_SESSION = 0
-"""The session number for requests that the replica makes itself. Their responses are discarded."""
+"""The session number for the replica's own requests. Responses on this session are discarded."""
 NOT_CAUGHT_UP = "This replica has not caught up with the cluster."
 
 
 @dataclass(eq=False)
 class Relay:
-    """A group's sessions for local application processes and for those of downstream replicas."""
+    """Tracks a group's sessions, both local and relayed from downstream replicas."""
 
     state: ReplicaState
     status: Callable[[], Status]
@@ -95,14 +95,14 @@ class Relay:
         self.holder_seen_at = 0.0
 
     def describe_blocked_applier(self) -> str | None:
-        """Return a message that names the process blocking the applier, or None if none is."""
+        """Describe the process that is blocking the applier, or return None if there is none."""
         database = self.state.local
         if database is not None and (process := database.sqlite_lock_holder()):
             return f"The local database's write lock is held by {process}."
         return None
 
     def measure_apply_delay(self) -> None:
-        """Measure how far this replica lags behind its source in applying entries.
+        """Measure this replica's apply lag relative to its source.
 
         A source only sends entries that it has applied, so the last received index stands in for
         the source's applied index.
@@ -122,8 +122,8 @@ class Relay:
     def send(self, session_number: int, message: bytes) -> None:
         """Send an encoded request to the source.
 
-        An empty message closes the session. It is sent in order so that it cannot overtake the
-        session's last request.
+        An empty message closes the session. Such a message is queued behind any unsent frames so
+        that it cannot overtake the session's last request.
         """
         if self.state.link is not None:
             frame = Frame(relayed=Relayed(session=session_number, message=message))
@@ -171,7 +171,7 @@ class _PendingRequest:
     """A request whose response has not been sent to the application process yet."""
 
     request: Request
-    """The request. The command of a proposal is dropped once it has been relayed."""
+    """The request. For a proposal, the command is discarded once it has been relayed."""
     deadline: float
     response: Response | None = None
     """The response that is deferred until the entry at `index` has been applied."""
@@ -221,7 +221,7 @@ class RelaySession:
             self._forward(request, kind)
 
     def closed(self) -> None:
-        """Discard the pending requests and close the upstream session, which releases its locks."""
+        """Discard the pending requests and close the upstream session to release its locks."""
         relay = self._relay
         relay.deferring_sessions.discard(self)
         while self.pending:
@@ -265,7 +265,7 @@ class RelaySession:
         return bool(token) and token == self._relay.holder_token
 
     def _unavailable_response(self, request: Request, kind: str, reason: str) -> Response:
-        """Return a retryable `BUSY` error, or a final error if the replica has an outage."""
+        """Return a retryable `BUSY` error, or a non-retryable error during an outage."""
         is_outage = self._state.fault or self._state.is_read_only
         # `CommitUncertain.resolve()` sets `by_entry`, and is meant to keep retrying until the
         # outage is over.
@@ -342,8 +342,8 @@ class RelaySession:
         """Record a lock renewal, and ask the holder to yield if it is delaying this replica."""
         state = self._state
         self._relay.set_holder(token, time.monotonic())
-        # Once the holder has written, it blocks this machine's applier and therefore all consistent
-        # reads on this machine.
+        # After its first write, the lock holder blocks the local applier, and therefore all
+        # consistent reads on this machine.
         is_blocking_applier = state.local is not None and state.local.is_locked
         lock_state.wanted |= state.stopping or is_blocking_applier
 

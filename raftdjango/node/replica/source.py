@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 BATCH_DELAY_S = 0.02
-"""Time for which new entries are collected before they are sent. The delay is skipped when an
+"""Delay before sending new entries, which allows them to be batched. The delay is skipped when an
 application process on the replica is waiting for the entries."""
 CATCH_UP_TIMEOUT_MS = 2000
 """Timeout for catching up with the cluster before the source responds to a new replica."""
@@ -76,7 +76,7 @@ class SourceHost(Protocol):
     def tree(self) -> MemberTree | TreeExchange: ...
 
     def source_info(self) -> SourceInfo:
-        """Return this node's state. Its error is `OUT_OF_SERVICE` if it must not feed replicas."""
+        """Return this node's state, with the error `OUT_OF_SERVICE` if it cannot be a source."""
 
     def relayed_session(self, connection: Responder) -> Session:
         """Return a session for a relayed connection. The replica handles the handshake."""
@@ -100,8 +100,8 @@ class Source:
         self._context = context
         self.entries = entries
         self.host = host
-        # Use a separate signer so that replicas cannot cause a change of the boot id that is used
-        # between members.
+        # Use a separate signer so that a replica cannot trigger a change in the boot id that
+        # members use with each other.
         self.signer = Signer(
             self.group, SOURCE, self.settings.secret, self.settings.secret_fallbacks
         )
@@ -112,7 +112,7 @@ class Source:
 
     @property
     def identity(self) -> PeerIdentity:
-        """The identity used to sign responses to replicas. It may be read from any thread."""
+        """The identity used to sign responses to replicas. Safe to read from any thread."""
         return PeerIdentity(SOURCE, self._context.cluster_id)
 
     def accept(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
@@ -227,7 +227,7 @@ class Downlink(Channel):
         self._stop_feeding(reason or CONNECTION_CLOSED)
 
     def _stop_feeding(self, reason: str) -> None:
-        """Stop sending entries to the replica, and close its sessions to release their locks."""
+        """Stop sending entries, and close the replica's sessions to release their locks."""
         if self.last_sent is not None:
             message = with_reason(
                 f"Replica {self._replica_name} is no longer following this node.", reason
@@ -243,7 +243,7 @@ class Downlink(Channel):
     # -- Entries ---------------------------------------------------------------------------------
 
     async def _admit(self, follow: Follow) -> None:
-        """Start sending entries to the replica, or send it an error if that is not possible."""
+        """Start sending entries to the replica, or respond with an error."""
         source = self._source
         if self._must_catch_up(follow):
             has_caught_up = await self._catch_up()
@@ -335,7 +335,7 @@ class Downlink(Channel):
         self.send_info(info)
 
     def send_info(self, info: SourceInfo) -> None:
-        """Send the source's state. If it contains an error, the replica closes the stream."""
+        """Send the source's state. If `info.error` is set, the replica will close the stream."""
         self.send(Frame(source_info=info))
         if info.error:
             code = SourceInfo.ErrorCode.Name(info.error).lower()

@@ -1,4 +1,4 @@
-"""The state that a replica's parts share: its progress in one group and its current source."""
+"""State shared by a replica's components, such as the applied index and the current source."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 
 
 def describe_source_failure(url: str, reason: str) -> str:
-    """Return the message that a node cannot be used as a source, followed by the reason."""
+    """Return a message explaining why a node cannot be used as a source."""
     return with_reason(f"Cannot use {url} as a source.", reason)
 
 
 class ReplicaState(Context):
-    """A replica's context. Unlike on a member, it is reused when the database is reopened."""
+    """A replica's context. Unlike a member's context, it survives reopening the database."""
 
     def __init__(self, process: Process, name: str, database: Path) -> None:
         super().__init__(process, name, database)
@@ -42,14 +42,14 @@ class ReplicaState(Context):
         self.members: dict[str, str] = {}
         """The members' URLs as recorded in the database, keyed by name."""
         self.link: Uplink | None = None
-        """The stream to the source. Only set while the database is usable and receiving entries."""
+        """The stream to the source, or None unless the database is open and receiving entries."""
         self.source_info = SourceInfo()
         """The most recent state reported by the current or previous source."""
         self.catch_up_index = 0
         """The commit index at the time the replica connected to its source. The replica is not
         ready until it has applied this entry."""
         self.failures: dict[str, str] = {}
-        """The reason why each URL failed as a source. Cleared when a source admits the replica."""
+        """Maps each failed source's URL to the reason. Cleared when a source admits the replica."""
         self.fault: str | None = None
         """A description of a fault that stops the replica from applying entries and requires
         action by an operator."""
@@ -96,7 +96,7 @@ class ReplicaState(Context):
 
     @property
     def is_read_only(self) -> bool:
-        """Whether the leader has been unknown for long enough that writes fail without waiting."""
+        """Whether there has been no known leader for so long that writes fail immediately."""
         if self.link is not None:
             return self.source_info.is_read_only
         since = self.leaderless_since

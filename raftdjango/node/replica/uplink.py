@@ -44,7 +44,7 @@ ADVICE_BY_ERROR_CODE = {
 class SourceLost(ConnectionError):
     """Raised when the source is unreachable or rejects the replica, or the replica disconnects.
 
-    The message is the reason. It is empty if the source is not at fault.
+    The exception's message gives the reason, and is empty if the source is not at fault.
     """
 
 

@@ -1,7 +1,7 @@
 """Summarize a node's subtree in a message whose size does not depend on the number of replicas.
 
 A `Branch` counts all replicas in the subtree but lists only a few. Each node builds its branch from
-the branches of its direct replicas, so it never needs reports from replicas further down the tree.
+the branches of its children, so no node needs reports from further down the tree.
 """
 
 from __future__ import annotations

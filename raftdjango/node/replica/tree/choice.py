@@ -4,14 +4,14 @@ The tree has no central coordinator. A replica sends a report to its source once
 response describes the state of that source. When the replica has a reason to switch (see
 `SearchGoal`), it searches for a better source by sending the same report to other nodes, one at a
 time. It keeps following its current source during the search. The replica switches immediately to
-a candidate that has no drawbacks. Otherwise, it considers the best candidate at the end of the
-search (see `Drawbacks`).
+a candidate that has no drawbacks. If there is no such candidate, the replica considers the best
+remaining candidate at the end of the search (see `Drawbacks`).
 
 Stamps prevent cycles. Each member includes an increasing number, the stamp, in its responses. A
 replica only follows a node whose stamp is higher than its own, and then sets its own stamp to that
 value minus one. Because stamps never decrease, all descendants of a replica have lower stamps than
-the replica itself. It therefore never follows one of its descendants, no matter how outdated its
-view of the tree is. Babel avoids routing loops in a similar way (RFC 8966, section 2.4).
+the replica itself. A replica therefore never follows a descendant, even if its view of the tree is
+outdated. Babel avoids routing loops in a similar way (RFC 8966, section 2.4).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import ReplicaStatus
 
 GRACE_PERIOD_S = 3.0
-"""How long a replica tolerates a source that has a problem, for each hop from the member.
+"""How long a replica tolerates an unhealthy source, multiplied by the replica's depth in the tree.
 
 Replicas near the root therefore switch first, and their descendants do not need to switch at all.
 """
@@ -42,7 +42,7 @@ PROBE_INTERVAL_S = 0.25
 PROBES_MAX = 24
 """Number of probes after which a search stops probing replicas."""
 UNREADY_MAX = 3
-"""Number of candidates that cannot be followed yet after which a search stops probing replicas."""
+"""A search stops probing replicas after it has found this many candidates that are not ready."""
 BACKOFF_S = 1.0
 """Initial delay after an unsuccessful search. The delay doubles after each further failure."""
 BACKOFF_MAX_S = 16.0
@@ -56,7 +56,7 @@ FIRST_SLOT_WAIT_S = 300.0
 """Used instead of `SLOT_WAIT_S` while the replica has no database. The wait is longer because
 replicas that started at the same time must download their own snapshots before becoming sources."""
 FAILURE_PENALTY_S = 30.0
-"""Period after a source has failed during which it is only selected as a last resort."""
+"""For this long after a failure, a source is selected only as a last resort."""
 PROBLEM_LENGTH_MAX = 200
 
 
@@ -68,10 +68,10 @@ class ReplicaInfo(NamedTuple):
     first_index: int
     """The index of the oldest entry that the replica can send to other replicas."""
     problem: str
-    """The reason why the replica cannot act as a source, or "". It is worded to follow the node's
-    name, as in "needs a snapshot of the database"."""
+    """The reason why the replica cannot act as a source, or "". The text is displayed after the
+    node's name, for example "needs a snapshot of the database"."""
     members: Mapping[str, str]
-    """The members' URLs by name. They are used until another node provides a list of members."""
+    """The members' URLs, keyed by name. Used until another node provides a list of members."""
 
 
 class Drawbacks(NamedTuple):
@@ -85,8 +85,8 @@ class Drawbacks(NamedTuple):
     has_problem: bool
     is_missing_entries: bool
     belongs_downstream: bool
-    """Whether the candidate is configured to follow this replica, which would become impossible if
-    this replica followed the candidate."""
+    """Whether the candidate is configured to follow this replica. Following the candidate would
+    prevent it from doing so."""
     is_full: bool
     is_full_leader: bool
 
@@ -97,7 +97,7 @@ class SearchGoal(Enum):
     WORKING_SOURCE = auto()
     """The source is missing, is unresponsive, or has had a problem for too long."""
     FREE_SLOT = auto()
-    """The source has no slot for the replica, because it is full or is the leader."""
+    """The source is full or is the leader, and therefore has no slot for the replica."""
     BETTER_POSITION = auto()
     """The replica could move under a node named by `--follow`, or one hop closer to the root."""
 
@@ -128,8 +128,8 @@ class _Search:
 class SourceSelector:
     """Determines one replica's position in the tree of one group.
 
-    The caller must call `step` at the time `wake_at` and after calling any event handler. It
-    must send the reports that `step` returns, and then call either `on_response` or
+    The caller must call `step` at the time `wake_at` and after calling any event handler. The
+    caller must also send the reports that `step` returns, and then call either `on_response` or
     `on_no_response` once for each report. All times are in monotonic seconds.
 
     `url` is the address at which other replicas can reach this replica, or "" if they cannot.
@@ -211,7 +211,7 @@ class SourceSelector:
         if url == self.source:
             if self._has_higher_stamp(response):
                 self._on_source_response(response, now)
-            else:  # The source has restarted, so it might now be a descendant of this replica.
+            else:  # The source has restarted and might now be a descendant of this replica.
                 self.source = None
         elif self._search and url in self._search.probed:
             self._next_probe_at = now
@@ -221,7 +221,7 @@ class SourceSelector:
         """Handle a report that has failed or has timed out after `RESPONSE_TIMEOUT_S`."""
         self._in_flight.discard(url)
         if url == self.source:
-            # Keep the source until a replacement is found, because it may be sending a snapshot.
+            # The source may still be sending a snapshot, so keep it until a replacement is found.
             self._is_source_unresponsive = True
         elif self._search:
             self._next_probe_at = now
@@ -264,7 +264,7 @@ class SourceSelector:
     def problem(self) -> str:
         """The reason why this replica is not up to date, or "" if it is.
 
-        The protocol requires the reason to be worded so that it can follow the node's name.
+        Other nodes display this text after the replica's name, so it must start with a verb.
         """
         if not self._has_responsive_source:
             return "has no source"
@@ -305,7 +305,7 @@ class SourceSelector:
     # -- The current source ----------------------------------------------------------------------
 
     def _has_higher_stamp(self, response: ReportResponse) -> bool:
-        """Return whether the responding node's stamp proves that it is not a descendant."""
+        """Return whether the stamp proves that the responding node is not a descendant."""
         return response.stamp > self._stamp
 
     def _switch_to(self, url: str, response: ReportResponse, now: float) -> None:
@@ -366,7 +366,8 @@ class SourceSelector:
         """Return whether this replica should try to move under a node named by `--follow`."""
         if self._is_in_preferred_subtree(self._upstream):
             return False
-        # If the source prefers one of the same nodes, it will move there with its entire subtree.
+        # If the source has a `--follow` URL in common with this replica, the source will move there
+        # and take its subtree along.
         return self._preferred.keys().isdisjoint(self._upstream.follow)
 
     def _is_in_preferred_subtree(self, response: ReportResponse) -> bool:
@@ -414,7 +415,7 @@ class SourceSelector:
         return _Search(urls)
 
     def _remaining_urls(self, search: _Search) -> list[str]:
-        """Return the URLs that the search has not probed yet, in the order in which to try them."""
+        """Return the URLs that the search has not probed yet, in order of priority."""
         probes_replicas = len(search.probed) < PROBES_MAX and search.unready_count < UNREADY_MAX
         urls = search.urls[::-1] if probes_replicas else []
         if self._goal is not SearchGoal.BETTER_POSITION:
@@ -452,7 +453,7 @@ class SourceSelector:
         self._evaluate_candidate(search, url, response, now)
 
     def _queue_redirects(self, search: _Search, response: ReportResponse) -> None:
-        """Extend the search with the replicas to which a full node has redirected this replica."""
+        """Add the replicas that a full node has suggested to the search."""
         if self._goal is SearchGoal.BETTER_POSITION and not (
             self._should_return_to_preferred() and self._is_in_preferred_subtree(response)
         ):
@@ -467,7 +468,7 @@ class SourceSelector:
     def _evaluate_candidate(
         self, search: _Search, url: str, response: ReportResponse, now: float
     ) -> None:
-        """Switch to a candidate that has no drawbacks, or remember it if it is the best so far."""
+        """Switch to the candidate if it has no drawbacks. Otherwise, track the best candidate."""
         since_failure_s = now - self._failed_at.get(url, -math.inf)
         drawbacks = self._drawbacks_of(response)._replace(
             has_failed=since_failure_s < FAILURE_PENALTY_S,

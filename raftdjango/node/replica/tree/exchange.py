@@ -1,4 +1,4 @@
-"""Run a replica's `SourceSelector` on the event loop, supplying its clock and its network I/O."""
+"""Run a replica's `SourceSelector` on the event loop, and handle its timers and network I/O."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TIMER_MARGIN_S = 0.002
 
 
 class SourceClient(Protocol):
-    """The part of a replica that connects to sources."""
+    """The interface through which a replica connects to sources."""
 
     async def send_report(self, url: str, report: bytes) -> bytes:
         """Send a report to the node at `url` and return the response, or raise `OSError`."""
@@ -37,7 +37,7 @@ class SourceClient(Protocol):
 
 
 class TreeExchange:
-    """A replica's role in the tree of one group. Must only be used on the event loop."""
+    """Maintains a replica's position in the tree. Must only be used on the event loop."""
 
     def __init__(
         self,
@@ -93,8 +93,8 @@ class TreeExchange:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 response = ReportResponse.FromString(await self._client.send_report(url, report))
         except Exception as error:
-            # Every error must be reported to the selector. Otherwise, it would keep waiting for the
-            # response and never contact this URL again.
+            # Every error must be reported to the selector. Otherwise, the selector would keep
+            # waiting for the response and never contact this URL again.
             if not isinstance(error, OSError | DecodeError):
                 logger.exception("Failed to send a replica report to %s.", url)
             reason = str(error) or "The node did not respond."

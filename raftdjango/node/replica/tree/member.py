@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
     from raftdjango.wire.status import ReplicasStatus, Status
 
-# The protocol requires a problem to be worded so that it can follow the node's name.
+# Other nodes display these texts after the member's name, so each must start with a verb.
 PROBLEM_BY_STATE = {MemberState.UP.value: "", MemberState.BEHIND.value: "is behind"}
 NOT_READY = "is not ready"
 
@@ -37,7 +37,7 @@ class MemberTree:
         needed so that stamps never fall behind any stamp that this member has received."""
 
     def handle_report(self, data: bytes) -> bytes:
-        """Return the response to a replica's report. Raise `ValueError` if it is malformed."""
+        """Respond to a replica's report. Raise `ValueError` if the report is malformed."""
         state = self._state
         report = decode_report(data)
         response = ReportResponse(
@@ -64,7 +64,7 @@ class MemberTree:
         self._update_from_status(status)
         add_branches(self._branch, self._slots.branches(self._state.now()))
         for report in self._peer_reports():
-            # Keep the stamps of all branches close together so that replicas can move between them.
+            # Keep the members' stamps close together so that replicas can move between branches.
             self._advance_stamp(report.stamp)
         if not self._branch.replicas:
             return b""

@@ -1,8 +1,8 @@
 """Track the replicas that directly follow one node, which is either a member or a replica.
 
-A node has a limited number of slots. When all slots are taken, it redirects additional replicas to
-the replicas that already follow it. The limit is not enforced: a replica that cannot find a free
-slot anywhere follows a full node and keeps searching.
+A node has a limited number of slots. When all slots are taken, additional replicas are redirected
+to the node's existing replicas. The limit is not enforced: a replica that cannot find a free slot
+anywhere follows a full node and keeps searching.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 SLOTS_MAX = 8
 DISPLACEMENT_FACTOR = 3
-"""To keep the tree flat, a branch can take the slot of a branch that is this many times smaller."""
+"""To keep the tree flat, a branch displaces another branch if it is larger by this factor."""
 REPORT_INTERVAL_S = 1.0
 """Interval at which a replica reports to its source."""
 RESPONSE_TIMEOUT_S = 3.0
@@ -46,10 +46,10 @@ class Slots:
         self._reports: dict[ReplicaKey, tuple[float, Report]] = {}
         """The arrival time and the content of each replica's latest report."""
         self._occupants: dict[ReplicaKey, int] = {}
-        """Maps each replica that has a slot to the number of replicas in its subtree."""
+        """Maps each replica that has a slot to the number of its descendants."""
         self._urls: dict[ReplicaKey, str] = {}
-        """The URLs of the replicas that can act as sources. They are stored separately to avoid
-        scanning a potentially large number of replicas that cannot."""
+        """The URLs of the replicas that can act as sources. Storing these URLs separately avoids
+        scanning a potentially large number of reports."""
         self._expired_at = 0.0
 
     def assign(
@@ -103,7 +103,7 @@ class Slots:
                 self._occupants[key] = branch.replicas
 
     def _replicas_min(self, slot_count: int) -> int | None:
-        """Return the minimum subtree size needed for a slot, or None if the node has no slots."""
+        """Return the number of descendants needed to get a slot, or None if there are no slots."""
         if len(self._occupants) < slot_count:
             return 0
         if not slot_count:

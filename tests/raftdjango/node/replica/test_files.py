@@ -216,7 +216,7 @@ def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
     assert kept_keys(cluster) == [1]
 
     swap_disk(cluster, old)
-    await_reason(cluster, "which this replica has left")
+    await_reason(cluster, "already switched from that cluster")
     # Nor does a replica follow it that has only known the recovered cluster.
     cluster.kill("r1")
     (cluster.settings("r1").group_dir(GROUP) / "former-clusters").unlink()

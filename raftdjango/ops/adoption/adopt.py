@@ -1,4 +1,4 @@
-"""Prepares a copy of an ordinary SQLite file for replication, or reports what prevents that.
+"""Makes a replicable copy of an ordinary SQLite file, or reports why that is not possible.
 
 This is the first step of both `raftctl adopt` and `raftctl restore`, which perform the same
 operation. `restore/pending.py` then sends the prepared file to the members.
@@ -50,12 +50,12 @@ if TYPE_CHECKING:
     from raftdjango.sql.schema import SchemaObject
 
     SpaceCheck = Callable[[int, int], str | None]
-    """Accepts a file's size and the bytes left to write, and describes any disk space shortage."""
+    """A function that takes a file's size and remaining bytes, and describes any lack of space."""
 
 LITESTREAM_TABLES = ("_litestream_lock", "_litestream_seq")
 """Tables that Litestream adds to every database it backs up. They contain no project data."""
 REASONS_SHOWN_MAX = 50
-"""Maximum number of problems listed in the error message. Any others are only counted."""
+"""Maximum number of problems listed in the error message. The rest are reported as a count."""
 
 
 def prepare_file(
@@ -105,7 +105,7 @@ def _copy(
             )
 
     # Don't inspect a file that this process already has open, because closing any descriptor for
-    # the file would release SQLite's locks on it.
+    # the file would release the locks that SQLite holds.
     is_compressed = not is_open and check_file_type(source)
     remove_database(path)
     path.touch(PRIVATE_MODE)
@@ -134,9 +134,8 @@ def _abort_on_file_error(source: Path) -> Iterator[None]:
         yield
     except CorruptCopy as error:
         message = gettext(
-            "%(path)s is corrupt: %(error)s. Use a different backup, or create a new one by "
-            "running this command on a machine whose database is intact: manage.py raftctl backup "
-            "FILE."
+            "%(path)s is corrupt: %(error)s. Use a different backup, or run manage.py raftctl "
+            "backup FILE on a machine whose database is intact to create a new backup."
         ) % {"path": source, "error": error}
         if advice := _reindex_advice(str(error)):
             message = f"{message} {advice}"
@@ -185,7 +184,7 @@ def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None
         raise OperationAborted(
             gettext(
                 "%(path)s cannot be replicated. Nothing was changed. Fix the following problems in "
-                "the file or in a copy of it, and then run the command again:\n%(reasons)s"
+                "the file or in a copy, and then run the command again:\n%(reasons)s"
             )
             % {"path": source, "reasons": "\n".join(lines)}
         )

@@ -8,8 +8,8 @@ This implements `raftctl adopt` without a file argument. No raftnode is involved
 4. The contents of the file are replaced in a single SQLite transaction. See `applier/restoring.py`
    for why the file itself is not replaced.
 
-Until the last step, the file remains an ordinary database, so the backend rejects writes to it and
-a raftnode refuses to start with it. If the command is killed, it can simply be run again.
+Until the last step, the file remains an ordinary database, so the backend rejects writes and the
+raftnode refuses to start. If the command is killed, it can simply be run again.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ BUSY_TIMEOUT_S = 2.0
 
 
 class Adopted(NamedTuple):
-    """The paths of an adopted database, the backup of its original file, and any previous log."""
+    """The paths of the adopted database, the backup of the original file, and any previous log."""
 
     database: Path
     original: Path
@@ -114,8 +114,8 @@ def adopt_in_place(alias: str, progress: Progress) -> Adopted:
         shutil.rmtree(work_dir, ignore_errors=True)
         work_dir.mkdir(mode=0o700)
         stack.callback(shutil.rmtree, work_dir, ignore_errors=True)
-        # Closing any descriptor for a file releases SQLite's locks on it. Open the file before the
-        # connection so that it is closed after the connection.
+        # Closing any descriptor for a file releases the locks that SQLite holds on that file. Open
+        # the file before the connection, so that the file is closed last.
         file = stack.enter_context(database.open("rb"))
         live = stack.enter_context(closing(_connect(database)))
         version = _data_version(live)

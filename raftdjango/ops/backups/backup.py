@@ -84,7 +84,7 @@ def write_backup(
 def writing_backup(
     target: Path, size: int, checking: Progress | None = no_progress
 ) -> Iterator[Path]:
-    """Yield a temporary path to copy a node's database to, and then turn the copy into a backup.
+    """Yield a temporary path for a copy of a node's database, and then make the copy a backup.
 
     On exit, the copy is checked, converted to an ordinary SQLite file and renamed to `target`.
     `size` is the expected size in bytes. Pass `checking=None` to skip the integrity check.
@@ -159,8 +159,8 @@ def _check_target(target: Path) -> None:
         if log.exists() and log.stat().st_size:
             raise OperationAborted(
                 gettext(
-                    "%(log)s belongs to a database that is in use or was not closed cleanly, and "
-                    "it would corrupt a backup written to %(path)s. Choose another name."
+                    "%(log)s belongs to a database that is in use or was not closed cleanly. This "
+                    "file would corrupt a backup written to %(path)s. Choose another name."
                 )
                 % {"log": log, "path": target}
             )
@@ -180,8 +180,9 @@ def backup_order() -> Iterator[str]:
     aliases = replicated_aliases()
     yield from (alias for alias in aliases if alias != KEYS_ALIAS)
     if KEYS_ALIAS in aliases:
-        # This machine may have applied a row before its shard key, so catch up with a consistent
-        # read. Ignore errors, because a backup is still useful when no majority is available.
+        # This machine may have received a row in a shard before the row's shard key, so catch up
+        # with a consistent read. Ignore errors, because a backup is still useful when no majority
+        # is available.
         with suppress(Error), linearizable(KEYS_ALIAS), connections[KEYS_ALIAS].cursor() as cursor:
             cursor.execute(f"SELECT 1 FROM {KEYS_TABLE} LIMIT 1")
         yield KEYS_ALIAS

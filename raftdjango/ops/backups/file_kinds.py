@@ -1,4 +1,4 @@
-"""Detects the type of the file passed to `raftctl restore`, and decompresses it if necessary."""
+"""Detects the type of the file passed to `raftctl restore`, and decompresses the file if needed."""
 
 from __future__ import annotations
 
@@ -31,11 +31,12 @@ DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
 UNSUPPORTED_TYPE_MESSAGES = {
     rb"\Z": gettext_lazy("%(path)s is empty. Specify a file that contains a SQLite database."),
     rb"PK\x03\x04|7z\xbc\xaf|.{257}ustar": gettext_lazy(
-        "%(path)s is a zip, 7z or tar archive, not a SQLite database. Extract it and specify the "
-        "database file that it contains."
+        "%(path)s is a zip, 7z or tar archive, not a SQLite database. Extract the archive and "
+        "specify the extracted database file."
     ),
     rb"\x28\xb5\x2f\xfd|\x04\x22\x4d\x18": gettext_lazy(
-        "%(path)s is compressed with zstd or lz4, which is not supported. Decompress it first."
+        "%(path)s is compressed with zstd or lz4. These formats are not supported, so decompress "
+        "the file first."
     ),
     rb"\x37\x7f\x06[\x82\x83]": gettext_lazy(
         "%(path)s is a write-ahead log, not a SQLite database. Specify the database file, which "
@@ -55,11 +56,11 @@ UNSUPPORTED_TYPE_MESSAGES = {
         "%(path)s is a Django fixture, not a SQLite database. Load it with manage.py loaddata."
     ),
 }
-"""Error messages for unsupported file types, keyed by a pattern that matches the file's start."""
+"""Error messages for unsupported file types, keyed by a regular expression for the file header."""
 
 
 def check_file_type(source: Path) -> bool:
-    """Check that `source` contains a SQLite database, and return whether it is compressed."""
+    """Check that `source` contains a SQLite database, and return whether the file is compressed."""
     with _open_content(source) as (content, file):
         sample = content.read(SAMPLE_BYTES)
     if sample.startswith(HEADER):
@@ -101,7 +102,7 @@ def _open_content(source: Path) -> Iterator[tuple[IO[bytes], IO[bytes]]]:
 
 
 def _find_decompressor(header: bytes) -> Callable[[IO[bytes]], Any] | None:
-    """Return the function that opens a file with this header, or None if it is not compressed."""
+    """Return the decompressor for a file with this header, or None for an uncompressed file."""
     for magic_number, opener in DECOMPRESSORS.items():
         if header.startswith(magic_number):
             return opener

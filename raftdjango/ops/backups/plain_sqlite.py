@@ -1,8 +1,8 @@
 """Converts a copy of a cluster's database into an ordinary SQLite database.
 
 An ordinary database has no system tables, and its triggers are exactly as the project declared
-them. The only information in the system tables that Django still needs is which auto-increment
-primary keys have been reserved, so the conversion records that in `sqlite_sequence`.
+them. The system tables record which auto-increment primary keys have been reserved. Django still
+needs this information, so the conversion moves it to `sqlite_sequence`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class CorruptCopy(Exception):
-    """Raised when a copy of a database is corrupt. The message is SQLite's description."""
+    """Raised when a copy of a database is corrupt. The message comes from SQLite."""
 
 
 def check_and_make_ordinary(path: Path, progress: Progress) -> None:
@@ -78,8 +78,8 @@ def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], st
 def _advance_sequences(connection: sqlite3.Connection) -> None:
     """Advance the AUTOINCREMENT counters past all keys that application processes have reserved.
 
-    A reserved key must not be reused even if no row has it, because application code may already
-    have stored the key or displayed it on a page.
+    A reserved key must not be reused even if no row has that key, because application code may
+    already have stored the key or displayed it on a page.
     """
     if not has_table(connection, "sqlite_sequence"):
         return

@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 BATCH_ENTRIES = 2000
 """Maximum number of entries in a batch."""
 BATCH_BYTES = 2 * 1024 * 1024
-"""A batch ends once it reaches this size. This limits memory use, as a batch is decoded at once."""
+"""Size at which a batch ends. This limits memory use, because each batch is decoded as a whole."""
 
 
 class ReplayFailed(OperationAborted):
-    """Raised when the archive cannot be replayed, or the result differs from the cluster's."""
+    """Raised when a replay fails or produces a different result than the cluster did."""
 
 
 class Replay:
@@ -145,7 +145,7 @@ def back_up_as_of(
 
 
 def describe_skipped_files(timeline: Timeline) -> list[str]:
-    """Return an error message for each unusable archive file that the reader worked around."""
+    """Return an error message for each unusable archive file that the reader skipped."""
     # A file that no longer exists is not corrupt. It was merged or pruned after it was listed.
     unusable = timeline.unusable.items()
     return [str(error) for file, error in unusable if timeline.location.exists(file.name)]

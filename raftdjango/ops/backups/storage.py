@@ -2,8 +2,9 @@
 
 Several machines may upload a backup under the same name at the same time, and in most buckets the
 last upload overwrites the others. Each file therefore has a *seal*, a checksum in its header. The
-seal lets a machine distinguish a corrupt copy of its own upload, which it deletes, from an intact
-upload by another machine, which is an equally good backup.
+seal lets a machine tell whether a stored file is a corrupt copy of its own upload or an intact
+upload from another machine. A corrupt copy is deleted, whereas another machine's upload is an
+equally good backup.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 SEAL = slice(24, 28)
-"""The header bytes that hold the seal. SQLite uses them for its file change counter.
+"""The header bytes that hold the seal. SQLite uses these bytes for the file change counter.
 
 The counter may have any value, provided that the bytes at `SEAL_COPY` have the same value.
 """
@@ -52,7 +53,7 @@ class NameTaken(OperationAborted):
     def __init__(self, name: str) -> None:
         super().__init__(
             gettext(
-                "%(name)s already exists in the storage. Unless it is a backup that another "
+                "%(name)s already exists in the storage. Unless the file is a backup that another "
                 "machine has just made, choose another name or delete the existing file first."
             )
             % {"name": name}
@@ -60,7 +61,7 @@ class NameTaken(OperationAborted):
 
 
 def find_storage(alias: str) -> StorageLocation:
-    """Return the storage for `alias`. Raise `OperationAborted` if it is unknown or public."""
+    """Return the storage for `alias`. Raise `OperationAborted` for an unknown or public storage."""
     usable_aliases = sorted(set(settings.STORAGES) - set(PUBLIC_STORAGES))
     usable = ", ".join(usable_aliases) if usable_aliases else gettext("none")
     if alias in PUBLIC_STORAGES:
@@ -76,9 +77,7 @@ def find_storage(alias: str) -> StorageLocation:
         return open_storage(alias)
     except LocationError as error:
         raise OperationAborted(
-            gettext(
-                "%(error)s The following aliases in STORAGES are available for backups: %(usable)s."
-            )
+            gettext("%(error)s Aliases in STORAGES that are available for backups: %(usable)s.")
             % {"error": f"{error.__cause__}".rstrip(".") + ".", "usable": usable}
         ) from error
 
@@ -94,8 +93,8 @@ def find_private_storage(alias: str, name: str = "") -> StorageLocation:
         raise OperationAborted(
             gettext(
                 "The storage %(alias)s cannot be used for backups, which contain passwords and "
-                "sessions. %(reason)s Configure a separate, private location in the storage's "
-                "OPTIONS in STORAGES. %(advice)s"
+                "sessions. %(reason)s In the STORAGES setting, configure a separate, private "
+                "location in this storage's OPTIONS. %(advice)s"
             )
             % {"alias": alias, "reason": reason, "advice": privacy_advice(storage)}
         )
@@ -274,7 +273,7 @@ def check_sealed(location: StorageLocation, name: str, subject: str, progress: P
 
 @contextmanager
 def downloaded(location: StorageLocation, name: str, progress: Progress) -> Iterator[Path]:
-    """Download a file to a temporary directory (in `TMPDIR`) and delete it on exit."""
+    """Download a file to a temporary directory in `TMPDIR`. Delete the directory on exit."""
     size = 0
     # The S3 storage cannot report the size of a file encrypted with a customer-provided key.
     with suppress(LocationError):

@@ -1,4 +1,4 @@
-"""Implements `raftctl history`, which reports what the transactions in a time range changed.
+"""Implements `raftctl history`, which lists the changes made during a time range.
 
 * `window.py` finds the log entries in the time range.
 * `reading.py` replays the archive, because many entries do not record which rows they change.

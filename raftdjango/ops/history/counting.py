@@ -78,7 +78,8 @@ class RowCounter:
         self._counted_tables: list[str] = []
         """Names of the tables that have triggers, indexed by their number in `COUNTS_TABLE`."""
         # SQLite can use the primary key for a lookup only if the function is deterministic.
-        # Declaring it so is safe because its result never changes during a statement.
+        # Marking the function as deterministic is safe, because its result never changes during a
+        # statement.
         self._connection.create_function(
             INDEX_FUNCTION, 0, replay.current_index, deterministic=True
         )
@@ -168,7 +169,7 @@ class RowCounter:
 
 
 def count_from_growth(growth: int, schema: str) -> TableCount:
-    """Return a count for a table of which only the net change in size is known."""
+    """Return the counts for a table when only its net change in size is known."""
     return TableCount(inserted=max(growth, 0), deleted=max(-growth, 0), schema=schema)
 
 
@@ -183,7 +184,7 @@ def _project_tables(connection: sqlite3.Connection) -> dict[str, SchemaObject]:
 
 
 def _possible_table_names(write_set: WriteSet) -> set[str]:
-    """Return all tokens in the write-set's statements, since any of them could be a table name."""
+    """Return every token in the write-set's statements, since any token could be a table name."""
     statements = {
         operation.sql for operation in write_set.operations if isinstance(operation, Statement)
     }

@@ -87,7 +87,7 @@ class HistoryReader:
         self._machines = {machine_mark(name): name for name in get_settings().nodes}
         self._position = 0
         self.problems: list[str] = []
-        """Messages of the errors that caused entries to be skipped."""
+        """Error messages that explain why entries were skipped."""
         self.parents: dict[str, set[str]] = {}
         """Maps each table seen so far to the tables that it references. Names are case-folded."""
 

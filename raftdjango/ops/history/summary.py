@@ -1,9 +1,9 @@
 """Selects the few changes that an operator is most likely to be looking for.
 
-A time range can contain any number of transactions, and the operator is usually looking for the one
-that destroyed data. Changes are therefore ranked by the number of rows that they deleted or
-overwrote. A series of small transactions from one process is merged into a single change first, so
-that a loop that deletes one row at a time ranks as high as a bulk deletion.
+A time range can contain any number of transactions, and the operator is usually looking for a
+transaction that destroyed data. Changes are therefore ranked by the number of rows that they
+deleted or overwrote. A series of small transactions from one process is merged into a single change
+first, so that a loop that deletes one row at a time ranks as high as a bulk deletion.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Summary(NamedTuple):
 
     @property
     def suspect(self) -> Change | None:
-        """The change that deleted or overwrote the most rows, or None if no change did either."""
+        """The change that deleted or overwrote the most rows, or None if no rows were lost."""
         worst = max(self.changes, key=_rank, default=None)
         return worst if worst and _destroyed_rows(worst) else None
 

@@ -14,7 +14,7 @@ BOOKKEEPING = frozenset(
 )
 """Internal tables whose rows are constantly inserted and deleted in normal operation.
 
-Restoring their rows could send a task twice or leave a lock held.
+Restoring these rows could send a task twice or leave a lock held.
 """
 
 

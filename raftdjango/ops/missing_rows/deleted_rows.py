@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from raftdjango.sql.schema import TableDefinition
 
 CHOSEN = "raftdjango_chosen"
-"""Marks the rows that have been selected for restoring."""
+"""Marks the rows that have been selected for the restore."""
 EXCLUDED = "raftdjango_left"
 """Marks the selected rows that cannot be restored."""
 WRITTEN = "raftdjango_written"
@@ -38,7 +38,7 @@ WRITTEN = "raftdjango_written"
 ANCESTOR = "raftdjango_above"
 """Marks the rows in the current transaction and their ancestors."""
 MARKS = (CHOSEN, EXCLUDED, WRITTEN, ANCESTOR)
-"""The mark columns of a scratch table. Each contains the round in which it was set, or NULL."""
+"""The mark columns of a scratch table. Each holds the round that marked the row, or NULL."""
 ROW_NUMBER = "raftdjango_number"
 """The primary key column of a scratch table."""
 TO_RESTORE = f"{CHOSEN} IS NOT NULL AND {EXCLUDED} IS NULL"
@@ -78,7 +78,7 @@ class MissingRows:
         self.compared: dict[str, str] = {}
         """Maps each table that has been compared to the name of its scratch table."""
         self.round = 0
-        """The value that `mark()` stores. It increases with each round of propagation."""
+        """The number of the current propagation round, which `mark()` stores in marked rows."""
         self._indexed: set[tuple[str, str]] = set()
 
     def scratch_table(self, table: str) -> str:
@@ -120,8 +120,8 @@ class MissingRows:
 
     def mark(self, table: str, mark: str, where: str) -> int:
         """Set a mark on the rows that match `where`, and return the number of newly marked rows."""
-        # The unary plus stops SQLite from using this term to look up rows, which would visit every
-        # unmarked row in every round.
+        # The unary plus stops SQLite from using this term for an index lookup. Such a lookup would
+        # visit every unmarked row in every round.
         sql = (
             f"UPDATE {self.scratch_table(table)} AS g SET {mark} = ?"
             f" WHERE +{mark} IS NULL AND {where}"

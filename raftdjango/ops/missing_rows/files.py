@@ -105,7 +105,7 @@ def _field_notes(
 def _deleted_files_note(
     table_name: str, names: list[str], database: str | None, restore_point_ms: int
 ) -> str:
-    """Return a warning about deleted files. `database` is set if `ReplicatedStorage` held them."""
+    """Return a warning about deleted files. `database` is set only for a `ReplicatedStorage`."""
     message = gettext(
         "The rows restored to %(table)s refer to files that no longer exist: %(names)s."
     ) % {"table": table_name, "names": _format_names(names)}
@@ -137,8 +137,8 @@ def _replicated_storage_notes(missing: MissingRows) -> Iterator[str]:
     if replaced:
         yield gettext(
             "The following files will not be restored, because their names are now used by other "
-            "files: %(names)s. To restore one of them, move the current file and run the command "
-            "again."
+            "files: %(names)s. To restore an earlier file, move the current file with that name "
+            "elsewhere and run the command again."
         ) % {"names": _format_names(replaced)}
 
 
@@ -162,7 +162,7 @@ def _file_fields(missing: MissingRows) -> Iterator[tuple[str, Any]]:
 
 
 def _storage_location(storage: Any) -> object:
-    """Return a value that is equal for any two storages that may share the same files."""
+    """Return a comparison key. Two storages with equal keys may share the same files."""
     if bucket := bucket_of(storage):
         return bucket.database, bucket.name
     return getattr(storage, "bucket_name", None), getattr(storage, "location", None)
@@ -191,7 +191,7 @@ def _restored_file_names(
 def _new_owners(
     missing: MissingRows, table: str, column: str, fields: list[tuple[str, Any]]
 ) -> dict[str, str]:
-    """Map the file names in the restored rows to the existing rows that have since reused them.
+    """Find the existing rows that have reused a restored row's file name, keyed by that name.
 
     Shared files, such as a default picture, are omitted. A file is considered shared if it is a
     field's default, or if an existing row already referred to it in the earlier database.
@@ -233,7 +233,7 @@ def _file_references_sql(missing: MissingRows, table: str, column: str, names_sq
 
 
 def _saved_ms(storage: Any, name: str) -> int | None:
-    """Return a file's modification time, None if it does not exist, or 0 if that is unknown."""
+    """Return a file's modification time, None for a missing file, or 0 if the time is unknown."""
     if not (bucket_of(storage) or isinstance(storage, FileSystemStorage)):
         return 0  # A remote storage would need a network request for every row.
     try:

@@ -2,7 +2,8 @@
 
 The schema alone is not enough. Django implements `on_delete` in Python, so the schema does not show
 what happens when a parent row is deleted. Some links are not in the schema at all: generic
-relations, foreign keys with `db_constraint=False`, and the link from chunks to their uploaded file.
+relations, foreign keys with `db_constraint=False`, and the link between an uploaded file and its
+chunks.
 """
 
 from __future__ import annotations
@@ -48,12 +49,12 @@ class Link(NamedTuple):
     parent_columns: tuple[str, ...]
     kind: LinkKind
     templates: tuple[str, ...]
-    """An SQL template for each child column that makes it comparable with the parent column.
+    """SQL templates that convert each child column for comparison with the parent column.
 
     The placeholder `{}` stands for the child column.
     """
     content_type: tuple[str, int] | None = None
-    """For a generic relation, the child's content type column and the value that it must have."""
+    """For a generic relation, the child's content type column and its required value."""
     is_enforced: bool = True
     """Whether the link has a foreign key constraint in the database."""
 
@@ -113,7 +114,7 @@ def find_links(connection: sqlite3.Connection, tables: Mapping[str, TableDefinit
 
 
 def _column_sql(alias: str, name: str) -> str:
-    """Return a quoted column name. An empty alias leaves it unqualified, as an index requires."""
+    """Return a quoted column name. Pass an empty alias to get the unqualified name for an index."""
     return f"{alias}.{quote(name)}" if alias else quote(name)
 
 
@@ -193,7 +194,7 @@ def _kind_of(field: Any) -> LinkKind:
 
 
 def _generic_links(connection: sqlite3.Connection) -> Iterator[Link]:
-    """Yield a link for each `GenericRelation`, because Django cascades deletions through them."""
+    """Yield a link for each `GenericRelation`. Django cascades deletions through these fields."""
     if not has_table(connection, "django_content_type"):
         return
     rows = connection.execute("SELECT app_label, model, id FROM main.django_content_type")

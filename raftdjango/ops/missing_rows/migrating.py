@@ -1,7 +1,7 @@
-"""Applies the migrations that the cluster has run since a backup to a copy of that backup.
+"""Brings a copy of a backup up to date by applying the cluster's newer migrations.
 
-Comparing the two schemas is not enough. Only the migrations can tell that a column was renamed, for
-example, or that amounts were converted from euros to cents.
+Comparing the two schemas is not enough. For example, only the migrations record that a column was
+renamed or that amounts were converted from euros to cents.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 def migrate_file(alias: str, path: Path, confirm: Callable[[list[str]], None]) -> list[Effect]:
     """Migrate the ordinary SQLite database at `path`, and return the effect of each migration.
 
-    `confirm` is called with the names of the migrations before any of them runs. It can raise an
-    exception to cancel.
+    `confirm` is called with the names of the migrations before any of them runs. The callback can
+    raise an exception to cancel the restore.
     """
     on_cluster = _applied_times_ms(connections[alias])
     with _redirect_alias(alias, path) as connection:
@@ -129,8 +129,9 @@ def _migration_error(reason: str) -> OperationAborted:
 def _redirect_alias(alias: str, path: Path) -> Iterator[ObservedDatabase]:
     """Point the alias at the file in the current thread, and block queries to all other databases.
 
-    The file cannot be given a separate alias. Database routers would skip it, and a data migration
-    that ignores `schema_editor.connection.alias` would run against the cluster a second time.
+    The file cannot be given a separate alias. Database routers would skip that alias, and a data
+    migration that ignores `schema_editor.connection.alias` would run against the cluster a second
+    time.
     """
 
     def block_query(*_: Any) -> None:

@@ -4,8 +4,8 @@ Django's schema operations transform every row in the same way on any database. 
 `RunPython` and `RunSQL`, may not. The earlier database contains different rows than the cluster did
 when the migration ran, so the code may generate different keys and values. There are two cases:
 
-* Rows are matched only by primary key. If the code inserts rows, deletes rows or changes keys in
-  a relevant table, which SQLite's authorizer reveals, the restore is always aborted.
+* Rows are matched only by primary key. If SQLite's authorizer shows that the code inserts rows,
+  deletes rows or changes keys in a relevant table, the restore is always aborted.
 * Otherwise, only the migration's author can judge whether the result is correct, so the operator
   must pass `--trust-migrations`.
 """
@@ -62,7 +62,7 @@ class _ObservedSchemaEditor(DatabaseSchemaEditor):
     connection: ObservedDatabase
 
     def execute(self, *args: Any, **kwargs: Any) -> None:
-        """Execute a statement, and discard its table accesses if a schema operation issued it.
+        """Execute a statement. During a schema operation, do not record its table accesses.
 
         Queries made by a callable field default bypass this method, so they remain recorded.
         """
@@ -74,7 +74,7 @@ class _ObservedSchemaEditor(DatabaseSchemaEditor):
 
 
 class ObservedDatabase(DatabaseWrapper):
-    """A connection to an ordinary SQLite database that records the effects of migrations."""
+    """An ordinary SQLite connection that also records the effects of migrations."""
 
     SchemaEditorClass = _ObservedSchemaEditor
 
@@ -144,7 +144,7 @@ class ObservedDatabase(DatabaseWrapper):
                 effect.rekeyed_tables.add(table)
 
     def _follow_renames(self, *, removed: set[str], added: set[str]) -> None:
-        """Carry the effects on removed tables over to the added tables, in case of a rename."""
+        """Copy the effects on removed tables to the added tables, which may be renamed tables."""
         for effect in self.effects:
             for tables in (effect.used_tables, effect.rekeyed_tables):
                 if tables & removed:
@@ -189,9 +189,9 @@ def _check_keys_unchanged(effect: Effect, source_tables: set[str], parent_tables
         tables = effect.rekeyed_tables
     if tables:
         reason = gettext(
-            "The migration %(name)s adds or deletes rows in %(tables)s, or changes their primary "
-            "keys. The earlier rows therefore cannot be matched with the current rows, and some "
-            "might be restored twice or not at all."
+            "The migration %(name)s adds or deletes rows in %(tables)s, or changes primary keys in "
+            "these tables. The earlier rows therefore cannot be matched with the current rows, and "
+            "some might be restored twice or not at all."
         ) % {"name": effect.migration, "tables": ", ".join(sorted(tables))}
         raise _unsafe_migration_error(reason, effect, manual_migration_advice())
 

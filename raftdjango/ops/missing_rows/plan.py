@@ -4,9 +4,9 @@ Every row that is missing from a requested table is selected. The selection then
 links between tables, to the children that depend on a selected row and to the parents that a
 selected row requires.
 
-Some selected rows may conflict with data that was written later. To find them, the plan inserts the
-rows into the copy and lets SQLite check the constraints. Conflicting rows and their dependents are
-excluded, and the trial is repeated until it succeeds.
+Some selected rows may conflict with data that was written later. To find these conflicts, the plan
+inserts the rows into the copy and lets SQLite check the constraints. Conflicting rows and their
+dependents are excluded, and the trial is repeated until it succeeds.
 
 See `deleted_rows.py` for the table aliases used in the queries.
 """
@@ -53,7 +53,7 @@ class TablePlan(NamedTuple):
     name: str
     restored: int
     relinked: int
-    """Number of existing rows whose foreign key was cleared by `SET_NULL` and will be restored."""
+    """Number of existing rows that will get back a foreign key value cleared by `SET_NULL`."""
     conflicts: int
     """Number of rows that cannot be restored."""
 
@@ -69,8 +69,8 @@ def table_name(name: str) -> str:
 class Plan:
     """The rows to restore, along with any conflicts and warnings.
 
-    Creating a plan modifies the connection's `main` database, which afterwards contains the rows
-    exactly as they will be restored.
+    Creating a plan modifies the connection's `main` database. Afterwards, that database contains
+    the rows exactly as they will be restored.
     """
 
     def __init__(self, connection: sqlite3.Connection, names: Sequence[str]) -> None:
@@ -158,15 +158,15 @@ class Plan:
         return tables
 
     def _resolve_table(self, name: str) -> str:
-        """Return the case-folded table name for a model or table, if its rows can be restored."""
+        """Return the case-folded table name, or raise `OperationAborted` for an unusable table."""
         table = fold_case(table_name(name))
         if table not in self.missing.current_tables:
             raise OperationAborted(
                 gettext(
                     "%(name)s is neither a model nor an ordinary table in the cluster's database. "
                     "Use a name such as auth.User or auth_user, and add --database if the table is "
-                    "in another database. To recreate a dropped table, run a migration or restore "
-                    "without --missing-rows."
+                    "in another database. To recreate a dropped table, either run a migration or "
+                    "run the restore without --missing-rows."
                 )
                 % {"name": name}
             )
@@ -186,7 +186,7 @@ class Plan:
         return table
 
     def _matchable_tables(self) -> dict[str, TableDefinition]:
-        """Return the old definitions of the tables that had a primary key and still exist."""
+        """Return the earlier definition of each table that still exists and had a primary key."""
         old_tables = self.missing.old_tables
         return {
             name: old_tables[name]
@@ -249,11 +249,11 @@ class Plan:
         if added and removed:
             raise OperationAborted(
                 gettext(
-                    "The columns of the table %(table)s were changed without a migration (removed: "
-                    "%(removed)s; added: %(added)s). Nothing was changed. Write the earlier "
-                    "database to a file with manage.py raftctl backup FILE --as-of TIME, update "
-                    "the table in that file to have the current columns, and then restore from the "
-                    "file instead of using --as-of."
+                    "Nothing was changed, because the columns of the table %(table)s were altered "
+                    "without a migration (removed: %(removed)s; added: %(added)s). Write the "
+                    "earlier database to a file with manage.py raftctl backup FILE --as-of TIME, "
+                    "update the table in that file to have the current columns, and then restore "
+                    "from the file instead of using --as-of."
                 )
                 % {
                     "table": self._display_name(table),
@@ -429,7 +429,7 @@ class Plan:
         return count > 0
 
     def _exclude_many_to_many(self, table: str, where: str) -> bool:
-        """Exclude rows of a through table. They are reported in a note instead of as conflicts."""
+        """Exclude rows of a through table, and count them for a note instead of as conflicts."""
         count = self.missing.mark(table, EXCLUDED, f"{TO_RESTORE} AND {where}")
         self._skipped_many_to_many[table] += count
         return count > 0
@@ -478,7 +478,7 @@ class Plan:
 
     def _notes(self) -> Iterator[str]:
         restored_tables = self.missing.restored_tables()
-        # `file_notes()` reports on uploaded files by name, so row counts are omitted for them.
+        # `file_notes()` reports on uploaded files by name, so omit the row counts for their tables.
         for table in list(self.missing.compared):
             if table != CHUNK_TABLE:
                 yield from self._unrestored_row_notes(table)
@@ -499,10 +499,10 @@ class Plan:
     def _unrestored_row_notes(self, table: str) -> Iterator[str]:
         if count := self.missing.count(table, f"{CHOSEN} IS NULL"):
             message = ngettext(
-                "%(count)s other row is also missing from %(table)s. To restore it, add this table "
-                "to --missing-rows.",
-                "%(count)s other rows are also missing from %(table)s. To restore them, add this "
+                "%(count)s other row is also missing from %(table)s. To restore that row, add this "
                 "table to --missing-rows.",
+                "%(count)s other rows are also missing from %(table)s. To restore those rows, add "
+                "this table to --missing-rows.",
                 count,
             )
             yield self._format_count(message, table, count)

@@ -1,4 +1,4 @@
-"""Builds a restore plan from scratch copies of the earlier and the current database."""
+"""Builds a restore plan using temporary copies of the earlier and current databases."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def plan_missing_rows(
     progress: Progress,
     restore_point_ms: int | None = None,
 ) -> Iterator[Plan]:
-    """Yield a plan for restoring the rows that are missing from `tables` from the backup `source`.
+    """Yield a plan that restores the missing rows of `tables`, using the backup `source`.
 
     The scratch databases are created in `directory`. `restore_point_ms` is the time of the data in
     the backup, and defaults to the modification time of `source`.

@@ -46,7 +46,7 @@ VALUE_BYTES = 9
 ROW_BYTES = 48
 """Estimated overhead for each row in a log entry."""
 BATCH_BYTES_MAX = 32 * 1024 * 1024
-"""Maximum size of a transaction, which holds its rows in memory and blocks other writers."""
+"""Maximum transaction size. Each transaction holds its rows in memory and blocks other writers."""
 _SCHEMA_SQL = (
     "SELECT name, sql FROM main.sqlite_master WHERE type = 'table' AND name NOT LIKE 'raftdjango%'"
     " ORDER BY name"
@@ -78,7 +78,7 @@ class RowWriter:
         self._missing = plan.missing
         self._scratch: sqlite3.Connection = plan.missing.connection
         tables = plan.missing.restored_tables()
-        # A file must never be visible while it is incomplete. Its chunks may need several
+        # An incomplete file must never be visible. Writing a file's chunks may take several
         # transactions, so the file table is written last.
         self._tables = sorted(tables, key=lambda name: name == FILE_TABLE)
         self._links = [
@@ -96,7 +96,7 @@ class RowWriter:
         """Totals for the transactions that have been committed so far."""
 
     def write(self, progress: Callable[[int, int], None]) -> WriteResult:
-        """Commit all rows. On failure, raise `OperationAborted` and report how many were saved."""
+        """Commit all rows. On failure, raise `OperationAborted` with the committed row count."""
         bytes_max = replication_of(connections[self._alias]).client.transaction_bytes_max
         try:
             for batch in self._batches(min(bytes_max // 2, BATCH_BYTES_MAX)):
@@ -122,8 +122,8 @@ class RowWriter:
             "error": str(error).rstrip(".") or gettext("The command was interrupted"),
         }
         advice = gettext(
-            "Run the command again. If it then reports other missing rows that are children of "
-            "the restored rows, add their tables to --missing-rows."
+            "Run the command again. If the command then reports that children of the restored rows "
+            "are also missing, add the child tables to --missing-rows."
         )
         return f"{message % values} {advice}"
 
@@ -131,8 +131,9 @@ class RowWriter:
         """Yield the SQL condition that selects the rows of each transaction.
 
         A batch always includes the unwritten parents of its rows, so that foreign keys are valid.
-        It also includes their children if they fit. Otherwise, if the restore were interrupted, a
-        second run would assume that the remaining children had been deleted on purpose.
+        The batch also includes the children of its rows if there is room. This matters if the
+        restore is interrupted, because a second run would assume that the remaining children had
+        been deleted on purpose.
         """
         if self._estimate_size("1") <= bytes_max:
             yield "1"
@@ -213,7 +214,7 @@ class RowWriter:
         return read_any_text(self._scratch, lambda: self._scratch.execute(sql).fetchall())[0]
 
     def _fetch_rows(self, where: str) -> list[TableRows]:
-        """Return the rows to restore that match `where`, grouped by table."""
+        """Return the rows that will be restored and match `where`, grouped by table."""
         table_rows = []
         for table in self._tables:
             definition = self._missing.current_tables[table]
@@ -225,7 +226,7 @@ class RowWriter:
         return table_rows
 
     def _fetch_committed_ancestors(self, batch: str) -> list[TableRows]:
-        """Return the ancestors of a batch's rows that were inserted by earlier transactions."""
+        """Return the batch's ancestor rows that earlier transactions have already inserted."""
         self._unmark(ANCESTOR, f"{ANCESTOR} IS NOT NULL")
         for table in self._tables:
             self._missing.mark(table, ANCESTOR, batch)
@@ -263,8 +264,8 @@ class RowWriter:
             # Foreign keys that were not created by Django may be checked immediately. SQLite resets
             # this pragma at the end of the transaction.
             cursor.execute("PRAGMA defer_foreign_keys = ON")
-            # If the application has modified an ancestor since it was restored, undoing the effects
-            # of triggers must not revert that change.
+            # The application may have modified an ancestor row after that row was restored. Undoing
+            # the effects of triggers must not revert such a change.
             unmodified_ancestors = [
                 (table, _unmodified_rows(cursor, table, rows)) for table, rows in ancestors
             ]
@@ -359,7 +360,7 @@ def _check_files_complete(cursor: Any, file_table: TableDefinition, rows: Rows) 
 
 
 def _undo_triggers(cursor: Any, table_rows: Sequence[TableRows]) -> int:
-    """Revert any changes that triggers made to the restored rows. Return how many still differ.
+    """Revert changes made by triggers to the restored rows. Return how many rows still differ.
 
     For example, a trigger that adds each order line to the order's total would otherwise double
     the restored total.

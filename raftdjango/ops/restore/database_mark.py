@@ -1,8 +1,9 @@
-"""Marks each backup with its source database, to prevent restoring it into the wrong database.
+"""Records the source database in each backup, to prevent restores into the wrong database.
 
-The mark is a checksum of the group's name, stored as SQLite's `application_id`. It is not stored in
-a table, because a backup must contain only the project's tables, and earlier releases would restore
-the extra table too. The source of an unmarked file is inferred from the tables that it contains.
+The mark is a checksum of the group's name, stored as SQLite's `application_id`. The mark is not
+stored in a table, because a backup must contain only the project's tables, and earlier releases
+would restore the extra table too. The source of an unmarked file is inferred from the tables that
+it contains.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ def _application_id(backup: sqlite3.Connection) -> int:
 
 
 def _possible_tables(alias: str) -> set[str]:
-    """Return the tables that a database contains, or may contain given the routers and storages."""
+    """Return a database's existing tables, plus any that the routers and storages allow in it."""
 
     def allowed_tables(db: str) -> set[str]:
         models = apps.get_models(include_auto_created=True)
@@ -87,7 +88,8 @@ def _possible_tables(alias: str) -> set[str]:
 
     tables = allowed_tables(alias)
     if alias in storage_databases().values():
-        # A database for uploaded files needs no router, so Django may allow every model in it.
+        # A database that only stores uploaded files may have no router, in which case Django allows
+        # every model in it.
         if alias != DEFAULT_DB_ALIAS:
             tables -= allowed_tables(DEFAULT_DB_ALIAS)
         tables.add("raft_file")

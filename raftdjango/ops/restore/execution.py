@@ -49,8 +49,8 @@ def execute(plan: Plan, listener: RestoreListener) -> None:
 def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None:
     """Upload all files first, and then replace the databases one at a time.
 
-    Each database has its own log, so the replacements cannot be one atomic step. Uploading first
-    ensures that nothing is changed by the most likely failure: members cannot accept a file.
+    Each database has its own log, so the replacements cannot be one atomic step. A failed upload is
+    the most likely error, and uploading first ensures that it leaves every database unchanged.
     """
     restored: list[str] = []
 
@@ -58,7 +58,7 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
         return annotate_errors(alias, restored) if plan.all_databases else nullcontext()
 
     # Upload in reverse order so that the shard keys are sent last. `send()` checks the keys again,
-    # and that check should happen as shortly as possible before they are replaced.
+    # and that check should run as close as possible to the time when the keys are replaced.
     uploads = {}
     for replacement in reversed(plan.replacements):
         with error_context(replacement.alias):
@@ -71,7 +71,8 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
         digest, failures = uploads[alias]
         with error_context(alias):
             listener.database_started(alias)
-            # Shard keys are never removed, so a command to undo their restore would be rejected.
+            # The database of shard keys gets no undo point, because undoing the restore would
+            # remove shard keys, which is not allowed.
             undo_point = UndoPoint()
             if alias != KEYS_ALIAS:
                 undo_point = _create_undo_point(alias, replacement.pending, listener)
@@ -117,14 +118,14 @@ def _await_cluster(plan: AwaitClusterPlan) -> None:
     """
     clone.replace_files({})
     raise Unreachable(
-        f"The site is not restored until you run this command on {plan.first_node_id}. "
-        f"This machine ({plan.node_id}) will wait to receive the data from there, "
-        "so you can start its raftnode now: manage.py raftnode"
+        f"The site will not be restored until you run this command on {plan.first_node_id}. "
+        f"This machine ({plan.node_id}) will wait for the data from that machine, "
+        "so you can start the raftnode here now: manage.py raftnode"
     )
 
 
 def _create_undo_point(alias: str, pending: PendingRestore, listener: RestoreListener) -> UndoPoint:
-    """Create the undo point. If that fails, ask the operator whether to continue without it."""
+    """Create the undo point. On failure, ask the operator whether to continue anyway."""
     checking = listener.step("Checking the current database")
     copying = listener.step("Backing up the current database")
     try:

@@ -30,19 +30,19 @@ class SourceListener(Protocol):
         """Report the log entry that `--as-of` resolved to, before the replay starts."""
 
     def archive_replayed(self, alias: str, corrupt_files: list[str]) -> None:
-        """Report that the replay has finished, with a message for each corrupt file it skipped."""
+        """Report the end of the replay, with a message for each corrupt file that was skipped."""
 
 
 class RestoreListener(SourceListener, Protocol):
-    """Receives the events of a restore. The confirmation methods cancel it by raising an error."""
+    """Receives restore events. A `confirm_*()` method can raise an error to cancel the restore."""
 
     def begin(self, label: str) -> None:
-        """Report the start of a long step that cannot measure its progress."""
+        """Report the start of a long-running step whose progress cannot be measured."""
 
     # Planning
 
     def database_started(self, alias: str) -> None:
-        """Report that the events that follow belong to the database `alias`."""
+        """Report that subsequent events apply to the database `alias`."""
 
     def replacement_previewed(self, preview: DatabasePreview) -> None:
         """Report what replacing a database of the running cluster would change."""
@@ -65,7 +65,7 @@ class RestoreListener(SourceListener, Protocol):
         """Ask the operator whether to continue even though the restore cannot be undone."""
 
     def database_replaced(self, preview: DatabasePreview, index: int, failures: list[str]) -> None:
-        """Report the log index of a restore, and the members that did not receive its file."""
+        """Report the log index of a restore, and the members that did not receive the file."""
 
     def database_created(self, alias: str, index: int) -> None:
         """Report that a database of the new cluster has been installed at the given log index."""

@@ -1,4 +1,4 @@
-"""Finds the archive timeline that the local cluster writes, and checks that it is up to date.
+"""Finds the local cluster's timeline in the archive and checks that the timeline is up to date.
 
 This module only gathers information. `resolver.py` decides which timeline a command reads.
 
@@ -41,7 +41,7 @@ CATCH_UP_TIMEOUT_S = 15.0
 """Maximum time to wait for the archive to receive the entries that this machine has applied."""
 POLL_S = 0.25
 COMPARE_TIMEOUT_S = 15.0
-"""Timeout for requests to the raftnode, and for its comparison of the archive with its log."""
+"""Timeout for raftnode requests, and for waiting until the raftnode has checked the archive."""
 
 
 def has_tables(alias: str) -> bool:
@@ -80,7 +80,7 @@ def own_timeline(
     If several timelines have that id, the history has forked. The cluster's own branch is then the
     first of the following that exists:
 
-    1. the timeline that the raftnode reports it is writing,
+    1. the timeline that the raftnode reports as its current timeline,
     2. the highest-numbered timeline that contains this machine's last applied entry,
     3. the only timeline that ends before that entry.
 
@@ -116,7 +116,7 @@ def _choose_branch(alias: str, branches: list[Timeline], state: AppliedState) ->
         return behind[0]
     raise OperationAborted(
         gettext(
-            "This cluster's history has forked, and only its raftnode can identify the correct "
+            "This cluster's history has forked, and only the raftnode can identify the correct "
             "timeline. Start the raftnode, or use --timeline to choose one of these timelines: "
             "%(timelines)s."
         )
@@ -125,7 +125,10 @@ def _choose_branch(alias: str, branches: list[Timeline], state: AppliedState) ->
 
 
 def with_ancestors(own: Timeline, timelines: list[Timeline]) -> list[Timeline]:
-    """Return `own`, preceded by the timelines that it descends from through `raftctl recover`."""
+    """Return the ancestors of `own`, oldest first, and then `own` itself.
+
+    A timeline has a parent if its cluster was created by `raftctl recover`.
+    """
     lineage = [own]
     while (parent := _parent(lineage[0], timelines)) is not None:
         lineage.insert(0, parent)
@@ -133,7 +136,7 @@ def with_ancestors(own: Timeline, timelines: list[Timeline]) -> list[Timeline]:
 
 
 def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
-    """Return the timeline that `child` was recovered from, or None if it cannot be determined."""
+    """Return the timeline from which `child` was recovered, or None if the parent is unknown."""
     generation = recovery_count(child.cluster_id)
     earlier = _earlier_generations(child, timelines)
     if not earlier or not child.segments:
@@ -200,7 +203,7 @@ def is_archive_behind(alias: str, timeline: Timeline) -> bool:
 
 
 def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -> bool:
-    """Wait until the archive can restore the entry at `index`, and return whether it can.
+    """Wait until the entry at `index` can be restored. Return False if the wait fails.
 
     `index` defaults to the last entry that this machine has applied.
     """
@@ -217,7 +220,7 @@ def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -
 
 
 def wait_for_all_archives(archives: Mapping[str, Archive], main_alias: str) -> bool:
-    """Wait until all locally applied entries are archived, and return whether they are."""
+    """Wait until all locally applied entries are archived. Return False if the wait fails."""
     awaited = _indexes_to_await(archives)
     for _ in polling(CATCH_UP_TIMEOUT_S, POLL_S):
         for alias, index in list(awaited.items()):
@@ -247,10 +250,10 @@ def _indexes_to_await(archives: Mapping[str, Archive]) -> dict[str, int]:
 def check_entries_are_own(alias: str, timeline: Timeline, index: int) -> None:
     """Raise `OperationAborted` if the cluster's timeline has foreign entries up to `index`.
 
-    A foreign entry is an entry that is not in the cluster's log. It was either appended by a cloned
-    disk, or archived before the cluster lost it. The raftnodes start a new timeline in both cases,
-    but only after they detect the mismatch. The check passes if no raftnode is running, because
-    this machine might simply be behind.
+    A foreign entry is an entry that is not in the cluster's log. Either a node on a cloned disk
+    appended the entry, or the cluster lost the entry after archiving it. The raftnodes start a new
+    timeline in both cases, but only after they detect the mismatch. The check passes if no raftnode
+    is running, because this machine might simply be behind.
     """
     state = cluster_state(alias)
     if state is None or state.cluster_id != timeline.cluster_id or not has_tables(alias):
@@ -272,7 +275,7 @@ def check_entries_are_own(alias: str, timeline: Timeline, index: int) -> None:
 def _raftnode_is_listening(alias: str) -> bool:
     """Return whether the raftnode's socket accepts connections.
 
-    A status request is unsuitable for this, because it would wait for the raftnode to start.
+    This probes the socket directly, because a status request would wait for the raftnode to start.
     """
     if not IS_UNIX:
         return False
@@ -306,7 +309,7 @@ def _has_foreign_entries(alias: str, timeline: Timeline, index: int) -> bool:
 
 
 def _is_beyond_cluster_log(alias: str, index: int) -> bool:
-    """Catch up with the cluster, and return whether its log ends before `index`."""
+    """Catch up with the cluster, and return whether the cluster's log ends before `index`."""
     try:
         return node_client(alias).refresh(timeout_s=COMPARE_TIMEOUT_S) < index
     except ReplicationError:
@@ -318,9 +321,9 @@ def _raftnode_comparison(
 ) -> bool | None:
     """Return whether the raftnode has found foreign entries, or None if it is still checking.
 
-    When the archive is behind the local database, the last applied entry cannot be compared with
-    it. The raftnode compares the archive with its log instead, and switches to another timeline if
-    they have diverged.
+    When the archive is behind the local database, it does not contain the last applied entry, so
+    that entry cannot be compared. Instead, the raftnode compares the archive with the Raft log, and
+    switches to another timeline if the two have diverged.
     """
     if not status or status["error"]:
         return False

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 
 def nightly_files(directory: Path, group: str) -> list[Path]:
     """Return the paths of a group's nightly backups, oldest first."""
-    # Match the timestamp too, so that the group "shop" does not get the backups of "shop-2".
+    # Match the timestamp too, so that the pattern for the group "shop" excludes the backups of
+    # "shop-2".
     return sorted(directory.glob(f"{group}-{'[0-9]' * 8}T[0-9]*.sqlite3"))
 
 
@@ -26,13 +27,13 @@ def newest_file(directory: Path, group: str) -> Path | None:
     """Return a group's newest backup, or None if it has none.
 
     Raise `OperationAborted` if that backup comes from a cluster that started empty after an earlier
-    backup was made, because restoring it would silently drop the earlier data.
+    backup was made, because restoring the newest backup would silently discard the earlier data.
     """
     if not (files := nightly_files(directory, group)):
         return None
     newest = files[-1]
     for earlier in reversed(files[:-1]):
-        # Skip unreadable files here. The selected backup gets an integrity check later.
+        # Skip unreadable files here. The integrity of the selected backup is checked later.
         with suppress(sqlite3.Error, UnicodeDecodeError):
             if _was_created_after(newest, earlier):
                 raise OperationAborted(

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 768 * 1024
 """Bytes of file data per request. The whole request must fit in nginx's default limit of 1 MiB."""
 UPLOAD_RETENTION_MS = 24 * 3600 * 1000
-"""How long, in cluster time, members keep an uploaded file that no entry refers to yet."""
+"""Retention period, in cluster time, for an uploaded file that no log entry refers to yet."""
 APPLY_TIMEOUT_S = 600.0
 """Timeout for committing the restore entry. Applying the entry is allowed to take longer."""
 
@@ -75,7 +75,7 @@ class PendingRestore:
         """The size of the prepared file in bytes."""
         self._until_ms = sys.maxsize
         self.check = DatabaseCheck(alias)
-        """The integrity check that the current database must pass before its undo backup."""
+        """The integrity check that runs on the current database before the undo backup is made."""
 
     def prepare(self, source: Path, progress: Progress) -> None:
         """Make a replicable copy of `source`, or raise `OperationAborted` if it is unsuitable."""
@@ -173,11 +173,12 @@ def _majority_has_file(members: list[Recipient], errors: dict[str, str]) -> bool
 
 @contextmanager
 def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
-    """Hold this machine's restore lock and yield a new restore. Delete its file on exit."""
+    """Acquire the local restore lock and yield a new restore. Delete the prepared file on exit."""
     directory = get_settings().group_dir(group_of(alias)) / layout.UPLOADS_DIR
     # If no raftnode is running, fail with `Unreachable` before doing any work.
     get_status(alias, timeout_s=timeout_s, may_start=True)
-    # Imported here because raftctl and the Celery tasks also load this module on Windows.
+    # Import `fcntl` lazily. It is not available on Windows, where raftctl and the Celery tasks
+    # still import this module.
     import fcntl
 
     directory.mkdir(mode=0o700, exist_ok=True)
@@ -218,7 +219,7 @@ class FileUpload:
         self._bytes_by_member: dict[str, int] = {}
 
     def send(self, members: list[Recipient], progress: Progress) -> dict[str, str]:
-        """Upload the file, and return the error message of each failed upload by member name."""
+        """Upload the file, and return the errors of any failed uploads, keyed by member name."""
 
         def try_to_send(member: Recipient) -> str | None:
             try:

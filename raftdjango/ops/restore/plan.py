@@ -7,7 +7,7 @@
     | `--all` on an empty machine that has the lowest id in NODES | `NewClusterPlan`   |
     | `--all` on any other empty machine                          | `AwaitClusterPlan` |
 
-A plan is valid only inside `plan_restore()`, which holds its locks and its temporary files.
+A plan is valid only inside `plan_restore()`, which holds the necessary locks and temporary files.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.request import RestoreRequest
 
 CLUSTER_FORMATION_TIMEOUT_S = 30.0
-"""Minimum time that a machine without tables waits for its cluster, which may still be forming."""
+"""Minimum timeout for the cluster to form. It applies only if this machine has no tables yet."""
 RAFTNODE_IS_STARTING = (
     "Nothing was changed, because this machine's raftnode is starting. Run the command again."
 )
@@ -85,7 +85,7 @@ class ReplacementPlan:
     overwrites_rows: bool
     """Whether any affected table currently contains rows. If so, the operator must confirm."""
     upload_aliases: tuple[str, ...] = ()
-    """Databases that are not being restored but contain uploads that the restored rows refer to."""
+    """Other databases that store uploaded files for the restored rows. They are not restored."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +128,7 @@ Plan = ReplacementPlan | MissingRowsPlan | NewClusterPlan | AwaitClusterPlan
 
 @contextmanager
 def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator[Plan]:
-    """Yield the plan for a request. On exit, release its locks and delete its temporary files."""
+    """Yield the plan for a request. On exit, release the locks and delete the temporary files."""
     with ExitStack() as resources:
         if request.missing_rows:
             yield _plan_missing_rows(request, listener, resources)
@@ -142,7 +142,7 @@ def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator
 
 @contextmanager
 def annotate_errors(alias: str, restored: Sequence[str] = ()) -> Iterator[None]:
-    """Add the current alias and the databases restored so far to errors from `restore --all`."""
+    """Extend errors from `restore --all` with `alias` and the databases already restored."""
     try:
         yield
     except (OperationAborted, ArchiveError, ReplicationError) as error:
@@ -223,10 +223,11 @@ def _prepare_replacement(
     request: RestoreRequest,
     listener: RestoreListener,
 ) -> Replacement:
-    """Check the source of one database, make it replicable, and report what it would change."""
+    """Check the source file for one database, make a replicable copy, and preview the changes."""
     database = database_path(alias)
     if alias != KEYS_ALIAS and not get_settings().archive and has_project_tables(database):
-        # The undo point will be a backup. Its integrity check is slow, so start it early.
+        # Without an archive, the undo point is a backup, which requires a slow integrity check.
+        # Start the check early.
         pending.check.begin()
     with reader.open(alias, listener) as file:
         pending.prepare(file.path, listener.step("Checking the file"))

@@ -104,7 +104,7 @@ def table_changes(database: Path, new: Path) -> list[TableChange]:
 
 
 def _columns_by_table(connection: sqlite3.Connection, schema: str) -> dict[str, dict[str, int]]:
-    """Map each table to its columns, and each column to its position in the primary key, or 0."""
+    """Return `{table: {column: position in the primary key}}`. Non-key columns have position 0."""
     tables = (
         read_table(connection, name, database=schema) for name in user_tables(connection, schema)
     )
@@ -121,7 +121,7 @@ def _table_change(
     before: dict[str, int] | None,
     after: dict[str, int] | None,
 ) -> TableChange | None:
-    """Return the change to one table, or None if it is unchanged.
+    """Return the changes to one table, or None if the table is unchanged.
 
     `before` and `after` describe the table's columns, and are None if the table does not exist.
     """

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def rehearse_all() -> dict[str, int]:
-    """Rehearse a restore of every replicated database, and return the log indexes reached by alias.
+    """Rehearse a restore of every replicated database. Map each alias to the log index reached.
 
     If any rehearsal fails, finish the others and then raise `OperationAborted`.
     """

@@ -30,7 +30,7 @@ class RestoreRequest:
     """The database to restore. It is ignored if `all_databases` is set."""
     all_databases: bool = False
     missing_rows: tuple[str, ...] = ()
-    """The tables or models to restore deleted rows in. If empty, whole databases are replaced."""
+    """Tables or models whose deleted rows are restored. If empty, whole databases are replaced."""
     skip_conflicts: bool = False
     trust_migrations: bool = False
     hold_tasks: bool = False

@@ -29,8 +29,8 @@ data (`Site.continues()` has two exceptions).
 
 The **candidates** are found by going through the sites from oldest to newest. A used site is always
 a candidate. An unused site is a candidate if it continues the latest candidate so far or, if there
-is none yet, if it has a seeded database. So a new cluster that was only migrated is not a
-candidate, and neither is a cluster whose `restore --all` was interrupted.
+is none yet, if it has a seeded database. A new cluster on which only `migrate` has run is therefore
+not a candidate, and neither is a cluster whose `restore --all` was interrupted.
 
 Step 1: the site
 ----------------
@@ -131,9 +131,10 @@ class Scope(Enum):
 def scope_for_one_database(alias: str, timeline_name: str) -> Scope:
     """Return the scope of a restore that replaces one whole database.
 
-    Tables alone do not prove that the local cluster has the site's data, because `migrate` creates
-    them too. Such a restore therefore chooses a site first, unless the operator has named a
-    timeline, or the database is one of several and has no tables (row D5 then finds its data).
+    The existence of tables does not prove that the local cluster has the site's data, because
+    `migrate` also creates tables. Such a restore therefore chooses a site first, unless the
+    operator has named a timeline, or the database is one of several and has no tables (row D5 then
+    finds its data).
     """
     if timeline_name:
         return Scope.DATABASE
@@ -267,7 +268,7 @@ def _named_sites(sites: list[Site], name: str) -> list[Site]:
 
 
 def _newest(sites: list[Site], time_ms: int | None) -> Site:
-    """Return the most recently started site, as of `time_ms` if it is given.
+    """Return the site that started last. If `time_ms` is given, prefer sites started by then.
 
     `TimelineSelector` raises an error if an older site was still writing. See note (*) in the
     module docstring.
@@ -295,7 +296,7 @@ def _check_continues_previous(chosen: Site, candidates: list[Site]) -> None:
 
 
 def _timelines_of_other_site(catalog: SiteCatalog, site: Site, alias: str) -> TimelineSelector:
-    """Return a database's timelines in a site other than the local site (row D1)."""
+    """Return the timelines of a database when the chosen site is not the local site (row D1)."""
     if timelines := site.timelines[alias]:
         return TimelineSelector(timelines)
     raise OperationAborted(
@@ -342,7 +343,7 @@ def _choose_for_database(
 
 
 def _other_timelines_or_all(timelines: list[Timeline], own: Timeline | None) -> list[Timeline]:
-    """Return the other clusters' timelines that ever had data, or all timelines if none did."""
+    """Return the non-blank timelines of other clusters, falling back to all timelines."""
     others = [timeline for timeline in timelines if timeline is not own and not is_blank(timeline)]
     return others or timelines
 

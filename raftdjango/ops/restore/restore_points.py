@@ -50,7 +50,7 @@ def now_ms() -> int:
 
 
 def local_clock(alias: str) -> LocalClock:
-    """Return this machine's time, with the raftnode's estimate of how far its clock is ahead."""
+    """Return the current time and the raftnode's estimate of how far the local clock is ahead."""
     status = local_cluster.archive_status(alias)
     ahead_s = status.get("clock_ahead_s", 0) if status else 0
     return LocalClock(now_ms(), 1000 * ahead_s)
@@ -92,8 +92,8 @@ def find_restore_point(
             gettext(
                 "The archive ends with entry %(index)s (%(time)s), but this machine's database has "
                 "later entries, so the archive may be missing writes made before %(requested)s. "
-                "Use --as-of latest to accept the data that has been archived. To find out why the "
-                "archive is behind, run: manage.py raftctl status"
+                "Use --as-of latest to accept only the data that has been archived so far. To find "
+                "out why the archive is behind, run: manage.py raftctl status"
             )
             % {
                 "index": position.index,

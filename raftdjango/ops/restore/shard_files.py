@@ -1,4 +1,4 @@
-"""Checks that after a restore each shard key still maps to the shard that has its rows."""
+"""Checks that a restore keeps each shard key mapped to the shard that stores the key's rows."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 def check_source_shard(alias: str, new: Path) -> None:
     """Raise `OperationAborted` if the file belongs to a shard other than `alias`.
 
-    Also raise it if `alias` is a shard and the file is a backup of an unsharded database.
+    Also raise the error if `alias` is a shard and the file is a backup of an unsharded database.
     """
     if not (shards := all_shards()):
         return
@@ -79,10 +79,10 @@ def check_keys(new: Path) -> None:
             raise OperationAborted(
                 gettext(
                     "Nothing was changed, because this restore would remove or reassign shard "
-                    "keys, and the cluster could no longer find their rows. To roll back shards, "
-                    "restore only the shards themselves; a shard key without rows is harmless. To "
-                    "replace all shards with those of another cluster, first stop the application "
-                    "processes and run: manage.py flush --database shard_keys"
+                    "keys, so the cluster would be unable to find the rows for those keys. To roll "
+                    "back shards, restore only the shards themselves; a shard key without rows is "
+                    "harmless. To replace all shards with those of another cluster, first stop the "
+                    "application processes and run: manage.py flush --database shard_keys"
                 )
             )
 

@@ -2,8 +2,8 @@
 
 Each database is a Raft group with its own cluster id and its own timelines, so the names of the
 timelines do not show which of them belong together. A site is identified by the timeline of its
-main database. The timelines of its other databases carry *marks*: the cluster ids that the main
-database had on the machines that wrote them.
+main database. Each timeline of the site's other databases carries *marks*: the cluster ids of the
+main database on the machines that wrote the timeline.
 """
 
 from __future__ import annotations
@@ -142,10 +142,11 @@ class SiteCatalog:
         return _without_blank(matches) or matches
 
     def _match_by_time(self, main: Timeline, alias: str) -> list[Timeline]:
-        """Match unmarked timelines to `main` by time. Return an empty list if that is ambiguous.
+        """Match unmarked timelines to `main` by time. Return no timelines if several match.
 
-        Release 0.3 did not write marks. An unmarked timeline is assigned to the main timeline that
-        was active when it started or, failing that, to the main timeline that is closest in time.
+        Release 0.3 did not write marks. An unmarked timeline is assigned to the main timeline whose
+        time range includes the unmarked timeline's start. If there is no such main timeline, the
+        closest in time is used.
         """
         main_timelines = self.timelines[self.main_alias]
         local_timelines = self.local.timelines.get(alias, [])
@@ -166,7 +167,7 @@ def _without_blank(timelines: list[Timeline]) -> list[Timeline]:
 
 
 def _distance_ms(timeline: Timeline, main: Timeline) -> int:
-    """Return the gap between the start of `timeline` and the time range of `main`, or 0 if none."""
+    """Return how far the start of `timeline` is from the time range of `main` (0 if inside)."""
     started_ms = timeline.times()[0]
     first_ms, last_ms = main.times()
     return max(first_ms - started_ms, started_ms - last_ms, 0)

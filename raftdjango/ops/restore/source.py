@@ -28,7 +28,7 @@ class SourceFile(NamedTuple):
 
     path: Path
     name: str
-    """The name of the source in messages: the name of the backup, or a log index."""
+    """The label for the source in messages: either the backup's file name or a log index."""
     time_ms: int | None = None
     """The point in time, if the file was replayed from the archive."""
 
@@ -37,7 +37,7 @@ class SourceReader:
     """Reads the source of a command, using the same site and point in time for all databases."""
 
     def __init__(self, source: Source, scope: Scope, all_aliases: Sequence[str] = ()) -> None:
-        """Choose the site in the archive, or each database's file in a directory of backups.
+        """Choose a site from the archive, or choose a file for each database from a directory.
 
         Pass `all_aliases` if the command covers all databases. `source.file` is then a directory.
         """
@@ -73,7 +73,7 @@ class SourceReader:
     def replay(
         self, alias: str, path: Path, listener: SourceListener
     ) -> restore_points.RestorePoint:
-        """Write the database as it was at `--as-of` to `path`."""
+        """Rebuild the database as of the `--as-of` restore point, and write it to `path`."""
         assert self._source.as_of
         archive = open_archive(group_of(alias), self._source.archive)
         point = restore_points.find_restore_point(

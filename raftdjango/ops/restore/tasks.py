@@ -1,4 +1,4 @@
-"""Determines how a restore affects Celery tasks, and optionally holds the tasks in the backup.
+"""Determines how a restore affects Celery tasks, and optionally holds back repeated tasks.
 
 The broker's queues and the outbox are tables, so a restore rolls them back with everything else.
 Comparing the backup with the current database by task id puts each task in one of three groups:
@@ -77,7 +77,7 @@ class RestoredTasks:
 
 
 def prepare_tasks(database: Path, new: Path, *, hold: bool) -> RestoredTasks:
-    """Compare the tasks in `database` with those in its replacement `new`, and update `new`.
+    """Compare the tasks in `database` with the tasks in the replacement file, and update `new`.
 
     If `hold` is true, move the repeated tasks to the dead-letter queue. In any case, clean up after
     the Celery workers that were running when the backup was made:

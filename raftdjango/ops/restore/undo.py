@@ -45,7 +45,7 @@ UNDO_BACKUPS_MAX = 3
 
 
 class UndoPoint(NamedTuple):
-    """The location of the pre-restore data. If `timeline` and `file` are None, it was not saved."""
+    """The location of the pre-restore data. `timeline` and `file` are None if nothing was saved."""
 
     timeline: Timeline | None = None
     file: Path | None = None
@@ -55,7 +55,7 @@ class UndoPoint(NamedTuple):
 
 @dataclass(frozen=True)
 class ArchiveUndo:
-    """The arguments of the `restore --as-of` that undoes a restore."""
+    """The arguments for the `restore --as-of` command that undoes a restore."""
 
     index: int
     timeline_name: str
@@ -65,7 +65,7 @@ class ArchiveUndo:
 
 
 class DatabaseCheck:
-    """SQLite's integrity check of this machine's database, which runs in a background thread."""
+    """Runs SQLite's integrity check on the local database in a background thread."""
 
     def __init__(self, alias: str) -> None:
         self._database = database_path(alias)
@@ -96,7 +96,7 @@ class DatabaseCheck:
             raise CorruptCopy(corruption)
 
     def close(self) -> None:
-        """Ask the check to stop, because its read transaction makes the write-ahead log grow."""
+        """Cancel the check. While it runs, its read transaction makes the write-ahead log grow."""
         self._is_closed = True
 
     def _check(self, database: Path) -> str | None:
@@ -144,7 +144,7 @@ def create_undo_point(
         file = directory / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
         index = write_backup(database, file, copying, is_checked=True)
     except CorruptCopy as error:
-        # Do not report the corruption to the raftnode. It would go out of service and would then
+        # Do not report the corruption, because the raftnode would go out of service and would then
         # be unable to accept the restore.
         raise OperationAborted(
             gettext("This machine's database is corrupt: %(error)s.") % {"error": error}
@@ -158,7 +158,7 @@ def create_undo_point(
 
 
 def find_archive_undo(alias: str, timeline: Timeline, restore_index: int) -> ArchiveUndo:
-    """Wait until the last entry before a restore is archived, and return how to restore to it."""
+    """Wait for the entry preceding a restore to be archived, and return the undo arguments."""
     index = restore_index - 1
     is_archived = False
     has_other_timelines = True

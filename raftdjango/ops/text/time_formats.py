@@ -1,8 +1,9 @@
-"""Finds every date and time that a text could mean. `times.py` then applies the time zone.
+"""Finds every date and time that a string could mean. `times.py` then applies the time zone.
 
 Choosing the wrong interpretation could restore a database to the wrong day. This parser therefore
-rejects any text that contains an unknown word, and returns all interpretations of an ambiguous
-text. The parsers in dateutil and `email.utils` are unsuitable because they silently pick one.
+rejects input that contains an unknown word, and returns all interpretations of ambiguous input. The
+parsers in dateutil and `email.utils` are unsuitable because they silently pick a single
+interpretation.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _SUBSTITUTIONS = (
     (r"([+-]\d{4}) \([^()\d]*\)$", r"\1"),  # +0100 (CET)
     (r"""[\[\]()"']""", " "),
 )
-"""Patterns and replacements that simplify a text before it is parsed."""
+"""Patterns and replacements that simplify the input before parsing."""
 _TIME_OF_DAY = re.compile(
     r"(?<![\w:./+-])(?:(?P<word>noon|midnight)\b|(?P<hour>\d\d?)(?=:\d\d| ?[ap]\.? ?m\b)"
     r"(?::(?P<minute>\d\d)(?::(?P<second>\d\d)(?:[.,](?P<fraction>\d+))?)?)?(?![\d:])"
@@ -47,7 +48,7 @@ _DAYS_AGO = {"today": 0, "yesterday": 1}
 
 
 class ParsedTime(NamedTuple):
-    """The possible meanings of a text, before a time zone is applied."""
+    """The possible meanings of a time string, before a time zone is applied."""
 
     candidates: set[tuple[date | int, time]]
     """Pairs of a day and a time of day. The day is a date, or a number of days before today."""
@@ -56,7 +57,7 @@ class ParsedTime(NamedTuple):
 
 
 def parse_common_formats(text: str, today: date) -> ParsedTime:
-    """Return all interpretations of a text. There are none if the format is not recognized."""
+    """Return all interpretations of `text`. The result is empty if the format is not recognized."""
     text = _normalize(text)
     for pattern, replacement in _SUBSTITUTIONS:
         text = re.sub(pattern, replacement, text, flags=re.IGNORECASE)
@@ -149,7 +150,7 @@ def _is_date_word(word: str) -> bool:
 
 
 def _parse_days(text: str, today: date, *, has_time: bool) -> set[date | int]:
-    """Return the days that the date part of a text could mean."""
+    """Return the days that the date portion of the input could refer to."""
     if re.search(r"[^\w ,./-]", text):
         return set()
     words = [word for word in re.findall(r"[^\W\d]+", text) if word not in _FILLER_WORDS]
@@ -193,7 +194,7 @@ def _parse_dates(
 def _months_and_weekdays(
     words: list[str], languages: list[str]
 ) -> set[tuple[int | None, int | None]]:
-    """Return the (month, weekday) pairs that up to two words could mean in these languages."""
+    """Return the possible (month, weekday) pairs for `words`, which has at most two items."""
     pairs: set[tuple[int | None, int | None]] = set()
     padded_words = [*words, "", ""][:2]
     for language in languages:
@@ -254,7 +255,7 @@ def _field_orders(text: str, numbers: list[str], *, has_month_name: bool) -> lis
     """Return the possible orders of the numbers in a date, as strings of `strftime()` codes."""
     if has_month_name:
         orders = ["d", "dY", "Yd"]
-        # Accept a two-digit year only in forms such as 24-Dec-26. Elsewhere it could be an hour.
+        # Accept a two-digit year only in forms such as 24-Dec-26. Otherwise, it could be an hour.
         if re.search(r"\d[/-]\w+[/-]\d", text):
             orders.append("dy")
         return orders
@@ -270,7 +271,7 @@ def _field_orders(text: str, numbers: list[str], *, has_month_name: bool) -> lis
 
 
 def _make_date(fields: Mapping[str, int], today: date) -> date:
-    """Build a date from fields keyed by `strftime()` code. Raise `ValueError` if it is invalid."""
+    """Build a date from fields keyed by `strftime()` code. Raise `ValueError` for invalid dates."""
     if "Y" in fields:
         return date(fields["Y"], fields["m"], fields["d"])
     if "y" in fields:

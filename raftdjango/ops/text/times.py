@@ -1,4 +1,4 @@
-"""Parses times that are typed or pasted, and formats times so that they can be parsed again."""
+"""Parses times entered by the operator, and formats times in a form that the parser accepts."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def format_time(time_ms: int) -> str:
 
 
 def _project_zone() -> tzinfo | None:
-    """Return the zone set by `TIME_ZONE`, or None, which `datetime` treats as the system zone."""
+    """Return the zone set by `TIME_ZONE`, or None to make `datetime` use the system zone."""
     return ZoneInfo(settings.TIME_ZONE) if settings.TIME_ZONE else None
 
 
@@ -138,7 +138,7 @@ def _parse(text: str, now_ms: int) -> int:
 
 
 def _parse_seconds_ago(text: str) -> float | None:
-    """Convert a text such as "1h 30m ago" to seconds. Return None for any other kind of text."""
+    """Convert a relative time such as "1h 30m ago" to seconds. Return None for other input."""
     if not _AGO.fullmatch(text):
         return None
     amounts = re.findall(_AMOUNT, text.removesuffix(" ago"))
@@ -164,8 +164,8 @@ def _unique_time_ms(text: str, interpretations: list[list[datetime]], now_ms: in
             % {"text": text}
         )
     # When the clocks are set back, a repeated time is unambiguous until its second occurrence. All
-    # other interpretations count even if they are in the future. Otherwise, a typo in a time from
-    # today could silently select a day in another month.
+    # other interpretations count even if they are in the future. Otherwise, a typo in today's time
+    # could silently select a day in another month.
     times_by_ms = {
         _to_unix_ms(occurrence): occurrence
         for occurrences in reversed(interpretations)
@@ -204,10 +204,10 @@ def _ambiguity_error(
 def _apply_zones(
     parsed: ParsedTime, default_zones: list[tzinfo | None], now_ms: int
 ) -> list[list[datetime]]:
-    """Return a list of occurrences for each combination of a candidate and a possible time zone.
+    """Return the occurrences of each candidate time in each possible time zone.
 
-    The first of `default_zones` must be the project's zone. Raise `ValueError` if there are no
-    such combinations.
+    The first of `default_zones` must be the project's zone. Raise `ValueError` if there is no
+    interpretation.
     """
     interpretations: list[list[datetime]] = []
     for day, time_of_day in parsed.candidates:
@@ -293,7 +293,8 @@ def _occurrences(
 ) -> list[datetime]:
     """Return the instants at which this wall-clock time occurs in a time zone.
 
-    There is normally one, but a daylight saving time transition can skip or repeat a time.
+    There is normally exactly one instant, but a daylight saving time transition can skip or repeat
+    a time.
     """
     if isinstance(day, int):
         day = local_time(now_ms).astimezone(zone).date() - timedelta(days=day)

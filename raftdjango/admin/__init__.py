@@ -5,8 +5,8 @@
 * An action is an operation in `raftdjango.ops.subcommands` that declares a button. `actions.py`
   lists and runs the actions, and `log.py` records them in Django's admin log.
 
-The page must work during an outage, so `patches/requests.py` prevents the other stages of the
-request from waiting for the cluster.
+The page must work during an outage, so `patches/requests.py` prevents the rest of the request
+handling from waiting for the cluster.
 """
 
 from __future__ import annotations

@@ -98,14 +98,14 @@ def _accepts_member_change(overview: Overview, action: Action) -> bool:
         return False
     if overview.alias in action.aliases or not action.offer.button.is_destructive:
         return True
-    # This database does not offer the action, which matters only if the machine is a member.
+    # The action is unavailable for this database. That is fine unless the machine is a member.
     return all(row["id"] != action.offer.node for row in overview.members)
 
 
 def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple[AdminResult, bool]:
     """Run a subcommand on each database, stopping at the first failure.
 
-    Return the outcome and whether the subcommand failed.
+    Return the result and whether the subcommand failed.
     """
     operation_class = SUBCOMMANDS[subcommand]
     if issubclass(operation_class, MemberChange):

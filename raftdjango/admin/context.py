@@ -37,12 +37,18 @@ if TYPE_CHECKING:
     Query = tuple[Callable[[str], Any], str]
 
 STATE_LABELS = {
-    "up": _("up"),
+    "up": _("in sync"),
     "behind": _("behind"),
     "not-ready": _("not ready"),
     "differs": _("diverged"),
     "down": _("down"),
+    "unknown": _("no contact"),
+}
+"""Display labels for member states. Keep them consistent with the labels in `raftctl status`."""
+
+HEALTH_LABELS = {
     "unknown": _("unknown"),
+    "down": _("down"),
     "healthy": _("healthy"),
     "degraded": _("degraded"),
     "read-only": _("read-only"),
@@ -137,7 +143,7 @@ def _database_row(overview: Overview, now: datetime) -> dict[str, Any]:
     return {
         "alias": overview.alias,
         "state": status["health"]["state"],
-        "state_label": STATE_LABELS[status["health"]["state"]],
+        "state_label": HEALTH_LABELS[status["health"]["state"]],
         "leader": status.get("leader"),
         "size": overview.size,
         "last_backup": _event_context(status.get("last_backup"), now),
@@ -202,7 +208,7 @@ def _actions_for(node: str, actions: Sequence[Action]) -> list[Action]:
 
 
 def _mark_minority_versions(members: Sequence[dict[str, Any]]) -> None:
-    """Convert each member's versions to a list, marking any that the majority does not share."""
+    """Convert each member's versions to a list, and mark those that differ from the majority."""
     member_versions = [member.get("versions") or {} for member in members]
     name_counts = Counter(name for versions in member_versions for name in versions)
     version_counts = Counter(pair for versions in member_versions for pair in versions.items())

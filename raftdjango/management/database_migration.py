@@ -1,9 +1,8 @@
 """Run Django's `migrate` for one database while holding the migration lock.
 
 Each migration is committed together with its row in `django_migrations`, and the command waits for
-as long as the nodes need to apply that commit. The state of the run is stored here rather than on
-the command, because the command may inherit from another app's class, whose attribute names are
-unknown.
+as long as the nodes need to apply that commit. The state of the run is not stored on the command,
+because the command may inherit from another app's class and the attribute names could clash.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class DatabaseMigration:
     """
 
     _commits_at_start: int
-    """The connection's commit count when the current migration started, or -1 if none has."""
+    """The connection's commit count at the start of the current migration, or -1 before that."""
     _migration_stack: ExitStack
     """The context managers of the current migration, such as its transaction and progress line."""
     _tracker: StatementTracker

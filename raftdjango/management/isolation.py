@@ -74,7 +74,7 @@ class Isolation:
         if name not in OPERATOR_COMMANDS or threading.current_thread() != threading.main_thread():
             return False
         self.command = name
-        # This module saves references to the network libraries before an app can patch them.
+        # Import `direct` now, so that it saves the network functions before an app patches them.
         import_module("raftdjango.node.link.direct")
         self._restorers = [
             partial(socket.setdefaulttimeout, None),
@@ -163,7 +163,7 @@ def _signal_restorers() -> Iterator[Callable[[], object]]:
 
 
 _replaced_streams: list[Any] = []
-"""Keeps the apps' stream wrappers alive, since collecting one may close the underlying stream."""
+"""References to the apps' stream wrappers. Garbage-collecting a wrapper may close its stream."""
 
 
 def _restore_streams(stdout: Any, stderr: Any) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 def find_late_apps(connection: BaseDatabaseWrapper) -> list[str]:
-    """Return the sharded apps that have no tables here although their migrations are recorded."""
+    """Return the sharded apps that have recorded migrations but no tables in this shard."""
     recorded = {label for label, _ in MigrationRecorder(connection).applied_migrations()}
     # Check the current models first. That is cheap and almost always rules out every app.
     labels = _apps_without_tables(connection, apps, recorded.intersection(sharded_apps()))

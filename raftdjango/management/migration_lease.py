@@ -132,8 +132,8 @@ def migration_lock(
 
 def _wait_for_lock(lock: MigrationLease, on_wait: Callable[[str], None]) -> None:
     """Block until the lock has been acquired."""
-    # A request that timed out may still have been granted, so this command's own id also means
-    # that the lock is available.
+    # A request that timed out may still have been granted, so treat the lock as available if this
+    # command is already its holder.
     available = {b"", lock.holder}
     holder = b""
     reported_holder = b""

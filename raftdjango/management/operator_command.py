@@ -1,7 +1,7 @@
 """The base class for commands that must work even when the site is broken.
 
-`isolation.py` protects these commands while the project loads. This class protects them while they
-run.
+`isolation.py` protects these commands while the project loads, and `OperatorCommand` protects them
+while they run.
 """
 
 from __future__ import annotations

@@ -165,8 +165,8 @@ def _read_authority(directory: Path) -> Authority | None:
     authority = Authority(_read_certificate(path), _read_key(key_path))
     if authority.certificate.public_key() != authority.key.public_key():
         raise OperationAborted(
-            f"The key {key_path} does not match the certificate {path}. Replace it with the "
-            "correct key."
+            f"The key {key_path} does not match the certificate {path}. Restore the correct "
+            "key file."
         )
     if authority.certificate.not_valid_after_utc < datetime.now(UTC):
         raise OperationAborted(

@@ -1,11 +1,11 @@
-"""`raftctl clone`: make this machine part of a new site that shares only another site's rows.
+"""`raftctl clone`: add this machine to a new site that is created from another site's data.
 
 The disks of different machines are cloned at different times, so their data may not agree. A single
 machine, called the first machine, therefore provides the data for all databases. It becomes a
 single-node cluster, as it would after `adopt`. The other machines are emptied and then join it.
 
-Nothing is changed until all new databases have been built. The directories of all groups are then
-replaced before any database is. A raftnode refuses to start if a database does not match its group
+Nothing is changed until all new databases have been built. All group directories are then replaced
+first, followed by the databases. A raftnode refuses to start if a database does not match its group
 directory, so an interrupted clone can never run an old group alongside a new group. All replaced
 files are kept, and running the command again finds them.
 """
@@ -91,7 +91,7 @@ def find_cloned_database(alias: str) -> Path | None:
 def check_has_data(cloned_databases: Mapping[str, Path | None]) -> None:
     """Raise `OperationAborted` if a database is missing on the first machine.
 
-    A database that the machine never had may be missing, provided that another database exists.
+    A database that never existed on this machine is exempt, as long as some other database exists.
     """
     settings = get_settings()
     for alias, path in cloned_databases.items():
@@ -101,8 +101,8 @@ def check_has_data(cloned_databases: Mapping[str, Path | None]) -> None:
                 f"Nothing was changed. The new site takes its data from {settings.node_id}, but "
                 f"{database_path(alias)} is missing, is corrupt or does not belong to a cluster. "
                 "Specify a backup, or a restore point with --as-of. Alternatively, if another "
-                "machine has a cloned disk, run this command on every machine with that machine's "
-                "id: manage.py raftctl clone --first ID"
+                "node has a cloned disk, run the following on every machine, where ID is the ID of "
+                "that node: manage.py raftctl clone --first ID"
             )
 
 
@@ -111,7 +111,7 @@ def check_site_is_separate(
 ) -> list[str]:
     """Check that `NODES` does not point to another site, and return the original site's addresses.
 
-    Raise `OperationAborted` if it does, because one site would take the other out of service.
+    Raise `OperationAborted` if the check fails. One site would take the other out of service.
     """
     settings = get_settings()
     configured_urls = {url.rstrip("/") for url in settings.nodes.values()}
@@ -134,7 +134,7 @@ def check_site_is_separate(
                 "the data of the existing cluster instead, start its raftnodes and run: "
                 "manage.py raftctl restore"
             )
-    # If `NODES` is not set, the node picks a free port, and another project may use the default.
+    # Without `NODES`, the node picks a free port. The default port may belong to another project.
     if configured_urls != {DEFAULT_URL}:
         _check_running_nodes(old_cluster_ids, is_first=is_first)
     return sorted(old_urls)
@@ -204,7 +204,7 @@ def copy_cloned_database(
             # directory that contains no uploads.
             apply_whole_log(group_dir, destination, uploads_in=destination.parent)
     except (OperationAborted, IndexError, StorageError, EnvironmentFault) as error:
-        return str(error.__cause__ or error).rstrip(".")
+        return sentence(error.__cause__ or error)
     return None
 
 
@@ -303,8 +303,8 @@ def _prepare_to_join(group: str) -> None:
 def _replace_database(database: Path, new_database: Path | None, label: str) -> Path | None:
     """Quarantine a database, install its replacement if any, and return the quarantine path."""
     if not is_lost(database):
-        # Checkpoint first. The database is moved before its `-wal` file, so it must be complete on
-        # its own in case the command is interrupted.
+        # Checkpoint first. The database file is moved before its `-wal` file, so it must contain
+        # all the data in case the command is interrupted between the two moves.
         with suppress(sqlite3.Error), closing(sqlite3.connect(database)) as connection:
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     quarantine_path = quarantine_database(database, label)

@@ -33,7 +33,7 @@ SHARD_WARNINGS = {
         "The shards still contain data. Auto-increment primary keys will not be reset, so that new "
         "users or tenants do not inherit existing rows."
     ),
-    KEYS_ALIAS: "The shards still contain data, but no shard key will point to it anymore.",
+    KEYS_ALIAS: "The shards still contain data, but no shard key will refer to that data.",
 }
 CONFIRMATION_PROMPT = """\
 This will IRREVERSIBLY DESTROY all rows and uploaded files in these databases: {}.
@@ -84,7 +84,7 @@ class Command(OneDatabaseCommand, flush.Command):
         is_replicated = hasattr(creation, "unreplicated")
         with creation.unreplicated() if is_replicated else nullcontext():
             super().handle(**options)
-            if alias in part_overrides:  # Only test databases have a substitute.
+            if alias in part_overrides:  # This is true only for test databases.
                 delete_uploaded_files(alias, self.style)
         if is_replicated:
             creation.forget_changes()

@@ -42,7 +42,7 @@ class Command(migrate.Command):
     """The migration run for the database that is currently being migrated."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """If there are shards, default `--database` to None to detect whether it was given."""
+        """Add Django's arguments. If there are shards, make `--database` default to None."""
         super().add_arguments(parser)
         if all_shards() and parser.get_default("database") == DEFAULT_DB_ALIAS:
             parser.set_defaults(database=None)
@@ -108,7 +108,7 @@ def _migrate(
     args: tuple[Any, ...],
     options: dict[str, Any],
 ) -> Any:
-    """Migrate `options["database"]`. If it is a shard, make it current for data migrations."""
+    """Migrate `options["database"]`. For a shard, run data migrations inside `using_shard()`."""
     alias = options["database"]
     previous = command.database_migration
     command.database_migration = DatabaseMigration(command, handle, args, options)

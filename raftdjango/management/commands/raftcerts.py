@@ -29,7 +29,7 @@ class Command(OperatorCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
             "folder",
-            metavar="directory",
+            metavar="DIRECTORY",
             type=Path,
             help="The directory in which the keys and certificates are stored.",
         )

@@ -12,6 +12,7 @@ from django.core.management.base import CommandError
 
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.operator_command import OperatorCommand
+from raftdjango.node.problems import sentence
 from raftdjango.ops.media import Outcome, export_directory, import_directory
 from raftdjango.storage.backend import bucket_of
 
@@ -31,7 +32,7 @@ class Command(OperatorCommand):
         parser.add_argument("verb", choices=["import", "export", "clear"])
         parser.add_argument(
             "folder",
-            metavar="directory",
+            metavar="DIRECTORY",
             nargs="?",
             help="The directory to import from or export to. Defaults to MEDIA_ROOT.",
         )
@@ -86,7 +87,7 @@ class Command(OperatorCommand):
         for name, outcome, reason in copy_files(Path(directory), bucket, overwrite=overwrite):
             counts[outcome] += 1
             if reason:
-                self.stderr.write(f"Skipped {name!r}: {reason.rstrip('.')}.")
+                self.stderr.write(f"Skipped {name!r}: {sentence(reason)}")
             elif verbosity > 1:
                 self.stdout.write(name)
         summary = ", ".join(f"{counts[outcome]:,} {outcome.value}" for outcome in Outcome)

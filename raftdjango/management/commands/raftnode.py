@@ -77,7 +77,7 @@ class Command(OperatorCommand):
         if not IS_UNIX:
             raise CommandError(f"This operating system is not supported. {UNIX_REQUIRED}")
         _validate_options(join=join, observer=observer, follow=follow, url=url)
-        # These modules cannot be imported on Windows, and only a running node needs the server.
+        # Imported here because these modules are unavailable on Windows and load the HTTP server.
         from raftdjango.node.interpreter import log_to, run_node
         from raftdjango.node.member import RaftNode
         from raftdjango.node.replica.node import ReplicaNode

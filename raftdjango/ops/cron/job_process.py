@@ -15,7 +15,7 @@ FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 WATCHDOG = "trap '' HUP INT TERM; echo; read line || kill -s KILL 0"
 """A shell script that kills its process group if its input is closed before a line arrives.
 
-This happens when the parent process dies.
+The input is closed early when the parent process dies.
 """
 
 

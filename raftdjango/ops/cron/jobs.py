@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 NOT_RUN = 75
 """The exit status for a job that could not be started (`EX_TEMPFAIL` in sysexits.h)."""
 LOCK_WAIT_S = LEASE_S + 5
-"""How long to wait for the previous run's lock. This allows a crashed machine's lease to expire."""
+"""Timeout for acquiring the job's lock, long enough for a crashed machine's lease to expire."""
 RUNS_KEPT = 100
 """Number of claims to keep per job. A machine whose clock is far behind needs the older claims."""
 

@@ -1,4 +1,4 @@
-"""Fetch the cluster's write statistics for the last hour, including its use of the write lock."""
+"""Fetch the cluster's statistics on writes and write lock usage for the last hour."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Activity(NamedTuple):
     source: str
     step_s: int
     last_step_s: float
-    """The elapsed part of the last time step, which is still in progress."""
+    """Time elapsed in the last time step, which is still in progress."""
     points: list[Point]
     holder: LockingTransaction | None
     waiters: list[LockingTransaction]
@@ -69,7 +69,7 @@ class Activity(NamedTuple):
 def get_activity(alias: str) -> Activity | None:
     """Fetch the write activity from the local raftnode, falling back to the other members.
 
-    Return None if no raftnode provides it.
+    Return None if no raftnode provides the statistics.
     """
     with suppress(DatabaseError, OSError):
         response = node_client(alias).activity(timeout_s=local_timeout_s(alias))
@@ -79,7 +79,7 @@ def get_activity(alias: str) -> Activity | None:
 
 
 def parse_activity(response: Mapping[str, Any]) -> Activity | None:
-    """Parse a raftnode's response. Return None if it has no statistics, as during healing."""
+    """Parse a raftnode's response. Return None if it has no statistics, e.g. while healing."""
     if "points" not in response:
         return None
     transactions = [LockingTransaction(**fields) for fields in response["locking"]]

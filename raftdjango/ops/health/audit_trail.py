@@ -1,4 +1,4 @@
-"""Read the audit trail and record operator actions in it. This works without a running raftnode."""
+"""Read the audit trail and record operator actions. Neither requires a running raftnode."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from raftdjango.node.status.audit_trail.files import Event
 
 PICKUP_TIMEOUT_S = 2.0
-"""How long to wait for the raftnode to pick up a new event, which takes up to a second."""
+"""How long to wait for the raftnode to pick up a new event. It normally does so within a second."""
 
 
 def read_audit_trail(alias: str) -> list[Event]:
@@ -45,7 +45,7 @@ def record_event(
 
 
 def record_backup(alias: str, index: int, target: str, *, asked_by: str = "") -> None:
-    """Record a completed backup, so that the status reports it as the most recent backup."""
+    """Record a completed backup, so that the node's status shows it as the most recent backup."""
     text = f"A backup as of entry {index:,} was written to {target}."
     record_event(alias, "backup", text, asked_by=asked_by)
 

@@ -52,8 +52,8 @@ BY_EVENT = {
         "ATOMIC_REQUESTS, GET requests read without the lock."
     ),
     "conflict_no_mode": _(
-        "Data that a transaction had read was changed while the transaction did not hold the write "
-        'lock. Use transaction_mode("IMMEDIATE") to make other writers wait, or atomic_retry to '
+        "While a transaction did not hold the write lock, another write changed data that it had "
+        'read. Use transaction_mode("IMMEDIATE") to make other writers wait, or atomic_retry to '
         "retry the transaction."
     ),
     "conflict_immediate": _(
@@ -107,8 +107,8 @@ def _hold_time_advice(tally: Tally, period_s: float) -> list[_StrPromise]:
 
 def _is_idle(tally: Tally, *, has_long_hold: bool, is_heavy_user: bool) -> bool:
     """Return whether a caller spends too much time outside SQL while it holds the write lock."""
-    # Idle time cannot be measured in short transactions. Compare it with the longest transaction as
-    # well as the total, so that many short transactions don't mask a single long, idle transaction.
+    # Short transactions have no measurable idle time, so many of them could mask one long, idle
+    # transaction. Compare the idle time with the longest hold as well as with the total hold time.
     if has_long_hold and tally.idle_s >= tally.longest_s / 2:
         return True
     if is_heavy_user and tally.idle_s >= tally.held_s / 2:

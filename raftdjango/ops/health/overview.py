@@ -50,7 +50,7 @@ SINGLE_ATTEMPT_TIMEOUT_S = 0.02
 
 
 class Overview(NamedTuple):
-    """The status of a database and its source. The status always has `health` and `members`."""
+    """A database's status and the node that provided it. `health` and `members` are always set."""
 
     alias: str
     status: Status
@@ -74,7 +74,7 @@ class Overview(NamedTuple):
 
     @property
     def size(self) -> int | None:
-        """The size in bytes of the largest database file of any member, or None if unknown."""
+        """The largest database file size among the members, in bytes, or None if unknown."""
         sizes = (row.get("database_bytes") for row in self.status["members"])
         return max(filter(None, sizes), default=None)
 
@@ -108,7 +108,7 @@ def get_overview(alias: str) -> Overview:
 
     # On a replica, application processes can reach the members only through the local raftnode.
     if is_replica(get_settings().data_dir):
-        problem = join_sentences(problem, "To see the state of the cluster, check on a member.")
+        problem = join_sentences(problem, "Check the cluster's status on a member instead.")
         status = _placeholder_status(alias, problem, MemberState.UNKNOWN)
         return Overview(alias, status, source=None, local_problem=problem)
 
@@ -164,7 +164,7 @@ def run_concurrently(calls: Iterable[tuple[Callable[[str], T], str]]) -> list[T]
 
 
 def local_timeout_s(alias: str) -> float:
-    """Return the timeout for requests to the local raftnode, which is minimal if it has exited."""
+    """Return the timeout for local requests. It is very short if the raftnode has exited."""
     return SINGLE_ATTEMPT_TIMEOUT_S if _has_raftnode_exited(alias) else status_timeout_s()
 
 
@@ -218,7 +218,7 @@ def _query_member(
 ) -> Result:
     settings = get_settings()
     group = group_of(alias)
-    # Without this check, creating the caller would give this machine a new identity.
+    # Without this check, `Caller.of_machine()` would create a new identity for this machine.
     if not _is_member(alias):
         raise OSError("This machine is not a member of the cluster.")
     try:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from django.utils.translation import gettext, ngettext
 
-from raftdjango.node.problems import describe_not_ready
+from raftdjango.node.problems import describe_not_ready, sentence
 
 if TYPE_CHECKING:
     from raftdjango.wire.status import ReplicasStatus, Status
@@ -31,14 +31,14 @@ def with_cluster_status(replica_status: Status, member_status: Status) -> Status
     return {**replica_status, **cluster_fields, "reported_by": member_status["node"]}
 
 
-def replica_problem(status: Status) -> str:
-    """Return the problem detail for a replica that is not ready, and "" for any other status.
+def replica_problem(status: Status) -> str | None:
+    """Return a message if the status comes from a replica that is not ready, and None otherwise.
 
-    The result is also "" if no member contributed to the status, because `health` then describes
-    the replica itself and already includes the problem.
+    Also return None if no member responded to the replica. In that case, the `health` section
+    describes the replica itself and already includes the problem.
     """
     if "reported_by" not in status or status["ready"]:
-        return ""
+        return None
     return describe_not_ready(status["node"], status["not_ready_reason"])
 
 
@@ -66,7 +66,7 @@ def describe_replicas(replicas: ReplicasStatus) -> str:
 
 
 def describe_location(status: Status) -> str:
-    """Describe the position in the tree and the state of the replica that provided this status."""
+    """Describe a replica's state and its position in the replica tree, given its status."""
     replica = status["replica"]
     values = {**replica, "node": status["node"], "path": " > ".join(replica["path"])}
     if replica["source"] is None:
@@ -78,4 +78,4 @@ def describe_location(status: Status) -> str:
         if replica["problem"]:
             # Nodes report a replica's problem as a verb phrase, such as "is behind".
             text += " " + gettext("The replica %(problem)s.")
-    return text % values
+    return sentence(text % values)

@@ -87,8 +87,8 @@ def build_site_view(overviews: Sequence[Overview]) -> Site:
     # If no raftnode responded for a database, the states of its members are only a guess.
     reported = [overview for overview in overviews if overview.source]
     if reported and not any(overview.is_local for overview in overviews):
-        # The other members had to respond for all databases at once, so a missing response may
-        # only have been late. It does not prove an outage.
+        # The other members were queried for all databases at once, so some responses may simply
+        # have been too slow. A missing response does not prove an outage.
         overviews = [_unknown_if_unreported(overview) for overview in overviews]
     databases = sorted(overviews, key=_database_rank)
     problems = _site_problems(databases)
@@ -164,7 +164,7 @@ def _database_rank(overview: Overview) -> tuple[int, tuple[int, int], int, int]:
 
 
 def _distinct_problems(overview: Overview) -> list[Problem]:
-    """Return the problems of a database, omitting voters that `NO_MAJORITY` reports as down."""
+    """Return a database's problems, without the `DOWN` problems that `NO_MAJORITY` covers."""
     problems = _database_problems(overview)
     if not any(problem.kind is Kind.NO_MAJORITY for problem in problems):
         return problems

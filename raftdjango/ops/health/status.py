@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 POLL_S = 0.1
 MEMBER_TIMEOUT_S = 2.0
-"""Maximum time to wait on a replica for a member's status."""
+"""Maximum time that a replica waits for a member's status."""
 START_COMMAND = "manage.py raftnode"
 
 
@@ -181,7 +181,7 @@ def collect_notes(status: Status, alias: str) -> list[Problem]:
             f"(tables: {tables}). Later writes must wait until it finishes."
         )
     if healed := status.get("healed"):
-        # In every release, the `healed` value begins with the words "healed itself".
+        # In every release, the `healed` value is a verb phrase that begins with "healed".
         details[Kind.HEALED] = f"{node} has {healed}"
     return [
         Problem.create(kind, detail, database=alias) for kind, detail in details.items() if detail

@@ -39,7 +39,7 @@ from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.link.client import BAD_GATEWAY, UNREACHABLE, describe_failure, new_session
-from raftdjango.node.problems import join_sentences, with_reason
+from raftdjango.node.problems import join_sentences, sentence, with_reason
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
@@ -57,7 +57,7 @@ BUSY_TIMEOUT_S = 10.0
 
 
 class SurvivingState(NamedTuple):
-    """The data of one replicated database that is still available on this machine."""
+    """The state of one replicated database on this machine before the recovery."""
 
     alias: str
     database: Path
@@ -140,7 +140,7 @@ def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:
 def _is_raftnode_running(name: str, address: str) -> bool:
     """Return whether a raftnode is running at the address.
 
-    Raise `OperationAborted` if a TLS error makes it impossible to determine this.
+    Raise `OperationAborted` if the check is inconclusive because of a TLS error.
     """
     with new_session(get_settings().ca_file) as session:
         try:
@@ -206,10 +206,10 @@ def recover(surviving: SurvivingState) -> Path | None:
     except (sqlite3.Error, EnvironmentFault, StorageError, OSError) as error:
         raise OperationAborted(
             gettext(
-                "The database %(path)s could not be recovered: %(error)s. No data was lost. Fix "
+                "The database %(path)s could not be recovered: %(error)s No data was lost. Fix "
                 "the problem and run the command again."
             )
-            % {"path": surviving.database, "error": str(error).rstrip(".")}
+            % {"path": surviving.database, "error": sentence(error)}
         ) from error
 
 
@@ -249,8 +249,8 @@ def _read_error(database: Path, error: Exception) -> OperationAborted:
     if may_be_corruption(error):
         return _corruption_error(database, describe_corruption(error))
     return OperationAborted(
-        gettext("The database %(path)s cannot be read: %(error)s.")
-        % {"path": database, "error": error}
+        gettext("The database %(path)s cannot be read: %(error)s")
+        % {"path": database, "error": sentence(error)}
     )
 
 
@@ -282,7 +282,7 @@ def _open_log(directory: Path) -> WriteAheadLog:
     except (StorageError, OSError) as error:
         raise OperationAborted(
             gettext("The log in %(path)s cannot be opened: %(error)s")
-            % {"path": directory, "error": error}
+            % {"path": directory, "error": sentence(error)}
         ) from error
 
 

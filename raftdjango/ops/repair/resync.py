@@ -1,6 +1,6 @@
 """`raftctl resync`: replace a member's database with a snapshot from another member.
 
-If `AUTO_RESYNC` is enabled, the raftnode does this automatically. See `node/database/comparing.py`.
+If `AUTO_RESYNC` is enabled, a diverged member resyncs itself. See `node/database/comparing.py`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from raftdjango.conf import get_settings, group_of
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.problems import join_sentences, with_reason
+from raftdjango.node.problems import join_sentences, sentence, with_reason
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.overview import get_member_status, get_overview
@@ -98,6 +98,6 @@ def _request_resync(alias: str, node: str, address: str) -> None:
             member.call_blocking(Resync())
     except OSError as error:
         raise OperationAborted(
-            gettext("Node %(node)s cannot be resynced: %(error)s.")
-            % {"node": node, "error": str(error).rstrip(".")}
+            gettext("Node %(node)s cannot be resynced: %(error)s")
+            % {"node": node, "error": sentence(error)}
         ) from error

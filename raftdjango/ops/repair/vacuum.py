@@ -1,8 +1,8 @@
 """`raftctl vacuum`: rebuild the local database file to reclaim its free pages.
 
 The rows and the applied index do not change, so no other node is involved. The raftnode must be
-stopped for two reasons. It could not apply entries during the rebuild, which would block all writes
-if it is the leader. It would also mistake the rewritten pages for a write by another program.
+stopped for two reasons. It could not apply entries during the rebuild, which on the leader would
+block all writes. It would also mistake the rewritten pages for a write by another program.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from raftdjango.conf import database_path, get_settings
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.fileio.space import describe_shortage
+from raftdjango.node.problems import sentence
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ def vacuum(alias: str) -> VacuumResult:
             )
             % {"version": sqlite3.sqlite_version}
         )
-    # This module cannot be imported on Windows.
+    # Imported here because `node.resources` is not available on Windows.
     from raftdjango.node.resources import keep_temporary_files_in
 
     lock = DataDirLock(data_dir)
@@ -77,8 +78,8 @@ def vacuum(alias: str) -> VacuumResult:
             return _rebuild(connection, [data_dir, path.resolve().parent])
     except (sqlite3.Error, OSError, StartupError) as error:
         raise OperationAborted(
-            gettext("The database %(path)s could not be rebuilt: %(error)s. Its data is unchanged.")
-            % {"path": path, "error": str(error).rstrip(".")}
+            gettext("The database %(path)s could not be rebuilt: %(error)s No data was changed.")
+            % {"path": path, "error": sentence(error)}
         ) from error
     finally:
         lock.release()

@@ -54,7 +54,7 @@ def compare_members(
     """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)
     rows = wait_until_open(alias, timeout_s=timeout_s)["members"]
-    # Skip members that are leaving, because they may have the same name as their replacement.
+    # Skip members that are leaving, because a leaving member may share its successor's name.
     members = [row for row in rows if row.get("wanted") != "leaving"]
     caller = Caller.of_machine(get_settings(), group_of(alias))
     size = max((member.get("database_bytes") or 0 for member in members), default=0)

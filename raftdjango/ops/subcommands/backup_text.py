@@ -57,8 +57,8 @@ def format_restore_point(point: RestorePoint) -> str:
         lines = [f'"{point.as_of}" is log index {index}, written at {entry_time}.']
     else:
         lines = [
-            f'"{point.as_of}" is {format_time(point.requested_ms)}. The last entry up to that time is '
-            f"log index {index}, written at {entry_time}."
+            f'"{point.as_of}" is {format_time(point.requested_ms)}. The last entry up to that '
+            f"time is log index {index}, written at {entry_time}."
         ]
     if point.is_latest:
         lines.append("This is the last entry in the archive.")
@@ -186,7 +186,7 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
 
 
 def _format_history_table(summary: Summary, rows: Sequence[Sequence[str]]) -> str:
-    # Named changes refer to files, tasks or keys rather than to tables.
+    # `Change.named` lists files, tasks or keys rather than tables.
     subject = "object" if any(change.named for change in summary.changes) else "table"
     headings = ["index", "time", "machine", subject, "inserted", "updated", "deleted", ""]
     return format_table(headings, rows, right={"index", "inserted", "updated", "deleted"})

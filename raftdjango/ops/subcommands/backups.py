@@ -94,7 +94,7 @@ TIMELINE = Argument(
 STORAGE = Argument(
     "--storage",
     metavar="ALIAS",
-    help="Use this storage from the STORAGES setting for the file, instead of the local disk.",
+    help="Alias of the storage in STORAGES that holds the file. Defaults to the local disk.",
 )
 _OPTION_DEPENDENCIES = {
     "archive": "as_of",
@@ -272,7 +272,7 @@ class Backup(FileOperation):
             self.dialog.report(self.result)
 
     def _back_up_all(self) -> None:
-        """Back up every database, and raise any failures together at the end."""
+        """Back up every database, and then raise a single error for all failures."""
         directory = Path(self.options.file)
         if self.options.storage is None:
             _create_backup_directory(directory)
@@ -287,7 +287,7 @@ class Backup(FileOperation):
 
         reader = self._archive_reader(Scope.READ_SITE, self.aliases)
         # Check all destinations before writing any backup. A file that appears after this check
-        # must have come from a concurrent run on another machine, so it is just as recent.
+        # must come from a concurrent run on another machine, so it is an up-to-date backup.
         pending = {}
         for alias in self.aliases:
             file = str(database_backup_path(directory, alias))
@@ -361,8 +361,8 @@ class Backup(FileOperation):
 
     def _record_in_audit_trail(self, file: str, index: int, *, to_stdout: bool) -> None:
         if self.options.as_of:
-            # The status shows when the current data was last backed up, so a backup of an earlier
-            # state must not be recorded.
+            # Don't record a backup of an earlier state, because `raftctl status` would report it
+            # as a backup of the current data.
             return
         if self.options.storage:
             destination = f"{file} in the storage {self.options.storage}"
@@ -389,7 +389,7 @@ class Backup(FileOperation):
         """
         file = self.options.file
         step = self.dialog.step
-        # The subject is part of the seal that other machines verify. Do not change its format.
+        # Do not change the format of `subject`. Other machines use it to verify the backup's seal.
         if self.options.as_of:
             subject = f"{self.alias} {self.result['as_of']['timeline']} {index}"
         else:
@@ -437,7 +437,9 @@ class Backup(FileOperation):
             index = back_up(database, directory / database.name, no_progress)
             # The open file remains readable after its directory is deleted.
             file = (directory / database.name).open("rb")
-        record_backup(alias, index, "a download", asked_by=self.options.asked_by)
+        record_backup(
+            alias, index, "a file downloaded from the admin", asked_by=self.options.asked_by
+        )
         filename = f"{alias}-{index}.sqlite3"
         message = gettext("The backup %(name)s was downloaded.") % {"name": filename}
         return AdminResult(message, file, filename)
@@ -469,14 +471,14 @@ def _positive_int(text: str) -> int:
 
 
 class History(Operation):
-    """Lists past transactions, and shows how to undo the most destructive of them."""
+    """Lists past transactions and shows how to undo the most destructive change."""
 
     name = "history"
-    help = "List the transactions that the archive contains for a period of time."
+    help = "List the archived transactions from a given period."
     description = (
-        "Lists transactions and the number of rows that they changed. By default, it covers the "
-        "last hour. If TIME is given, it covers the five minutes before and after that time. It "
-        "reads only the archive and does not require a running cluster."
+        "Lists transactions and the number of rows that they changed. By default, the list covers "
+        "the last hour. If TIME is given, it covers the five minutes before and after that time. "
+        "The command reads only the archive and does not require a running cluster."
     )
     arguments = (
         Argument(

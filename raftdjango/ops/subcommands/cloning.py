@@ -102,7 +102,7 @@ class Clone(FileOperation):
             command += f" --follow {settings.nodes[first_node]}"
         self.dialog.say(
             "Make sure that this site has its own SECRET, ARCHIVE, broker and email settings. If "
-            "it shares the original site's SECRET, anyone with access to this site could join the "
+            "both sites use the same SECRET, anyone with access to this site could join the "
             "original cluster."
         )
         self.dialog.say(f"Now start the raftnode with: {command}")
@@ -184,7 +184,7 @@ class Clone(FileOperation):
             if error := clone.copy_cloned_database(
                 alias, cloned_file, source, dialog.step("Copying")
             ):
-                dialog.warn(f"The last writes to {alias} may be missing: {error}.")
+                dialog.warn(f"The last writes to {alias} may be missing: {error}")
             progress = dialog.step("Checking the file")
             new_files[alias] = clone.make_database(alias, source, directory, progress)
             remove_database(source)

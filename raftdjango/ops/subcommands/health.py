@@ -79,7 +79,7 @@ class ShowStatus(Operation):
         return dict(zip(aliases, overviews, strict=True))
 
     def _find_unreachable_reason(self, overviews: dict[str, Overview]) -> str | None:
-        """Return the reason why the local raftnode did not report a required status, or None.
+        """Return an error message if the local raftnode did not report a required status.
 
         The exit status depends only on the selected database, unless `--all` or `--check` is given
         or the project has shards.
@@ -136,6 +136,6 @@ class ShowMembers(Operation):
         else:
             self.dialog.warn(
                 "This replica could not fetch the member list because no member responded. "
-                f"{describe_location(status).rstrip('.')}. Check the network and the members' "
+                f"{describe_location(status)} Check the network and the members' "
                 "raftnodes, or run this command on a member."
             )

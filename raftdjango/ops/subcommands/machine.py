@@ -50,13 +50,13 @@ class Systemd(Operation):
     help = "Generate systemd units for the project and an environment file for each node."
     description = (
         "Generates systemd units for the raftnode, the web server and Celery, and an environment "
-        "file for each node in NODES. It does not install the files, and does not require a "
-        "running raftnode."
+        "file for each node in NODES. The command does not install the files and does not "
+        "require a running raftnode."
     )
     arguments = (
         Argument(
             "folder",
-            metavar="directory",
+            metavar="DIRECTORY",
             type=Path,
             help="Directory to write the files to. Existing files are never overwritten.",
         ),

@@ -86,9 +86,9 @@ class MemberChange(Operation):
     def run(self) -> None:
         name = self.options.node
         changes = self._plan_changes(name)
-        # A raftnode exits as soon as it is removed from any of its databases. When a node removes
-        # itself, it must therefore deliver the audit events to the other members first, and all
-        # entries must be proposed before waiting for any result.
+        # A raftnode exits as soon as it is removed from any of its databases. A node that removes
+        # itself must therefore deliver the audit events to the other members first, and must
+        # propose all entries before it waits for any result.
         removes_self = isinstance(self, Remove) and name == get_settings().node_id
         text = self.audit_message.format(name=name)
         asked_by = self.options.asked_by
@@ -445,6 +445,6 @@ def _can_acknowledge_entries(row: MemberStatus) -> bool:
     """Return whether the member can currently help to commit new entries.
 
     A member that is far behind cannot acknowledge new entries until it has caught up. A member
-    marked `is_unreached` can: the leader is in contact with it, even though this node is not.
+    marked `is_unreached` still counts, because the leader can reach it even if this node cannot.
     """
     return row["state"] not in {*SILENT_STATES, MemberState.BEHIND} or bool(row["is_unreached"])

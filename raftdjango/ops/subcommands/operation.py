@@ -1,7 +1,7 @@
-"""The base class of all operations, and the types with which an operation describes itself.
+"""The base class for all operations, and the classes that define their arguments and buttons.
 
 An operation declares its arguments and its button, and communicates with the operator only through
-a `Dialog`. This lets `raftctl` and the admin run any operation without code specific to it.
+a `Dialog`. `raftctl` and the admin therefore need no operation-specific code.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ class Field(NamedTuple):
     option: str
     """The name of the operation's option that receives the field's value."""
     type: str = "text"
-    """The HTML input type. A hidden field submits the value from `Offer.details` that the
-    operator saw when confirming."""
+    """The HTML input type. A hidden field takes its value from `Offer.details`, so that the
+    operation acts on exactly what the operator confirmed."""
     label: StrOrPromise = ""
     placeholder: str = ""
 
@@ -163,7 +163,7 @@ class Operation:
     interrupt_message: ClassVar[str] = (
         "The operation may still complete. To check, run: manage.py raftctl status."
     )
-    """The message that explains the state of the operation after the operator presses Ctrl-C."""
+    """The message to display if the operator interrupts the operation with Ctrl-C."""
     button: ClassVar[Button | None] = None
 
     def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
@@ -175,7 +175,7 @@ class Operation:
         """The result for `--json`, for operations that build it incrementally."""
 
     def _default_options(self) -> dict[str, Any]:
-        """Return the default option values, which apply if the caller is not the command line."""
+        """Return the default option values for callers that bypass the argument parser."""
         defaults: dict[str, Any] = {"database": None, "json": False, "verbosity": 1, "asked_by": ""}
         parser = ArgumentParser()
         for argument in self.arguments:
@@ -227,7 +227,7 @@ class Operation:
         )
 
     def _run_for_each_database(self) -> None:
-        """Run the operation on every database, and raise any failures together at the end."""
+        """Run the operation on every database, and then raise a single error for all failures."""
         if self.options.database:
             raise UsageError(INCOMPATIBLE_WITH_ALL)
         failures = []
@@ -246,7 +246,7 @@ class Operation:
     def report(self, **result: object) -> None:
         """Report the result for `--json`.
 
-        With `--all`, only store the result. It is output later, with those of the other databases.
+        With `--all`, only store the result. The results of all databases are output at the end.
         """
         self.result.update(result)
         if not self.options.all:
@@ -270,7 +270,7 @@ class Operation:
 
     @classmethod
     def offers(cls, overview: Overview) -> Iterator[Offer]:
-        """Yield an `Offer` for each way in which this node can currently run the operation."""
+        """Yield an `Offer` for each of this operation's buttons that is currently available."""
         yield from ()
 
     @classmethod

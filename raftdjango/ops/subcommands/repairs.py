@@ -111,7 +111,7 @@ class Verify(Operation):
 
 def _describe_comparison(comparison: MemberComparison) -> str:
     if comparison.diverged_tables:
-        return f"differs in {', '.join(comparison.diverged_tables)}"
+        return f"has diverged in {', '.join(comparison.diverged_tables)}"
     return comparison.error or "matches the other members"
 
 
@@ -304,8 +304,8 @@ class Recover(Operation):
         other_members = ", ".join(sorted({name for state in states for name in state.others}))
         self.dialog.say(
             f"Unreachable members: {other_members or 'none'}. Writes that reached only those "
-            "members will be lost. If any of their disks is still readable, run this command on "
-            "that machine too before you confirm. Recover from the machine with the highest term "
-            "or, if the terms are equal, the highest entry number."
+            "members will be lost. If the disk of such a member is still readable, run this "
+            "command on that member too before you confirm. Recover from the machine with the "
+            "highest term or, if the terms are equal, the highest log index."
         )
         self.dialog.confirm("Create a new cluster with this machine as its only member?")

@@ -101,9 +101,8 @@ class RestorePrinter(SourcePrinter):
 
     def confirm_migrations(self, alias: str, names: list[str]) -> None:
         self._results[alias]["migrations"] = names
-        self._dialog.say(
-            f"These migrations have been applied since the backup: {escape_unprintable(', '.join(names))}."
-        )
+        migrations = escape_unprintable(", ".join(names))
+        self._dialog.say(f"These migrations have been applied since the backup: {migrations}.")
         self._dialog.confirm(
             "Apply them to a copy of the backup, so that its rows match the current schema?"
         )
@@ -177,7 +176,7 @@ class RestorePrinter(SourcePrinter):
             )
         self._dialog.say(
             f"The database was restored on all nodes from {preview.source_name} at log index "
-            f"{index:,}. Transactions that were in progress during the restore raise "
+            f"{index:,}. Transactions that were in progress during the restore will raise "
             "TransactionConflict and can be retried."
         )
 
@@ -208,7 +207,8 @@ class RestorePrinter(SourcePrinter):
     def undo_is_in_file(self, alias: str, file: Path, index: int) -> None:
         self._dialog.say(
             f"The previous database, as of index {index:,}, was saved to {file}. Delete it once "
-            f"you have verified the restore. Only the last {UNDO_BACKUPS_MAX} of these files are kept."
+            f"you have verified the restore. Only the last {UNDO_BACKUPS_MAX} of these files are "
+            "kept."
         )
         self._print_undo_command(alias, file)
 
@@ -229,6 +229,6 @@ class RestorePrinter(SourcePrinter):
         if plan.has_other_nodes:
             self._dialog.say(
                 "The other machines will join the cluster when they start. If a machine might "
-                "start before this one, run this command on it too, so that it waits for this "
-                "machine."
+                "start before this one, run this command there too, so that it waits for the "
+                "restored cluster instead of forming a new one."
             )

@@ -27,8 +27,8 @@ class Restore(FileOperation):
     help = "Restore all nodes to a backup or a point in time, or restore only deleted rows."
     description = (
         "Replaces the database on all nodes with an ordinary SQLite file while the cluster is "
-        "running. It shows a preview of the changes first, and asks for confirmation if data would "
-        "be lost. With --as-of, the data is read from the archive instead of from a file."
+        "running. The command previews the changes and asks for confirmation if data would be "
+        "lost. With --as-of, the data is read from the archive instead of from a file."
     )
     arguments = (
         Argument("file", nargs="?", help="Backup file to restore."),
@@ -162,8 +162,8 @@ class Adopt(Operation):
         if self.options.hold_tasks:
             raise UsageError(
                 "--hold-tasks can be used only when the database is replaced with another file. "
-                "Omit it, and cancel unwanted tasks with `celery queues --cancel` before you "
-                "start the workers."
+                "Omit the option, and cancel unwanted tasks with `celery queues --cancel` before "
+                "you start the workers."
             )
         dialog = self.dialog
         adopted = []

@@ -22,7 +22,12 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import MemberStatus, Status
 
 
-STATE_LABELS = {"up": "in sync", "not-ready": "not ready", "unknown": "no contact"}
+STATE_LABELS = {
+    "up": "in sync",
+    "not-ready": "not ready",
+    "differs": "diverged",
+    "unknown": "no contact",
+}
 """Display labels for member states. Any other state is displayed under its own name."""
 DATABASES_SHOWN_MAX = 10
 """Maximum number of databases listed without `--all`. A longer list would push the health summary
@@ -30,7 +35,7 @@ off the screen."""
 
 
 def health_lines(site: Site) -> list[str]:
-    """Return the headline, which includes the first problem, and a line for each other problem."""
+    """Return the headline with the first problem, followed by one line per remaining problem."""
     if not site.problems:
         return [site.headline]
     first_problem, *other_problems = site.problems
@@ -53,7 +58,7 @@ def format_site(site: Site, style: Style, *, lists_all: bool) -> str:
 
 
 def _format_health(site: Site, style: Style) -> list[str]:
-    """Return the colored lines for the problems and notes, and the references to the manual."""
+    """Return the colored lines for the problems and notes, and the documentation links."""
     headline_styles: dict[str, Callable[[str], str]] = {
         Health.HEALTHY: style.SUCCESS,
         Health.DEGRADED: style.WARNING,
@@ -63,7 +68,7 @@ def _format_health(site: Site, style: Style) -> list[str]:
     lines = [headline_style(headline), *map(style.WARNING, other_problems)]
     lines += [style.WARNING(_format_problem(note)) for note in site.notes]
     if references := dict.fromkeys(problem.manual for problem in (*site.problems, *site.notes)):
-        lines.append(f"In the manual: {', '.join(references)}")
+        lines.append(f"Documentation: {', '.join(references)}")
     return lines
 
 
@@ -124,13 +129,13 @@ def _format_database_details(alias: str, status: Status) -> list[str]:
 
 
 def _format_machines(site: Site) -> str:
-    headings = ["", "machine", "address", "leads", "lag", "free disk", "health"]
+    headings = ["", "machine", "address", "leads", "lag", "free space", "health"]
     rows = [
         [
             "*" if member["id"] == get_settings().node_id else "",
             member["id"],
             member["address"],
-            "no vote" if member.get("voter") is False else f"{leads} of {len(site.databases)}",
+            "non-voting" if member.get("voter") is False else f"{leads} of {len(site.databases)}",
             format_number(member["lag"]),
             _format_optional_size(member.get("free_bytes")),
             f"{_state_label(member)} {scope}",
@@ -141,7 +146,7 @@ def _format_machines(site: Site) -> str:
         ["", name, address, UNKNOWN, UNKNOWN, UNKNOWN, "expected"]
         for name, address in site.expected.items()
     ]
-    return format_table(headings, rows, right={"leads", "lag", "free disk"})
+    return format_table(headings, rows, right={"leads", "lag", "free space"})
 
 
 def _format_databases(site: Site, limit: int | None) -> list[str]:
@@ -164,10 +169,14 @@ def _format_databases(site: Site, limit: int | None) -> list[str]:
     lines = [format_table(headings, rows, right={"applied", "size"})]
     if omitted_count := len(site.databases) - len(rows):
         lines.append(
-            f"{omitted_count} more not shown (the least healthy databases are listed first). To "
-            "list them all, run: manage.py raftctl status --all"
+            f"{omitted_count} more not shown. The least healthy databases are listed first. To "
+            "list all databases, run: manage.py raftctl status --all"
         )
-    return [*lines, "", "For details of a database, run: manage.py raftctl status --database ALIAS"]
+    return [
+        *lines,
+        "",
+        "For details about a database, run: manage.py raftctl status --database ALIAS",
+    ]
 
 
 def _format_optional_size(size: int | None) -> str:
@@ -175,7 +184,7 @@ def _format_optional_size(size: int | None) -> str:
 
 
 def format_members(status: Status) -> str:
-    """Format the table of members, including machines that are allowed to join but have not."""
+    """Format the table of members and of the machines that are expected to join."""
     headings = ["", "node", "address", "role", "match", "lag", "last contact", "health"]
     rows = [
         _member_cells(member, is_local=member["id"] == status["node"])

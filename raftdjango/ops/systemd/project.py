@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
 SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
 REQUEST_ALLOWANCE_S = 50
-"""Time added to the commit timeout to obtain gunicorn's timeout. It covers the rest of a request,
-such as waiting for the write lock."""
+"""Time allowed for the rest of a request, such as waiting for the write lock. gunicorn's timeout
+is the commit timeout plus this value."""
 
 
 @dataclass
@@ -62,8 +62,8 @@ def inspect_project(
     """Inspect the current Django project. The arguments are the options of `raftctl systemd`."""
     if not IS_UNIX:
         raise OperationAborted(
-            "Run this command on one of your servers, because the generated units contain paths "
-            "from the machine on which it runs."
+            "Run this command on one of your servers, because the generated units contain this "
+            "machine's paths."
         )
     # Read the settings leniently, because this machine may not have a node id or a secret yet.
     raft_settings = LenientSettings()

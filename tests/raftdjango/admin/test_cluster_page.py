@@ -129,7 +129,7 @@ class PageTests(OperatorTestCase):
         row = member("n2", lag=170, round_trip_ms=0.4, uptime_s=3 * 86400, since=since, **sizes)
         text = text_of(self.page(status(row)))
         assert (
-            "up for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Data 5.0 MB "
+            "in sync for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Data 5.0 MB "
             "Log 32.0 MB Free space 0 bytes"
         ) in text
         assert re.search(r"Lag 0 entries Round trip \W Uptime \W Data \W Log \W ", text)

@@ -222,7 +222,7 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
     assert "on another machine" in refused.stderr
     told = raftctl(cluster, other, "verify")
     assert told.returncode == 1
-    assert f"{victim}: differs in project_item\n" in told.stdout
+    assert f"{victim}: has diverged in project_item\n" in told.stdout
     mended = raftctl(cluster, victim, "resync", "--yes")
     assert mended.returncode == 0, mended.stderr
     assert worker.call("items", "row") == {"row-a": 1, "row-b": 0}

@@ -77,7 +77,7 @@ def test_table_shows_all_facts() -> None:
         "raftctl replace n3."
     )
     assert behind.startswith("n2 is behind.")
-    assert manual == "In the manual: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
+    assert manual == "Documentation: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
     assert lines[0] == "cluster 5f0c7d1e9a, group default"
     assert lines[1] == "reported by n1, leader in term 7; leader: n1"
     assert lines[2] == "commit index 123,456, applied index 123,450"

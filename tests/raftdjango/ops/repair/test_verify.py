@@ -21,7 +21,7 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
 
     def member(name: str, address: str) -> Any:
         node = mock.MagicMock()
-        node.__enter__.return_value.ask.side_effect = answers[int(name)]
+        node.__enter__.return_value.call_blocking.side_effect = answers[int(name)]
         return node
 
     status = {"members": [{"id": str(n), "address": ""} for n in range(len(answers))]}

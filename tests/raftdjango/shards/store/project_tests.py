@@ -310,7 +310,7 @@ class Commands(TransactionTestCase):
         self.assertRaises(CommandError, run, "flush", "--all", "--database=default")
         with mock.patch("builtins.input", return_value="no"):
             assert "cancelled" in run("flush", "--all")[0]
-        assert "no shard key will point" in run("flush", "--no-input", "--database=shard_keys")[1]
+        assert "no shard key will refer" in run("flush", "--no-input", "--database=shard_keys")[1]
         with mock.patch("builtins.input", return_value="yes") as question:
             run("flush", "--all")
         question.assert_called_once()

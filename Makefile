@@ -118,9 +118,10 @@ bench-rows: $(DEV) ### Benchmark single writes against PostgreSQL and SQLite, wi
 bench-core: $(DEV) ### Benchmark the consensus core and its log against PySyncObj
 	$(PY) -m benchmarks.core $(ARGS)
 
-check: $(DEV) ## Run the linter and check formatting, types, generated code and migrations
+check: $(DEV) ## Run the linter and check formatting, complexity, types, generated code and migrations
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
+	$(PY) -m tests.support.complexity
 	$(PY) -m mypy
 	$(PY) -m tests.support.protobuf --check
 	$(PY) manage.py makemigrations --check --dry-run

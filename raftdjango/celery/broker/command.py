@@ -90,7 +90,8 @@ def _print_counts(rows: QuerySet[QueuedTask], extra_queues: list[str]) -> None:
             age = f" (longest wait: {format_age(task.age_s)})" if task.depth else ""
             click.echo(
                 f"  {escape_unprintable(task.name) or '(no name)'}: {task.depth} due{age}, "
-                f"{task.scheduled} scheduled, {task.running} running, {task.dead_lettered} dead-lettered"
+                f"{task.scheduled} scheduled, {task.running} running, "
+                f"{task.dead_lettered} dead-lettered"
             )
 
 

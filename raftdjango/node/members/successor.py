@@ -95,8 +95,8 @@ class Successor:
             if row is None or not row.incarnation or applied.group_name != context.name:
                 raise StartupError(
                     f"This node cannot start. {error.reason} "
-                    f"The node's former identity cannot be determined from {context.database}. Move "
-                    f"that file and {context.directory} elsewhere, and then join the cluster "
+                    f"The node's former identity cannot be determined from {context.database}. "
+                    f"Move that file and {context.directory} elsewhere, and then join the cluster "
                     "again by running: manage.py raftnode --join."
                 ) from error
             return row.incarnation, applied.cluster_id or b""

@@ -1,4 +1,4 @@
-"""A database with an applier, as one node has it, and short ways to give it entries."""
+"""A test database with its own applier, and helpers that build and apply entries."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def sql(text: str, *parameters: Any, pins: Pins = PINS) -> Statement:
 
 
 class Replica:
-    """One node's database.  Every method applies through the log; nothing writes around it."""
+    """One node's database. All writes are applied as log entries."""
 
     def __init__(self, *schema: str, path: Path | str = ":memory:") -> None:
         self.connection = open_database(path)
@@ -59,7 +59,7 @@ class Replica:
     # Proposing
 
     def command(self, *operations: Operation, **options: Any) -> bytes:
-        """A command with a write-set of these operations, on the present schema."""
+        """Return an encoded write-set of these operations, for the current schema version."""
         version = options.pop("schema_version", self.state.schema_version)
         return self.wrap(WriteSet(version, operations, **options))
 
@@ -69,7 +69,7 @@ class Replica:
         return encode_command(Command(proposal_id, expires_at_ms, body))
 
     def apply(self, *operations: Operation, **options: Any) -> ApplyResult:
-        """One entry with these operations; its verdict."""
+        """Apply one entry with these operations and return its apply result."""
         return self.submit(self.command(*operations, **options))
 
     def do(self, body: Body) -> ApplyResult:
@@ -91,7 +91,7 @@ class Replica:
     def batch(self, commands: Iterable[bytes | None]) -> list[Applied]:
         return self.applier.apply_batch(self.entries(commands))
 
-    # Captured operations, as a worker would have made them from the database as it is now
+    # Captured operations, as an application process would build them from the current rows
 
     def row(self, table: Table, *key: Any) -> Row:
         columns = ", ".join(f'+"{name}"' for name in table.columns)
@@ -116,7 +116,7 @@ class Replica:
     def query(
         self, text: str, parameters: Row = (), tables: tuple[str, ...] = (), *, stale: bool = False
     ) -> Query:
-        """A query that a serializable transaction made; `stale`: of rows that are no more."""
+        """Record a query as a serializable transaction would. `stale` adds a row that is gone."""
         try:
             rows = self.select(text, *parameters)
         except sqlite3.Error:
@@ -125,13 +125,13 @@ class Replica:
         digest = rows_digest([*rows, ("stale",)] if stale else rows)
         return Query(text, parameters, columns, len(rows) + stale, digest, tables)
 
-    # Looking
+    # Inspecting the database
 
     def select(self, text: str, *parameters: Any) -> list[Any]:
         return self.connection.execute(text, parameters).fetchall()
 
     def dump(self) -> dict[str, list[Any]]:
-        """Everything in the database, the product's tables and the schema included."""
+        """Return the schema and the rows of all tables, including the system tables."""
         tables = self.select(
             "SELECT name, sql FROM sqlite_master WHERE type = 'table' ORDER BY name"
         )

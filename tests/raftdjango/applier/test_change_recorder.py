@@ -1,4 +1,4 @@
-"""The applier records which rows of subscribed tables each entry has changed, alike on all nodes."""
+"""The applier records the changed rows of subscribed tables, identically on all nodes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ SCHEMA = (
 
 @pytest.fixture
 def node(replica: MakeReplica) -> Replica:
-    """With the items 1 and 2, and subscriptions that begin after them."""
+    """A replica with the items 1 and 2, and subscriptions created after they were inserted."""
     made = replica(*SCHEMA, "INSERT INTO item VALUES (1, 'a', 0), (2, 'b', 0)")
     made.do(Subscribe("item", "task"))
     made.do(Subscribe("part", ""))
@@ -70,7 +70,7 @@ def pass_time(node: Replica, ms: int) -> None:
     node.batch([None] * (PRUNE_EVERY - node.state.applied_index % PRUNE_EVERY))
 
 
-def test_a_database_without_subscriptions_has_nothing_of_them(replica: MakeReplica) -> None:
+def test_database_without_subscriptions_has_no_change_tables(replica: MakeReplica) -> None:
     node = replica(*SCHEMA)
     node.apply(node.insert(ITEM, 1, "a", 0))
     pass_time(node, 0)
@@ -78,7 +78,7 @@ def test_a_database_without_subscriptions_has_nothing_of_them(replica: MakeRepli
     assert not {"raftdjango_event", "raftdjango_subscription"} & node.dump().keys()
 
 
-def test_a_transaction_gives_one_change_for_each_row(node: Replica) -> None:
+def test_transaction_records_one_change_per_row(node: Replica) -> None:
     node.apply(
         sql("INSERT INTO item VALUES (4, 'd', 0), (3, 'c', 0)"),
         sql("UPDATE item SET n = n + 1"),
@@ -88,7 +88,7 @@ def test_a_transaction_gives_one_change_for_each_row(node: Replica) -> None:
     assert changes(node) == [("update", 1), ("delete", 2), ("insert", 3)]
 
 
-def test_an_update_that_changes_no_value_is_no_change(node: Replica) -> None:
+def test_update_that_changes_no_value_is_not_recorded(node: Replica) -> None:
     assert node.apply(BlindUpdate(ITEM, ((1,),), ((2, 0),))).row_count == 1
     assert changes(node) == []
 
@@ -100,7 +100,7 @@ def test_staged_rows_are_changes_once_they_are_inserted(node: Replica) -> None:
     assert changes(node) == [("insert", 7), ("insert", 8)]
 
 
-def test_a_proposal_that_comes_twice_is_recorded_once(node: Replica) -> None:
+def test_duplicate_proposal_is_recorded_once(node: Replica) -> None:
     command = node.command(node.delete(ITEM, 1))
     node.batch([command, command])
     assert changes(node, first=0) == [("delete", 1)]
@@ -116,7 +116,7 @@ def test_keys_keep_their_types_and_letter_case(replica: MakeReplica) -> None:
     assert changes(node, "it's") == [("insert", "A"), ("delete", "a")]
 
 
-def test_a_conflict_clause_of_the_table_replaces_rows_too(replica: MakeReplica) -> None:
+def test_row_replaced_by_a_conflict_clause_is_recorded_as_deleted(replica: MakeReplica) -> None:
     node = replica("CREATE TABLE item (id INTEGER PRIMARY KEY, name UNIQUE ON CONFLICT REPLACE)")
     node.do(Subscribe("item", "task"))
     node.apply(sql("INSERT INTO item VALUES (1, 'a')"))
@@ -124,40 +124,40 @@ def test_a_conflict_clause_of_the_table_replaces_rows_too(replica: MakeReplica) 
     assert changes(node) == [("delete", 1), ("insert", 2)]
 
 
-def test_what_cannot_have_triggers_stops_no_node(replica: MakeReplica) -> None:
+def test_subscribing_to_table_that_cannot_have_triggers_is_harmless(replica: MakeReplica) -> None:
     node = replica(*SCHEMA, "CREATE VIEW v AS SELECT 1", "CREATE VIRTUAL TABLE f USING fts5(t)")
     tables = ("v", "f", "f_data", "sqlite_master", "raftdjango_event", "missing", "\0")
     for table in tables:
         node.do(Subscribe(table, "task"))
     node.do(Subscribe("item", "task", (("item", "no", "part"), ("item", "id", "item"))))
-    verdict = node.apply(sql("INSERT INTO f VALUES ('x')"), node.insert(ITEM, 1, "a", 0))
-    assert verdict.kind is ApplyResultKind.APPLIED
+    result = node.apply(sql("INSERT INTO f VALUES ('x')"), node.insert(ITEM, 1, "a", 0))
+    assert result.kind is ApplyResultKind.APPLIED
     assert node.select("SELECT table_name FROM raftdjango_event") == [("item",)]
 
 
-def test_statements_cannot_write_the_notes_or_changes(node: Replica) -> None:
+def test_statements_cannot_write_the_change_tables(node: Replica) -> None:
     node.apply(node.delete(ITEM, 1))
     for table in ("raftdjango_note_1", "raftdjango_event", "raftdjango_subscription"):
         assert node.apply(sql(f"DELETE FROM {table}")).message == "not authorized"
 
 
-def test_a_row_that_a_rejected_entry_leaves_is_no_change_of_the_next_one(
+def test_row_left_by_failed_entry_is_not_attributed_to_next_entry(
     replica: MakeReplica,
 ) -> None:
     node = replica("CREATE TABLE item (id INTEGER PRIMARY KEY, name DEFAULT (x'ff' || ''), n)")
     node.do(Subscribe("item", "task"))
     # The driver cannot decode what is returned, but SQLite has inserted the row by then.
-    verdict = node.apply(BlindInsert(ITEM, (0, 2), (1, 0), returning=(1,)))
-    assert (verdict.kind, changes(node)) == (ApplyResultKind.OPERATIONAL_ERROR, [("insert", 1)])
+    result = node.apply(BlindInsert(ITEM, (0, 2), (1, 0), returning=(1,)))
+    assert (result.kind, changes(node)) == (ApplyResultKind.OPERATIONAL_ERROR, [("insert", 1)])
     node.apply(node.insert(ITEM, 2, "b", 0))
     assert changes(node) == [("insert", 2)]
 
 
-def test_triggers_that_were_lost_with_their_transaction_are_made_again(
+def test_rolled_back_recording_triggers_are_recreated(
     replica: MakeReplica,
 ) -> None:
-    refuse = "CREATE TRIGGER t BEFORE DELETE ON item BEGIN SELECT RAISE(ROLLBACK, 'no'); END"
-    node = replica(*SCHEMA, refuse, "INSERT INTO item VALUES (1, 'a', 0)")
+    forbid_delete = "CREATE TRIGGER t BEFORE DELETE ON item BEGIN SELECT RAISE(ROLLBACK, 'no'); END"
+    node = replica(*SCHEMA, forbid_delete, "INSERT INTO item VALUES (1, 'a', 0)")
     node.do(Subscribe("item", "task"))
     assert node.apply(node.delete(ITEM, 1), foreign_keys_off=True).message == "no"
     node.apply(node.insert(ITEM, 2, "b", 0))
@@ -182,7 +182,7 @@ REMAKE = (
 )
 
 
-def test_a_table_that_is_remade_gives_a_reset_and_stays_subscribed(node: Replica) -> None:
+def test_rebuilt_table_records_a_reset_and_stays_subscribed(node: Replica) -> None:
     before, after = "DELETE FROM item WHERE id = 1", "INSERT INTO item VALUES (3, 'c', 0)"
     node.apply(*map(sql, (before, *REMAKE, after)), foreign_keys_off=True)
     assert changes(node) == [("delete", 1), ("insert", 3), ("reset",)]
@@ -191,7 +191,7 @@ def test_a_table_that_is_remade_gives_a_reset_and_stays_subscribed(node: Replica
     assert changes(node) == [("delete", 2)]
 
 
-def test_columns_can_come_and_go_and_an_index_is_no_change(node: Replica) -> None:
+def test_column_change_records_a_reset_but_new_index_does_not(node: Replica) -> None:
     for statement in ("ALTER TABLE item DROP COLUMN n", "ALTER TABLE item ADD COLUMN m"):
         assert node.apply(sql(statement)).kind is ApplyResultKind.APPLIED
         assert changes(node) == [("reset",)]
@@ -207,7 +207,7 @@ def test_a_renamed_table_keeps_its_subscriptions_and_unsent_changes(node: Replic
     assert changes(node, "Thing", found.log_index) == [("delete", 1), ("delete", 2), ("reset",)]
 
 
-def test_a_parent_that_is_named_late_gives_one_reset(node: Replica) -> None:
+def test_adding_a_parent_to_a_subscription_records_one_reset(node: Replica) -> None:
     node.apply(sql("INSERT INTO part VALUES (1, 'top')"))
     first = node.state.applied_index + 1
     for parents in [(("part", "item", "item"),), ()] * 2:
@@ -222,7 +222,7 @@ def test_dropping_a_table_cascades(node: Replica) -> None:
     assert (changes(node), changes(node, "part")) == ([("reset",)], [("delete", 1, "top")])
 
 
-def test_a_restore_gives_a_reset_and_keeps_unsent_changes(
+def test_restore_records_a_reset_and_keeps_unsent_changes(
     replica: MakeReplica, tmp_path: Path
 ) -> None:
     with closing(sqlite3.connect(tmp_path / "file")) as file:
@@ -252,7 +252,7 @@ def test_a_large_entry_is_read_in_parts(node: Replica) -> None:
     assert (keys, position) == (list(range(3, 253)), Position(node.state.applied_index + 1))
 
 
-def test_changes_stay_until_every_task_was_sent_them(node: Replica) -> None:
+def test_changes_are_kept_until_sent_to_every_task(node: Replica) -> None:
     node.do(Subscribe("item", "slow"))
     node.apply(sql("DELETE FROM item"))
     index = node.state.applied_index
@@ -261,7 +261,7 @@ def test_changes_stay_until_every_task_was_sent_them(node: Replica) -> None:
     pass_time(node, 2 * RETENTION_MS)
     assert len(changes(node, first=0)) == 2
     node.do(Subscribe("item", "slow", sent=(index + 1, 0)))
-    node.do(Subscribe("item", "slow", sent=(index, 1)))  # From a scheduler that was cut off.
+    node.do(Subscribe("item", "slow", sent=(index, 1)))  # From a partitioned scheduler.
     pass_time(node, 0)
     assert changes(node, first=0) == []
 
@@ -327,7 +327,7 @@ def rows_by_key(node: Replica, table: str) -> dict[tuple[Any, ...], Any]:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_changes_are_what_differs_and_equal_on_all_nodes(seed: int, tmp_path: Path) -> None:
+def test_recorded_changes_match_row_differences_on_all_nodes(seed: int, tmp_path: Path) -> None:
     rng, node, other = random.Random(seed), Replica(), Replica(path=tmp_path / "db")
     log = [node.command(*map(sql, SCHEMA))]
     log += [node.wrap(Subscribe(table, "task")) for table in ("item", "part")]
@@ -346,7 +346,7 @@ def test_changes_are_what_differs_and_equal_on_all_nodes(seed: int, tmp_path: Pa
                 for key in old | new
                 if old.get(key) != new.get(key)
             }
-            # A row that was changed and changed back is told as an update.
+            # A row that was changed and changed back is reported as an update.
             undone = {("update", *key) for key in old if old[key] == new.get(key)}
             assert len(set(told)) == len(told)
             assert differing <= set(told) <= differing | (undone if operations[1:] else set())

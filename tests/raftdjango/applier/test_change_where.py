@@ -33,23 +33,23 @@ def test_all_rows_that_meet_the_condition_are_changed(node):
     assert node.apply(ChangeWhere(PARENT, (), "", ())) == ApplyResult(ApplyResultKind.APPLIED)
 
 
-def test_no_error_tells_which_row_met_it_first(node):
+def test_constraint_error_asks_for_row_by_row_execution(node):
     assert node.apply(ChangeWhere(PARENT, (1,), "SET size = size - ?", (2,))) == ONE_BY_ONE
     assert node.select("SELECT size FROM parent") == [(1,), (2,), (3,)]
 
 
-def test_foreign_keys_hold(node):
+def test_foreign_keys_are_enforced(node):
     reference = (ChangeWhere(CHILD, (1,), "SET parent = ?", (9,)), "child")
     referred = (ChangeWhere(PARENT, (), "WHERE size < ?", (3,)), "child")
     for change, table in (reference, referred):
-        verdict = node.apply(change)
-        assert (verdict.kind, verdict.table) == (ApplyResultKind.INTEGRITY_ERROR, table)
+        result = node.apply(change)
+        assert (result.kind, result.table) == (ApplyResultKind.INTEGRITY_ERROR, table)
     assert node.apply(ChangeWhere(CHILD, (1,), "SET parent = ?", (2,))).row_count == 2
     assert node.apply(ChangeWhere(PARENT, (), "WHERE size <> ?", (2,))).row_count == 2
     assert node.select("SELECT parent FROM child") == [(2,), (2,)]
 
 
-def test_rows_that_take_others_along_are_deleted_one_by_one(node):
+def test_cascading_delete_asks_for_row_by_row_execution(node):
     node.apply(
         sql("CREATE TABLE toy (id integer PRIMARY KEY, p REFERENCES parent ON DELETE CASCADE)")
     )

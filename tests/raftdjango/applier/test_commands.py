@@ -1,4 +1,4 @@
-"""The applier executes commands other than write-sets: leases, members, levels, the migration lock."""
+"""The applier executes key leases, membership commands and the migration lock."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ A, P = Table("auto", ("id", "v"), (0,)), Table("Plain", ("id", "v"), (0,))
 APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
-def test_a_barrier_changes_nothing_but_the_place(replica):
+def test_barrier_only_advances_the_applied_index(replica):
     node = replica(AUTO)
     assert node.do(Barrier()) == APPLIED
     assert node.applier.state.applied_index == 2
 
 
 @pytest.mark.parametrize(("table", "name"), [(A, "AUTO"), (P, "plain")])
-def test_leases_lie_behind_every_key_there_is_or_was(replica, table, name):
+def test_leases_start_above_all_current_and_deleted_keys(replica, table, name):
     node = replica(AUTO, PLAIN)
     assert node.do(KeyLease(name, 10)).first_key == 1
     assert node.do(KeyLease(table.name, 5)).first_key == 11
@@ -60,7 +60,7 @@ def test_a_key_that_was_used_and_deleted_is_not_leased_again(replica):
         ("auto", 2**63 - 1, "table auto has no keys left"),
     ],
 )
-def test_a_lease_that_cannot_be(replica, table, count, message):
+def test_impossible_lease_is_an_operational_error(replica, table, count, message):
     node = replica(
         AUTO,
         "CREATE TABLE words (id text PRIMARY KEY)",
@@ -82,7 +82,7 @@ def test_resetting_the_sequence_resets_the_allocator(replica):
     assert node.do(KeyLease("plain", 10)).first_key == 11
 
 
-def test_a_remade_table_keeps_its_leases(replica):
+def test_rebuilt_table_keeps_its_leases(replica):
     """Django's schema editor copies into a new table, drops the old one and renames."""
     node = replica(AUTO)
     node.apply(Insert(A, (50, 0)), Insert(A, (3, 0)))
@@ -98,14 +98,14 @@ def test_a_remade_table_keeps_its_leases(replica):
     assert node.do(KeyLease("auto", 10)).first_key == 61
 
 
-def test_a_dropped_table_needs_no_keys(replica):
+def test_dropping_a_table_deletes_its_key_counter(replica):
     node = replica(AUTO)
     node.do(KeyLease("auto", 10))
     node.apply(sql("DROP TABLE auto"))
     assert node.select("SELECT * FROM raftdjango_key") == []
 
 
-def test_the_first_forming_names_the_cluster(replica):
+def test_only_the_first_form_cluster_command_takes_effect(replica):
     node = replica()
     assert node.do(FormCluster(b"one", "default", (("n1", "u1"), ("n2", "u2")))) == APPLIED
     assert node.do(FormCluster(b"two", "other", (("n3", "u3"),))) == APPLIED
@@ -130,7 +130,7 @@ def test_an_incarnation_is_bound_once(replica):
     assert node.select("SELECT * FROM raftdjango_member") == [("n1", "u1", b"x"), ("n9", "", b"z")]
 
 
-def test_the_migration_lock(replica):
+def test_migration_lock_is_exclusive_until_released_or_expired(replica):
     node = replica()
     until_ms = node.time_ms + 1000
     assert node.do(MigrationLock(b"me", until_ms)).granted
@@ -145,8 +145,8 @@ def test_the_migration_lock(replica):
     assert node.do(MigrationLock(b"me", until_ms + 5000)).granted, "its holder's time was over"
 
 
-def test_a_lock_is_renewed_by_its_last_holder_alone(replica):
-    """A process that stood still while another had the lock must not get it back unawares."""
+def test_only_the_last_holder_can_renew_the_migration_lock(replica):
+    """A paused process must notice that another process has held the lock in the meantime."""
     node = replica()
     renewal = MigrationLock(b"me", node.time_ms + 1000, renew=True)
     assert not node.do(renewal).granted, "the lock is free"
@@ -169,19 +169,19 @@ FENCED = {
 
 
 @pytest.mark.parametrize("kind", FENCED)
-def test_what_is_fenced_is_void_without_the_lock(replica, kind):
+def test_fenced_write_set_conflicts_without_the_migration_lock(replica, kind):
     node = replica(AUTO, PLAIN)
 
     def do():
         return node.apply(*FENCED[kind](), fence=b"me")
 
-    refused = ApplyResult(ApplyResultKind.CONFLICT, message="fence")
+    rejected = ApplyResult(ApplyResultKind.CONFLICT, message="fence")
     before = node.select("SELECT sql FROM sqlite_master")
-    assert do() == refused, "the lock is free"
+    assert do() == rejected, "the lock is free"
     node.do(MigrationLock(b"you", node.time_ms))
-    assert do() == refused
+    assert do() == rejected
     node.do(MigrationLock(b"you", 0, release=True))
-    assert do() == refused
+    assert do() == rejected
     assert node.select("SELECT sql FROM sqlite_master") == before
     assert node.select("SELECT * FROM plain UNION SELECT * FROM auto") == []
     node.do(MigrationLock(b"me", node.time_ms))
@@ -189,8 +189,8 @@ def test_what_is_fenced_is_void_without_the_lock(replica, kind):
     assert do().kind is ApplyResultKind.APPLIED, "its time is over, but no other process took it"
 
 
-def test_the_fence_comes_before_whatever_else_may_be_wrong(replica):
-    """To make it anew for another schema, or other rows, would be in vain."""
+def test_fence_is_checked_before_schema_and_rows(replica):
+    """A retry for a newer schema or newer rows would be pointless without the lock."""
     node = replica(PLAIN)
     node.apply(Insert(P, (1, "a")))
     lost = node.apply(Insert(P, (1, "a")), fence=b"me", schema_version=0)

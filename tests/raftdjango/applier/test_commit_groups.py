@@ -1,4 +1,4 @@
-"""Verdicts and rows do not depend on where the log is cut into batches."""
+"""Apply results and rows do not depend on how the log is split into batches."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ def _body(node: Replica, what: object) -> object:
 
 
 def _reads(node: Replica, what: tuple[int, list[str], list[Any]] | None) -> Reads | None:
-    """Of a transaction that saw all but the last few entries."""
+    """Return the reads of a transaction that saw all but the last few entries."""
     if what is None:
         return None
     lag, names, asked = what
@@ -170,7 +170,7 @@ def _reads(node: Replica, what: tuple[int, list[str], list[Any]] | None) -> Read
 
 
 def _play(node: Replica, plan: list[tuple[object, ...]]) -> tuple[list[LogEntry], list[Applied]]:
-    """Make the log as workers would, one entry after the other, and apply it one by one."""
+    """Build the log as application processes would, and apply each entry separately."""
     log: list[LogEntry] = []
     done: list[Applied] = []
     last = b""
@@ -197,7 +197,7 @@ def _replay(
         batch = log[start:end]
         applied = node.applier.apply_inline(batch) if at_once else None
         done += node.applier.apply_batch(batch) if applied is None else applied
-        # As after a restart: nothing that an applier remembers may matter.
+        # Simulate a restart: the results must not depend on the applier's cached state.
         if end % 2:
             node.applier = Applier(node.connection)
             node.applier.prepare()
@@ -209,7 +209,7 @@ def _replay(
     st.lists(envelopes, min_size=5, max_size=30),
     st.lists(st.integers(1, 30), max_size=6),
 )
-def test_one_log_with_different_batch_borders(plan, borders):
+def test_results_do_not_depend_on_batch_boundaries(plan, borders):
     _compare(plan, borders)
 
 
@@ -231,7 +231,7 @@ competitors = st.tuples(
     ),
     st.lists(st.integers(1, 25), max_size=6),
 )
-def test_serializable_transactions_with_different_batch_borders(plan, borders):
+def test_serializable_results_do_not_depend_on_batch_boundaries(plan, borders):
     _compare(plan, borders)
 
 
@@ -254,7 +254,7 @@ def _compare(plan: list[tuple[object, ...]], borders: list[int]) -> None:
             node.connection.close()
 
 
-def test_a_refused_entry_leaves_the_others_of_its_batch(replica):
+def test_failed_entry_does_not_affect_the_rest_of_its_batch(replica):
     node = replica(*SCHEMA)
     bad = [
         node.command(Insert(P, (2, "x")), Insert(P, (3, "x"))),
@@ -283,7 +283,7 @@ def test_a_batch_is_one_commit_and_an_entry_with_statements_has_its_own(replica,
     assert commits == ["COMMIT"] * 3
 
 
-def test_a_proposal_that_comes_twice_is_applied_once(replica):
+def test_duplicate_proposal_is_applied_once(replica):
     node = replica(*SCHEMA)
     once = node.command(BlindInsert(P, (1,), ("a",), (0, 1)))
     first, second = node.batch([once, once])
@@ -291,10 +291,10 @@ def test_a_proposal_that_comes_twice_is_applied_once(replica):
     assert first.result == second.result == third
     assert third.rows == ((1, "a"),)
     assert node.select("SELECT count(*) FROM p") == [(1,)]
-    refused = node.command(BlindInsert(P, (1,), ("a",)))
-    assert node.submit(refused).kind == ApplyResultKind.INTEGRITY_ERROR
+    rejected = node.command(BlindInsert(P, (1,), ("a",)))
+    assert node.submit(rejected).kind == ApplyResultKind.INTEGRITY_ERROR
     node.apply(BlindDelete(P, ((1,),)))
-    assert node.submit(refused).kind == ApplyResultKind.INTEGRITY_ERROR, "a verdict is final"
+    assert node.submit(rejected).kind == ApplyResultKind.INTEGRITY_ERROR, "a result is final"
 
 
 def test_an_expired_proposal_writes_nothing_and_is_not_remembered(replica):

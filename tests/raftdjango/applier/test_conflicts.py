@@ -1,6 +1,4 @@
-"""The tables and legacy queries that a transaction read are checked at its entry's place in the
-log.
-"""
+"""The applier validates a transaction's table reads and legacy queries at its log index."""
 
 from __future__ import annotations
 
@@ -95,21 +93,21 @@ def conflict(table: str) -> ApplyResult:
     ],
     ids=str,
 )
-def test_which_tables_an_operation_changes(node, operation, changed):
+def test_operation_records_the_tables_it_changes(node, operation, changed):
     before = last_changes(node)
     node.apply(operation)
     assert last_changes(node) == before | dict.fromkeys(changed.split(), now(node))
 
 
-def test_each_change_is_noted_at_its_own_entry_whatever_the_batch(node):
+def test_table_change_is_recorded_at_its_own_index_within_a_batch(node):
     start = now(node)
     commands = [node.command(Insert(OTHER, (n, 0))) for n in range(3)]
-    refused = node.command(Insert(P, (9, "a")))
-    node.batch([*commands, node.command(Insert(P, (5, "e"))), refused, None])
+    rejected = node.command(Insert(P, (9, "a")))
+    node.batch([*commands, node.command(Insert(P, (5, "e"))), rejected, None])
     assert last_changes(node) == {"other": start + 3, "p": start + 4, "child": start}
 
 
-def test_statements_make_it_begin_anew(node):
+def test_statement_clears_the_recorded_table_changes(node):
     node.apply(sql("ALTER TABLE other RENAME TO another"))
     assert last_changes(node) == {}
     reads = Reads(now(node), ("", "p", "another"), ())
@@ -124,7 +122,7 @@ def test_names_are_compared_as_sqlite_does():
 
 
 @pytest.mark.parametrize("name", ["p", "P", "", "child", "CHILD"])
-def test_a_table_that_was_changed(node, name):
+def test_read_of_a_changed_table_conflicts(node, name):
     reads = Reads(now(node), (name,), ())
     assert commit(node, reads, Insert(OTHER, (1, 1))).kind is APPLIED
     node.apply(Update(P, (2,), row_digest((2, "b")), ((1, "x"),)), Insert(CHILD, (2, 2)))
@@ -133,7 +131,7 @@ def test_a_table_that_was_changed(node, name):
     assert commit(node, replace(reads, log_index=now(node))).kind is APPLIED
 
 
-def test_an_unchanged_table(node):
+def test_read_of_an_unchanged_table_does_not_conflict(node):
     reads = Reads(now(node), ("other", "none"), ())
     node.apply(Insert(P, (3, "c")))
     assert commit(node, reads).kind is APPLIED
@@ -151,15 +149,15 @@ def test_a_change_in_the_same_batch_counts(node):
     assert [each.result for each in node.batch([write, late])][1] == conflict("p")
 
 
-def test_a_refused_change_in_the_same_batch_does_not(node):
+def test_failed_change_in_the_same_batch_causes_no_conflict(node):
     reads = Reads(now(node), ("p",), ())
-    refused = node.command(Insert(P, (3, "c")), Insert(P, (4, "c")))
+    rejected = node.command(Insert(P, (3, "c")), Insert(P, (4, "c")))
     late = node.command(Insert(OTHER, (1, 1)), reads=reads)
-    kinds = [each.result.kind for each in node.batch([refused, late])]
+    kinds = [each.result.kind for each in node.batch([rejected, late])]
     assert kinds == [ApplyResultKind.CONSTRAINT_CONFLICT, APPLIED]
 
 
-def test_the_schema_it_was_read_under(node):
+def test_reads_from_an_older_schema_conflict(node):
     reads = Reads(now(node), ("p",), ())
     version = node.applier.state.schema_version
     node.apply(sql("UPDATE p SET name = 'z' WHERE id = 1"))
@@ -180,7 +178,7 @@ def check(node: Replica, since: int, *queries: Query) -> ApplyResult:
     return commit(node, Reads(since, (), queries))
 
 
-def test_a_query_that_gives_the_same(node, names):
+def test_query_with_unchanged_result_does_not_conflict(node, names):
     since = now(node)
     node.apply(Insert(P, (3, "x")))
     assert check(node, since, names).kind is APPLIED
@@ -195,13 +193,13 @@ def test_a_query_that_gives_the_same(node, names):
     ],
     ids=["a phantom", "a changed row", "a row less"],
 )
-def test_a_query_that_gives_something_else(node, names, change):
+def test_query_with_changed_result_conflicts(node, names, change):
     since = now(node)
     node.apply(change)
     assert check(node, since, names) == conflict("p")
 
 
-def test_the_order_of_rows_is_no_difference(node):
+def test_query_with_reordered_rows_does_not_conflict(node):
     since = now(node)
     before = node.query("SELECT name FROM p ORDER BY name", (), ("p",))
     node.apply(
@@ -212,7 +210,7 @@ def test_the_order_of_rows_is_no_difference(node):
     assert check(node, since, replace(before, sql="SELECT name FROM p ORDER BY id")).kind is APPLIED
 
 
-def test_how_often_a_row_comes_is_one(node):
+def test_query_with_fewer_duplicate_rows_conflicts(node):
     node.apply(Insert(OTHER, (1, 5)), Insert(OTHER, (2, 5)))
     since = now(node)
     fives = node.query("SELECT n FROM other", (), ("other",))
@@ -220,7 +218,7 @@ def test_how_often_a_row_comes_is_one(node):
     assert check(node, since, fives) == conflict("other")
 
 
-def test_storage_classes_are_one(node):
+def test_query_with_changed_storage_class_conflicts(node):
     node.apply(sql("CREATE TABLE loose (id integer PRIMARY KEY, x)"))
     loose = Table("loose", ("id", "x"), (0,))
     node.apply(Insert(loose, (1, 1)))
@@ -235,21 +233,21 @@ def test_a_query_is_not_repeated_if_its_tables_are_unchanged(node, names):
     assert check(node, now(node), wrong).kind is APPLIED
 
 
-def test_one_that_fails_now_is_a_conflict_and_not_a_fault(node):
+def test_query_that_now_fails_is_a_conflict_not_a_fault(node):
     since = now(node)
     broken = node.query("SELECT missing FROM p", (), ("p",))
     node.apply(Insert(P, (3, "c")))
     assert check(node, since, broken) == conflict("p")
 
 
-def test_reads_come_before_the_entrys_own_changes(node, names):
+def test_reads_are_validated_before_the_entrys_own_changes(node, names):
     since = now(node)
     node.apply(Insert(P, (3, "x")))
     reads = Reads(since, (), (names,))
     assert commit(node, reads, Insert(P, (4, "bb"))).kind is APPLIED
 
 
-def test_an_entry_with_queries_is_not_light(node, names):
+def test_entry_with_queries_or_many_read_tables_is_not_applied_inline(node, names):
     tables, queries = Reads(0, ("other",), ()), Reads(now(node), (), (names,))
     batch = node.entries([node.command(Insert(OTHER, (1, 1)), reads=queries)])
     assert node.applier.apply_inline(batch) is None
@@ -260,7 +258,7 @@ def test_an_entry_with_queries_is_not_light(node, names):
     assert node.applier.apply_inline(batch) is None
 
 
-def test_a_fault_in_the_middle_leaves_nothing_to_remember(node):
+def test_entry_that_faults_records_no_table_change(node):
     node.applier = Applier(node.connection, after_write_set=partial(verify_digest, node.connection))
     node.applier.prepare()
     start = last_changes(node)
@@ -273,7 +271,7 @@ def test_a_fault_in_the_middle_leaves_nothing_to_remember(node):
     assert commit(node, late).kind is APPLIED
 
 
-def test_what_an_applier_knows_is_in_the_database(node, names):
+def test_restarted_applier_still_detects_read_conflicts(node, names):
     since = now(node)
     node.apply(Insert(P, (3, "c")))
     node.applier = Applier(node.connection)

@@ -1,4 +1,4 @@
-"""Databases have equal digests exactly if their rows are equal, whatever computes them."""
+"""Two databases have equal digests if and only if their rows are equal."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ ANY = st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=False) | st.text() 
 
 
 def database(table: str, rows: list[tuple[Any, ...]]) -> closing[sqlite3.Connection]:
-    """Return a database with those of the rows that the table accepts."""
+    """Return a database with the given rows, skipping any that the table rejects."""
     connection = sqlite3.connect(":memory:")
     connection.execute(f"CREATE TABLE {table}")
     for row in rows:
@@ -62,7 +62,7 @@ def stored_rows(connection: sqlite3.Connection) -> Counter[Any]:
     )
 
 
-def assert_digests_tell(table: str, one: list[Any], other: list[Any]) -> None:
+def assert_digests_match_rows(table: str, one: list[Any], other: list[Any]) -> None:
     with database(table, one) as first, database(table, other) as second:
         digests = database_digests(first)
         is_equal = stored_rows(first) == stored_rows(second)
@@ -71,28 +71,30 @@ def assert_digests_tell(table: str, one: list[Any], other: list[Any]) -> None:
 
 @settings(max_examples=80)
 @given(st.sampled_from(TABLES), st.sampled_from(ALIKE), st.data())
-def test_digests_are_equal_exactly_if_the_rows_are(table: str, alike: list[Any], data: Any) -> None:
+def test_digests_are_equal_if_and_only_if_rows_are_equal(
+    table: str, alike: list[Any], data: Any
+) -> None:
     values = st.sampled_from([*alike, None, data.draw(ANY)])
     rows = data.draw(st.lists(st.tuples(values, values), min_size=1, max_size=5))
     (a, b), *rest = shuffled = data.draw(st.permutations(rows))
     value = data.draw(values)
     for first in [(a, b)], [(value, b)], [(a, value)], [(b, a)], [], [(a, b)] * 3:
-        assert_digests_tell(table, rows, first + rest)
-    assert_digests_tell(table, rows, shuffled[::-1])
+        assert_digests_match_rows(table, rows, first + rest)
+    assert_digests_match_rows(table, rows, shuffled[::-1])
 
 
 @pytest.mark.parametrize("table", TABLES)
-def test_values_that_look_alike_are_told_apart_in_any_order(table: str) -> None:
+def test_similar_values_have_different_digests_in_any_row_order(table: str) -> None:
     for alike in ALIKE:
         for rows in (
             [(each, 1) for each in alike],
             [(None, each) for each in alike],
             list(enumerate(alike)),
         ):
-            assert_digests_tell(table, rows, rows[::-1])
+            assert_digests_match_rows(table, rows, rows[::-1])
         for each in alike[1:]:
-            assert_digests_tell(table, [(1, alike[0])], [(1, each)])
-    assert_digests_tell(table, [(1, RawText(b"\xff"))], [(1, "\\xff")])
+            assert_digests_match_rows(table, [(1, alike[0])], [(1, each)])
+    assert_digests_match_rows(table, [(1, RawText(b"\xff"))], [(1, "\\xff")])
 
 
 def test_the_digests_are_the_same_with_every_sqlite_and_python() -> None:
@@ -115,7 +117,9 @@ def test_the_digests_are_the_same_with_every_sqlite_and_python() -> None:
 
 
 @pytest.mark.parametrize("names", [("É", "é"), ("k", "\N{KELVIN SIGN}")])
-def test_names_that_only_python_takes_for_equal_are_two_tables(names: tuple[str, str]) -> None:
+def test_names_that_differ_only_in_non_ascii_case_are_separate_tables(
+    names: tuple[str, str],
+) -> None:
     def digests(*values: int) -> Any:
         with closing(sqlite3.connect(":memory:")) as connection:
             for name, value in zip(names, values, strict=True):
@@ -127,7 +131,7 @@ def test_names_that_only_python_takes_for_equal_are_two_tables(names: tuple[str,
 
 
 @pytest.mark.parametrize("key", ["INTEGER PRIMARY KEY", "PRIMARY KEY"])
-def test_the_widest_table(key: str) -> None:
+def test_digest_covers_a_table_with_the_maximum_column_count(key: str) -> None:
     def digests(last: object) -> Digests:
         with database(f"t (id {key}, {', '.join(f'v{n}' for n in range(1999))})", []) as connection:
             connection.execute("INSERT INTO t (v1998) VALUES (?)", (last,))
@@ -138,7 +142,7 @@ def test_the_widest_table(key: str) -> None:
 
 
 @pytest.mark.parametrize("table", ["t (a NOT NULL PRIMARY KEY, b)", "t (a, b)"])
-def test_the_largest_value(table: str) -> None:
+def test_digest_covers_a_value_near_the_length_limit(table: str) -> None:
     def digests(end: bytes) -> Digests:
         with database(table, [(1, bytes(99_900) + end)]) as connection:
             connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 100_000)

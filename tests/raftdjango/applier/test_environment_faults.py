@@ -1,4 +1,4 @@
-"""A fault of the machine is no verdict: the applier stops, and nothing of the entry stays."""
+"""An environment fault stops the applier and rolls the entry back, without an apply result."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ T = Table("t", ("id", "v"), (0,))
 SCHEMA = "CREATE TABLE t (id integer PRIMARY KEY, v)"
 
 
-def test_a_full_disk_is_the_environments_fault(replica, tmp_path):
+def test_full_disk_is_an_environment_fault(replica, tmp_path):
     node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
     pages = node.select("PRAGMA page_count")[0][0]
     node.connection.execute(f"PRAGMA max_page_count = {pages + 2}")
@@ -45,7 +45,7 @@ def test_a_full_disk_is_the_environments_fault(replica, tmp_path):
     assert applied.result.kind is ApplyResultKind.APPLIED, "the same entry, once there is space"
 
 
-def test_what_was_committed_before_the_fault_is_told(replica, tmp_path):
+def test_fault_reports_the_entries_committed_before_it(replica, tmp_path):
     node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
     node.connection.execute(f"PRAGMA max_page_count = {node.select('PRAGMA page_count')[0][0] + 3}")
     entries = node.entries(
@@ -62,7 +62,7 @@ def test_what_was_committed_before_the_fault_is_told(replica, tmp_path):
     assert read_state(node.connection) == node.applier.state
 
 
-def test_a_damaged_file_is_the_environments_fault(tmp_path):
+def test_corrupt_file_is_an_environment_fault(tmp_path):
     path = tmp_path / "db.sqlite3"
     node = Replica(SCHEMA, path=path)
     node.apply(*(Insert(T, (n, "x" * 1000)) for n in range(100)))
@@ -71,7 +71,7 @@ def test_a_damaged_file_is_the_environments_fault(tmp_path):
     node.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     node.connection.close()
     content = bytearray(path.read_bytes())
-    # Only the table's root page is damaged, so the system tables can still be read.
+    # Only the table's root page is corrupt, so the system tables can still be read.
     content[(root_page - 1) * page_size : root_page * page_size] = b"\xff" * page_size
     path.write_bytes(content)
     with closing(open_database(path)) as connection:
@@ -104,7 +104,7 @@ def test_entries_must_follow_the_applied_index(replica, index):
     assert node.applier.state.applied_index == 1
 
 
-def test_what_this_version_cannot_read_stops_the_node(replica):
+def test_undecodable_entry_is_an_environment_fault(replica):
     node = replica(SCHEMA)
     entries = node.entries([node.command(Insert(T, (1, 1))), b"\xff\xff"])
     with pytest.raises(EnvironmentFault, match="Entry 3 cannot be applied") as caught:
@@ -112,7 +112,7 @@ def test_what_this_version_cannot_read_stops_the_node(replica):
     assert [applied.index for applied in caught.value.applied] == [2]
 
 
-def test_tables_of_another_format_are_refused(replica):
+def test_system_tables_of_another_format_are_rejected(replica):
     node = replica()
     node.connection.execute("UPDATE raftdjango_state SET format = 3")
     with pytest.raises(EnvironmentFault, match=r"format 3.*Upgrade this node"):
@@ -122,7 +122,7 @@ def test_tables_of_another_format_are_refused(replica):
         Applier(node.connection).prepare()
 
 
-def test_a_higher_level_stops_an_applier_but_no_worker(tmp_path):
+def test_newer_format_version_stops_the_applier_but_not_readers(tmp_path):
     path = tmp_path / "db.sqlite3"
     with closing(open_database(path)) as connection:
         Applier(connection).prepare()
@@ -138,7 +138,7 @@ def test_a_higher_level_stops_an_applier_but_no_worker(tmp_path):
     assert adoption_instructions(path) is None
 
 
-def test_a_database_without_the_products_tables(tmp_path):
+def test_prepare_adds_system_tables_to_a_plain_database(tmp_path):
     connection = sqlite3.connect(tmp_path / "db.sqlite3", isolation_level=None)
     assert read_state(connection) is None
     assert project_tables_and_views(connection) == []
@@ -188,7 +188,7 @@ def _older_copy(node: Replica, path: Path, copy: Path) -> None:
 
 
 def _another_cluster(node: Replica, path: Path, copy: Path) -> None:
-    """That has come just as far."""
+    """Make the file belong to another cluster, at the same applied index."""
     with closing(sqlite3.connect(path)) as worker, worker:
         worker.execute("UPDATE raftdjango_state SET cluster_id = x'07'")
 
@@ -212,7 +212,7 @@ REPLACED = {
 
 @pytest.mark.parametrize("way", ["apply_batch", "apply_inline"])
 @pytest.mark.parametrize("replace", REPLACED)
-def test_another_database_in_its_place_is_not_written(replica, tmp_path, replace, way):
+def test_replaced_database_file_is_not_written(replica, tmp_path, replace, way):
     path, copy = tmp_path / "db.sqlite3", tmp_path / "copy.sqlite3"
     node = replica(SCHEMA, path=path)
     node.apply(Insert(T, (1, 1)))
@@ -231,8 +231,10 @@ def test_another_database_in_its_place_is_not_written(replica, tmp_path, replace
 
 
 @pytest.mark.parametrize("for_applier", [True, False])
-def test_opening_waits_for_a_connection_that_has_the_file_to_itself(tmp_path, for_applier):
-    """As a worker has while it recovers SQLite's write-ahead log after the raftnode was killed."""
+def test_opening_waits_for_an_exclusive_lock(tmp_path, for_applier):
+    """An application process holds such a lock while it recovers the WAL after the raftnode was
+    killed.
+    """
     other = open_database(tmp_path / "db.sqlite3")
     other.execute("PRAGMA locking_mode = EXCLUSIVE")
     other.execute(SCHEMA)

@@ -54,7 +54,7 @@ def node(replica):
     ],
     ids=["all, itself too", "nothing", "half of a composite key", "others"],
 )
-def test_a_row_whose_parents_are_there(node, row):
+def test_insert_with_existing_parents_is_applied(node, row):
     assert node.apply(Insert(CHILD, row)) == APPLIED
     assert node.apply(BlindInsert(CHILD, (0, 1, 2, 3, 4, 5), (2, *row[1:]))).row_count == 1
 
@@ -69,7 +69,7 @@ def test_a_row_whose_parents_are_there(node, row):
     ],
     ids=["primary key", "unique column", "composite", "itself"],
 )
-def test_a_row_whose_parent_is_not_there(node, row):
+def test_insert_with_missing_parent_fails(node, row):
     captured = ApplyResult(ApplyResultKind.CONSTRAINT_CONFLICT, table="child", message=VIOLATED)
     blind = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, table="child", message=VIOLATED)
     assert node.apply(Insert(CHILD, row)) == captured
@@ -85,14 +85,14 @@ def test_order_within_an_entry_does_not_matter(node):
     assert node.apply(node.delete(PARENT, 5), node.delete(CHILD, 1)) == APPLIED
 
 
-def test_a_parent_that_is_referred_to_stays(node):
+def test_referenced_parent_cannot_be_deleted_or_rekeyed(node):
     node.apply(Insert(CHILD, (1, 1, "one", 1, 1, None)))
     captured = node.delete(PARENT, 1)
     assert node.apply(captured).kind == ApplyResultKind.CONSTRAINT_CONFLICT
     assert node.apply(BlindDelete(PARENT, ((1,),))).kind == ApplyResultKind.INTEGRITY_ERROR
     for changes in (((0, 9),), ((1, "other"),), ((2, 7),)):
-        verdict = node.apply(BlindUpdate(PARENT, ((1,),), changes))
-        assert verdict.kind == ApplyResultKind.INTEGRITY_ERROR, changes
+        result = node.apply(BlindUpdate(PARENT, ((1,),), changes))
+        assert result.kind == ApplyResultKind.INTEGRITY_ERROR, changes
     assert node.apply(BlindUpdate(PARENT, ((1,),), ((1, "oNe"),))).row_count == 1, "same to nocase"
     assert node.apply(BlindDelete(PARENT, ((2,),))).row_count == 1
 
@@ -105,7 +105,7 @@ def test_a_child_inserted_meanwhile_is_found(node):
 
 
 def test_an_update_checks_only_what_it_changes(node):
-    """As SQLite: an orphan from a time without foreign keys may be changed elsewhere."""
+    """As in SQLite, the other columns of an existing orphan row can still be updated."""
     orphan = Insert(CHILD, (1, 77, None, None, None, None))
     assert node.apply(orphan, foreign_keys_off=True) == APPLIED
     assert node.apply(BlindUpdate(CHILD, ((1,),), ((3, 1),))).row_count == 1
@@ -120,7 +120,7 @@ def test_with_foreign_keys_off_nothing_is_checked(node):
     assert node.apply(Insert(CHILD, (1, 1, None, None, None, None))).kind != ApplyResultKind.APPLIED
 
 
-def test_generated_columns_take_part(replica):
+def test_foreign_keys_on_generated_columns_are_checked(replica):
     node = replica(
         "CREATE TABLE p (id integer PRIMARY KEY, half int, k AS (half * 2) STORED UNIQUE)",
         f"CREATE TABLE c (id integer PRIMARY KEY, n int, r AS (n + 1) REFERENCES p (k) {DEFERRED})",
@@ -146,19 +146,19 @@ def test_generated_columns_take_part(replica):
         ("REFERENCES t (no)", 'foreign key mismatch - "broken" referencing "t"'),
     ],
 )
-def test_a_broken_foreign_key_is_told_in_sqlites_words(replica, schema, message):
+def test_invalid_foreign_key_gives_sqlites_error_message(replica, schema, message):
     node = replica(
         "CREATE TABLE t (id integer PRIMARY KEY, v)",
         f"CREATE TABLE broken (id PRIMARY KEY {schema})",
     )
-    verdict = node.apply(BlindInsert(Table("broken", ("id",), (0,)), (0,), (1,)))
-    assert (verdict.kind, verdict.message) == (ApplyResultKind.OPERATIONAL_ERROR, message)
+    result = node.apply(BlindInsert(Table("broken", ("id",), (0,)), (0,), (1,)))
+    assert (result.kind, result.message) == (ApplyResultKind.OPERATIONAL_ERROR, message)
     node.connection.execute("PRAGMA foreign_keys = ON")
     with pytest.raises(sqlite3.OperationalError, match=message.replace("(", r"\(")):
         node.connection.execute("INSERT INTO broken VALUES (1)")
 
 
-def test_what_is_known_of_foreign_keys_follows_the_schema(node):
+def test_cached_foreign_keys_follow_schema_changes(node):
     assert node.apply(Insert(CHILD, (1, 1, None, None, None, None))) == APPLIED
     node.apply(sql("CREATE TABLE late (id integer PRIMARY KEY, r int REFERENCES parent (id))"))
     late = Table("late", ("id", "r"), (0,))
@@ -197,7 +197,7 @@ steps = st.one_of(
 
 
 def _captured(node: Replica, step: tuple[object, ...]) -> list[object]:
-    """What capture would journal for a step: the rows before and after it, compared."""
+    """Execute a step and return the rows that it removed from and added to each table."""
     tables = (PARENT, CHILD)
     before = {table: {row[0]: row for row in _rows(node, table)} for table in tables}
     node.connection.execute(str(step[0]), step[1:])
@@ -236,7 +236,7 @@ def _as_operations(node: Replica, transaction: list[tuple[object, ...]]) -> list
 
 @settings(max_examples=150)
 @given(st.lists(st.lists(steps, min_size=1, max_size=4), min_size=3, max_size=12))
-def test_the_look_ups_agree_with_sqlites_own_check_at_commit(transactions):
+def test_foreign_key_checks_agree_with_sqlites_check_at_commit(transactions):
     node = Replica(*SCHEMA)
     # Foreign keys of this connection stay as the applier wants them, also after the capture.
     oracle = sqlite3.connect(":memory:", isolation_level=None)
@@ -295,7 +295,7 @@ def _blind(step: tuple[str, str, int, int | None]) -> tuple[object, str, tuple[o
     st.lists(st.sampled_from(ACTIONS), min_size=6, max_size=6),
     st.lists(blind_steps, min_size=4, max_size=25),
 )
-def test_actions_do_what_sqlites_own_do(actions, blind):
+def test_foreign_key_actions_match_sqlite(actions, blind):
     def table(name: str, parent: str, on_delete: str, on_update: str) -> str:
         return (
             f"CREATE TABLE {name} (id integer PRIMARY KEY, r int DEFAULT 2"
@@ -320,8 +320,8 @@ def test_actions_do_what_sqlites_own_do(actions, blind):
             except sqlite3.IntegrityError:
                 assert node.apply(operation).kind == ApplyResultKind.INTEGRITY_ERROR, step
             else:
-                verdict = node.apply(operation)
-                assert (verdict.kind, verdict.row_count) == (ApplyResultKind.APPLIED, count), step
+                result = node.apply(operation)
+                assert (result.kind, result.row_count) == (ApplyResultKind.APPLIED, count), step
             for name in "abc":
                 query = f"SELECT * FROM {name} ORDER BY id"
                 assert node.select(query) == oracle.execute(query).fetchall(), step
@@ -331,7 +331,7 @@ def test_actions_do_what_sqlites_own_do(actions, blind):
 
 
 @pytest.mark.parametrize(
-    ("on_delete", "keys", "refused"),
+    ("on_delete", "keys", "rejected"),
     [
         ("RESTRICT", (2, 1), True),  # 1 is deleted first, whatever the order of the keys
         ("RESTRICT", (1, 2), True),
@@ -340,8 +340,8 @@ def test_actions_do_what_sqlites_own_do(actions, blind):
         ("NO ACTION", (2, 1), False),
     ],
 )
-def test_restrict_does_not_wait_for_the_rest_of_the_rows(replica, on_delete, keys, refused):
-    """2 refers to 1, and 4 to itself; there is no 3."""
+def test_restrict_is_checked_as_each_row_is_deleted(replica, on_delete, keys, rejected):
+    """Row 2 refers to row 1, and row 4 refers to itself. There is no row 3."""
     schema = f"CREATE TABLE a (id integer PRIMARY KEY, r int REFERENCES a ON DELETE {on_delete})"
     table = Table("a", ("id", "r"), (0,))
     rows = "INSERT INTO a VALUES (1, NULL), (2, 1), (4, 4)"
@@ -350,18 +350,18 @@ def test_restrict_does_not_wait_for_the_rest_of_the_rows(replica, on_delete, key
     for statement in (schema, rows):
         oracle.execute(statement)
     assert node.apply(*(Insert(table, row) for row in ((1, None), (2, 1), (4, 4))))
-    verdict = node.apply(BlindDelete(table, tuple((key,) for key in keys)))
+    result = node.apply(BlindDelete(table, tuple((key,) for key in keys)))
     try:
         oracle.execute(f"DELETE FROM a WHERE id IN ({', '.join(map(str, keys))})")
-        assert verdict.kind == ApplyResultKind.APPLIED
+        assert result.kind == ApplyResultKind.APPLIED
     except sqlite3.IntegrityError as error:
-        assert (verdict.kind, verdict.message) == (ApplyResultKind.INTEGRITY_ERROR, str(error))
-    assert (verdict.kind == ApplyResultKind.INTEGRITY_ERROR) is refused
+        assert (result.kind, result.message) == (ApplyResultKind.INTEGRITY_ERROR, str(error))
+    assert (result.kind == ApplyResultKind.INTEGRITY_ERROR) is rejected
     assert node.select("SELECT * FROM a") == oracle.execute("SELECT * FROM a").fetchall()
     oracle.close()
 
 
-def test_a_long_chain_of_cascades(replica):
+def test_long_chain_of_cascades_is_deleted(replica):
     node = replica(
         f"CREATE TABLE t (id integer PRIMARY KEY, r int REFERENCES t ON DELETE CASCADE {DEFERRED})"
     )
@@ -371,7 +371,7 @@ def test_a_long_chain_of_cascades(replica):
     assert node.select("SELECT * FROM t") == [(1, None)]
 
 
-def test_cascades_that_come_back_to_where_they_began(replica):
+def test_cyclic_cascades_terminate(replica):
     node = replica(
         f"CREATE TABLE t (id integer PRIMARY KEY, r int REFERENCES t ON DELETE CASCADE {DEFERRED})"
     )
@@ -386,7 +386,7 @@ def test_cascades_that_come_back_to_where_they_began(replica):
     ("value", "action", "message"),
     [("x", "", "malformed JSON"), ('{"p": 1}', "ON DELETE SET NULL", "generated column")],
 )
-def test_a_generated_foreign_key_that_fails_is_a_verdict(replica, value, action, message):
+def test_failing_generated_foreign_key_is_an_operational_error(replica, value, action, message):
     node = replica(
         "CREATE TABLE up (id INTEGER PRIMARY KEY)",
         "CREATE TABLE down (id INTEGER PRIMARY KEY, j)",
@@ -394,7 +394,7 @@ def test_a_generated_foreign_key_that_fails_is_a_verdict(replica, value, action,
         f"INSERT INTO down VALUES (1, '{value}')",
         f"ALTER TABLE down ADD p AS (json_extract(j, '$.p')) REFERENCES up (id) {action}",
     )
-    verdict = node.apply(BlindDelete(Table("up", ("id",), (0,)), ((1,),)))
-    assert verdict.kind is ApplyResultKind.OPERATIONAL_ERROR
-    assert message in verdict.message
+    result = node.apply(BlindDelete(Table("up", ("id",), (0,)), ((1,),)))
+    assert result.kind is ApplyResultKind.OPERATIONAL_ERROR
+    assert message in result.message
     assert node.select("SELECT * FROM up") == [(1,)]

@@ -1,4 +1,4 @@
-"""The applier rejects or leaves the entries that its gate names, and blames the right entry."""
+"""The gate rejects entries or halts the applier, and a fault is blamed on the right entry."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def keys(node):
 
 
 @pytest.mark.parametrize("way", ["apply_batch", "apply_inline"])
-def test_a_rejected_entry_changes_nothing_and_keeps_its_verdict(replica, way):
+def test_rejected_entry_changes_nothing_and_keeps_its_result(replica, way):
     node = replica(SCHEMA)
     node.batch(inserts(node, 0))
     node.applier.gate = Gate({4: "no"})
@@ -90,7 +90,7 @@ def test_an_endless_entry_can_be_interrupted(replica):
     assert (keys(node), node.state.applied_index) == ([], 1)
 
 
-def test_an_error_that_nobody_foresaw_is_the_fault_of_its_entry(replica):
+def test_unexpected_error_is_attributed_to_its_entry(replica):
     node = replica(
         SCHEMA, "CREATE TRIGGER i BEFORE INSERT ON t WHEN NEW.v BEGIN SELECT RAISE(IGNORE); END"
     )
@@ -127,8 +127,8 @@ def test_a_full_disk_is_not_the_entrys_fault(replica, tmp_path):
         ("SELECT max(1, 2, 3, 4, 5, 6, 7, 8, 9)", sqlite3.SQLITE_LIMIT_FUNCTION_ARG),
     ],
 )
-def test_what_only_this_build_of_sqlite_may_lack_is_no_verdict(replica, statement, limit):
-    """Another node may apply the statement, and the databases would differ."""
+def test_error_specific_to_this_sqlite_build_is_a_fault(replica, statement, limit):
+    """Another node may apply the statement successfully, and the databases would diverge."""
     node = replica(SCHEMA)
     if limit is not None:
         node.connection.setlimit(limit, 8)

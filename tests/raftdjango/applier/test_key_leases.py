@@ -1,4 +1,4 @@
-"""An automatic key is never given out twice, even after its row or table was deleted."""
+"""An auto-increment key is never assigned twice, even after its row was deleted."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ REBUILD = (
 
 
 def keys_chosen(table: str, first: int) -> ValidatedRead:
-    """Return the marker by which a legacy worker said that it uses the keys from `first` on."""
+    """Return the marker with which earlier releases claimed the keys from `first` upwards."""
     allocator = Table("raftdjango_key", ("table_name", "next_key"), (0, 1))
     return ValidatedRead(allocator, (table, first), b"")
 
@@ -60,21 +60,21 @@ def chosen(node: Replica, table: Table, *keys: int) -> bytes:
 
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
 @pytest.mark.parametrize("leased", [False, True])
-def test_of_two_that_chose_the_same_keys_one_is_a_conflict(
+def test_second_write_set_that_chose_the_same_keys_conflicts(
     replica: Make, table: Table, *, leased: bool
 ) -> None:
-    """Also when the rows of the first are gone by then: nothing else would tell."""
+    """The conflict is detected even if the first write-set's rows have been deleted."""
     node = replica(AUTO, PLAIN)
     first = lease(node, table.name) + 10 if leased else 1
     one, other = (chosen(node, table, first, first + 1) for _ in range(2))
     assert node.submit(one).kind is ApplyResultKind.APPLIED
     node.apply(node.delete(table, first), node.delete(table, first + 1))
-    verdict = node.submit(other)
-    assert (verdict.kind, verdict.table) == (ApplyResultKind.CONFLICT, table.name)
+    result = node.submit(other)
+    assert (result.kind, result.table) == (ApplyResultKind.CONFLICT, table.name)
     assert lease(node, table.name) == first + 2
 
 
-def test_keys_that_were_chosen_lie_below_what_is_leased_later(replica: Make) -> None:
+def test_later_leases_start_above_chosen_keys(replica: Make) -> None:
     node = replica(AUTO)
     node.submit(chosen(node, A, 7, 8))
     assert node.select("SELECT * FROM raftdjango_key") == [("auto", 9)]
@@ -83,7 +83,7 @@ def test_keys_that_were_chosen_lie_below_what_is_leased_later(replica: Make) -> 
     assert lease(node) == 19
 
 
-def test_a_conflict_raises_nothing(replica: Make) -> None:
+def test_conflicting_write_set_does_not_advance_the_key_counter(replica: Make) -> None:
     node = replica(AUTO)
     twice = node.command(keys_chosen("auto", 500), Insert(A, (500, "x")), Insert(A, (500, "y")))
     assert node.submit(twice).kind is ApplyResultKind.CONSTRAINT_CONFLICT
@@ -94,8 +94,8 @@ def test_a_conflict_raises_nothing(replica: Make) -> None:
 
 
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
-def test_leases_and_rows_below_are_no_conflict(replica: Make, table: Table) -> None:
-    """A lease of one's own, for one, that came to nothing because it lay too low."""
+def test_leases_and_rows_below_chosen_keys_do_not_conflict(replica: Make, table: Table) -> None:
+    """For example, the transaction may have discarded its own lease because it was too low."""
     node = replica(AUTO, PLAIN)
     command = chosen(node, table, 21, 22)
     assert lease(node, table.name, 20) == 1
@@ -103,7 +103,7 @@ def test_leases_and_rows_below_are_no_conflict(replica: Make, table: Table) -> N
     assert node.submit(command).kind is ApplyResultKind.APPLIED
 
 
-def test_a_row_above_is_a_conflict(replica: Make) -> None:
+def test_row_above_chosen_keys_conflicts(replica: Make) -> None:
     node = replica(AUTO)
     command = chosen(node, A, 21)
     node.apply(Insert(A, (30, "a chosen key")))
@@ -111,8 +111,8 @@ def test_a_row_above_is_a_conflict(replica: Make) -> None:
     assert node.submit(command).kind is ApplyResultKind.CONFLICT
 
 
-def test_behind_statements_leases_are_void(replica: Make) -> None:
-    """A migration that gave keys first does not lose to an unused lease."""
+def test_write_set_with_statements_ignores_outstanding_leases(replica: Make) -> None:
+    """A migration that has already assigned keys does not conflict with an unused lease."""
     node = replica(AUTO)
     index = sql("CREATE INDEX i ON auto (v)")
     commands = [
@@ -123,7 +123,7 @@ def test_behind_statements_leases_are_void(replica: Make) -> None:
     assert lease(node) == 11
 
 
-def test_of_a_table_that_is_made_along_with_them(replica: Make) -> None:
+def test_keys_can_be_chosen_for_a_table_created_in_the_same_entry(replica: Make) -> None:
     node = replica()
     command = node.command(keys_chosen("auto", 1), sql(AUTO), Insert(A, (1, "x")))
     assert node.submit(command).kind is ApplyResultKind.APPLIED
@@ -131,23 +131,25 @@ def test_of_a_table_that_is_made_along_with_them(replica: Make) -> None:
 
 
 @pytest.mark.parametrize("key", [("auto",), ("auto", "x"), (None, 1), ("auto", 1)])
-def test_the_allocators_row_itself_cannot_be_read(replica: Make, key: tuple[object, ...]) -> None:
+def test_validated_read_of_the_key_counter_is_rejected(
+    replica: Make, key: tuple[object, ...]
+) -> None:
     node = replica(AUTO)
     table = Table("raftdjango_key", ("table_name", "next_key"), tuple(range(len(key))))
     before = row_digest(("auto", 1)) if key == ("auto", 1) else b""
-    verdict = node.apply(ValidatedRead(table, key, before), Insert(A, (1, "x")))
-    assert verdict.message == "table raftdjango_key may not be modified"
+    result = node.apply(ValidatedRead(table, key, before), Insert(A, (1, "x")))
+    assert result.message == "table raftdjango_key may not be modified"
 
 
-def test_the_largest_key_of_all(replica: Make) -> None:
+def test_lease_fails_after_the_largest_key_was_used(replica: Make) -> None:
     node = replica(AUTO, PLAIN)
     for table in TABLES.values():
         assert node.submit(chosen(node, table, 2**63 - 1)).kind is ApplyResultKind.APPLIED
         assert node.do(KeyLease(table.name, 1)).message == f"table {table.name} has no keys left"
 
 
-def test_rows_of_a_migration_have_used_their_keys(replica: Make) -> None:
-    """It chose them without a lease, and without saying by what."""
+def test_keys_inserted_by_a_migration_are_not_leased_again(replica: Make) -> None:
+    """The migration chose its keys without a lease and without a `keys_chosen()` marker."""
     node = replica(AUTO)
     node.apply(
         sql("ALTER TABLE auto ADD COLUMN w"),
@@ -168,9 +170,7 @@ def test_a_rebuilt_table_keeps_keys_that_were_chosen(replica: Make) -> None:
 
 
 @pytest.mark.parametrize("rebuilt", [(), REBUILD])
-def test_a_table_keeps_its_leases_under_another_name(
-    replica: Make, rebuilt: tuple[str, ...]
-) -> None:
+def test_renamed_table_keeps_its_leases(replica: Make, rebuilt: tuple[str, ...]) -> None:
     node = replica(AUTO)
     lease(node)
     node.apply(Insert(A, (4, 0)))
@@ -180,8 +180,8 @@ def test_a_table_keeps_its_leases_under_another_name(
     assert lease(node, "other") == 11
 
 
-def test_a_rebuilt_table_keeps_what_its_counter_knew(replica: Make) -> None:
-    """Keys of deleted rows, chosen or given: on one machine they would come again."""
+def test_rebuilt_table_does_not_reuse_keys_of_deleted_rows(replica: Make) -> None:
+    """Stock SQLite would reuse these keys after the rebuild."""
     node = replica(AUTO)
     node.apply(Insert(A, (70, 0)))
     node.apply(node.delete(A, 70))
@@ -189,7 +189,7 @@ def test_a_rebuilt_table_keeps_what_its_counter_knew(replica: Make) -> None:
     assert lease(node) == 71
 
 
-def test_a_reset_beside_a_rebuilt_table(replica: Make) -> None:
+def test_sequence_reset_does_not_affect_a_table_rebuilt_in_the_same_entry(replica: Make) -> None:
     node = replica(AUTO, AUTO.replace("auto", "b"))
     b = Table("b", A.columns, A.key)
     for table in (A, b):
@@ -201,7 +201,7 @@ def test_a_reset_beside_a_rebuilt_table(replica: Make) -> None:
     assert (lease(node), lease(node, "b")) == (11, 1)
 
 
-def test_a_reset_of_a_table_that_is_called_so(replica: Make) -> None:
+def test_sequence_reset_works_for_a_table_named_drop_or_rename(replica: Make) -> None:
     node = replica(AUTO.replace("auto", "drop_or_rename"))
     lease(node, "drop_or_rename")
     node.apply(Insert(Table("drop_or_rename", A.columns, A.key), (4, 0)))
@@ -210,7 +210,7 @@ def test_a_reset_of_a_table_that_is_called_so(replica: Make) -> None:
     assert lease(node, "drop_or_rename") == 1
 
 
-def test_tables_that_swap_names(replica: Make) -> None:
+def test_leases_follow_tables_that_swap_names(replica: Make) -> None:
     node = replica(AUTO, AUTO.replace("auto", "b"))
     for count in (10, 20):
         lease(node, "auto" if count == 10 else "b", count)
@@ -219,14 +219,14 @@ def test_tables_that_swap_names(replica: Make) -> None:
     assert (lease(node, "auto"), lease(node, "b")) == (21, 11)
 
 
-def test_another_column_is_no_other_table(replica: Make) -> None:
+def test_renaming_a_column_keeps_the_leases(replica: Make) -> None:
     node = replica(AUTO)
     lease(node)
     node.apply(sql("ALTER TABLE auto RENAME COLUMN v TO w"))
     assert lease(node) == 11
 
 
-def test_a_new_table_of_an_old_name_begins_anew(replica: Make) -> None:
+def test_recreated_table_starts_at_key_1(replica: Make) -> None:
     node = replica(AUTO)
     lease(node)
     node.apply(sql("DROP TABLE auto"))
@@ -235,15 +235,15 @@ def test_a_new_table_of_an_old_name_begins_anew(replica: Make) -> None:
 
 
 def create(node: Replica, table: Table, *names: object) -> list[object]:
-    """Rows that come without keys; those they were given."""
+    """Insert rows without keys, and return the keys that the applier assigned."""
     rows = [BlindInsert(table, (1,), (name,), (0,), without_key=True) for name in names]
-    verdict = node.apply(*rows)
-    assert verdict.kind is ApplyResultKind.APPLIED, verdict
-    return [key for (key,) in verdict.rows]
+    result = node.apply(*rows)
+    assert result.kind is ApplyResultKind.APPLIED, result
+    return [key for (key,) in result.rows]
 
 
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)
-def test_rows_without_keys_come_behind_all_others(replica: Make, table: Table) -> None:
+def test_assigned_keys_are_above_all_used_and_leased_keys(replica: Make, table: Table) -> None:
     node = replica(AUTO, PLAIN)
     assert create(node, table, "a") == [1]
     assert lease(node, table.name) == 2
@@ -259,7 +259,7 @@ def test_rows_without_keys_come_behind_all_others(replica: Make, table: Table) -
 @pytest.mark.parametrize(
     "word", [", autoincrement_step", " DEFAULT 'AUTOINCREMENT'", " /* AUTOINCREMENT */"]
 )
-def test_a_restart_changes_no_key_where_autoincrement_is_no_keyword(
+def test_autoincrement_as_non_keyword_does_not_change_keys_after_restart(
     replica: Make, word: str
 ) -> None:
     node = replica(f"CREATE TABLE auto (id INTEGER PRIMARY KEY, v{word})")
@@ -270,7 +270,7 @@ def test_a_restart_changes_no_key_where_autoincrement_is_no_keyword(
     assert create(node, A, "c") == [3]
 
 
-def test_keys_that_are_no_integers_in_a_column_that_is_no_rowid(replica: Make) -> None:
+def test_key_assignment_copes_with_non_integer_keys(replica: Make) -> None:
     node = replica("CREATE TABLE auto (id INTEGER PRIMARY KEY DESC, v)")
     node.apply(*[Insert(A, (key, "odd")) for key in (1, 2.5, "A-1", b"x")])
     assert create(node, A, "a") == [3]
@@ -279,8 +279,8 @@ def test_keys_that_are_no_integers_in_a_column_that_is_no_rowid(replica: Make) -
 def test_a_row_that_fails_uses_up_no_key(replica: Make) -> None:
     node = replica("CREATE TABLE auto (id integer PRIMARY KEY AUTOINCREMENT, v UNIQUE)")
     assert create(node, A, "a") == [1]
-    verdict = node.apply(BlindInsert(A, (1,), ("a",), (0,), without_key=True))
-    assert verdict.kind is ApplyResultKind.INTEGRITY_ERROR
+    result = node.apply(BlindInsert(A, (1,), ("a",), (0,), without_key=True))
+    assert result.kind is ApplyResultKind.INTEGRITY_ERROR
     assert create(node, A, "b") == [2]
 
 
@@ -302,7 +302,7 @@ steps = st.lists(
 
 
 def step(node: Replica, what: str, number: int) -> bytes:
-    """One command.  Rows without keys that hold 7 are refused."""
+    """Return the command for one step. Creating a row with the value 7 violates a CHECK."""
     if what == "lease":
         return node.wrap(KeyLease("auto", number))
     row = {
@@ -318,10 +318,10 @@ def step(node: Replica, what: str, number: int) -> bytes:
 
 @given(steps, st.integers(1, 4))
 @settings(max_examples=150, deadline=None)
-def test_keys_do_not_depend_on_what_an_applier_remembers(
+def test_keys_do_not_depend_on_the_appliers_cache(
     todo: list[tuple[str, int]], together: int
 ) -> None:
-    """One applies all entries, the other is a new one for each."""
+    """One replica keeps its applier, and the other gets a new applier for each entry."""
     one, other = (Replica(*CASCADE) for _ in range(2))
     with closing(one.connection), closing(other.connection):
         for node in (one, other):
@@ -342,7 +342,7 @@ def test_keys_do_not_depend_on_what_an_applier_remembers(
         assert one.dump()["raftdjango_key"] == other.dump()["raftdjango_key"]
 
 
-def test_a_key_that_follows_its_parent(replica: Make) -> None:
+def test_assigned_key_is_above_a_key_changed_by_a_cascade(replica: Make) -> None:
     node = replica(*CASCADE)
     node.apply(*(Insert(UP, (number, number)) for number in (1, 2, 31)))
     assert create(node, A, "a") == [1]
@@ -350,15 +350,15 @@ def test_a_key_that_follows_its_parent(replica: Make) -> None:
     assert create(node, A, "b") == [31]
 
 
-def test_where_no_key_can_be_given(replica: Make) -> None:
+def test_insert_fails_if_no_key_can_be_assigned(replica: Make) -> None:
     node = replica(AUTO, "CREATE TABLE named (id text PRIMARY KEY, v)")
     node.apply(Insert(A, (2**63 - 1, "the last one")))
     for table in (A, Table("named", A.columns, A.key), Table("none", A.columns, A.key)):
-        verdict = node.apply(BlindInsert(table, (1,), ("x",), without_key=True))
-        assert verdict.kind is ApplyResultKind.OPERATIONAL_ERROR
+        result = node.apply(BlindInsert(table, (1,), ("x",), without_key=True))
+        assert result.kind is ApplyResultKind.OPERATIONAL_ERROR
 
 
-def test_after_a_reset_they_begin_anew(replica: Make) -> None:
+def test_keys_start_at_1_after_a_sequence_reset(replica: Make) -> None:
     node = replica(AUTO)
     lease(node, "auto", 50)
     create(node, A, "a")
@@ -367,8 +367,8 @@ def test_after_a_reset_they_begin_anew(replica: Make) -> None:
 
 
 @pytest.mark.parametrize("value", ["'70'", "70.0", "70"])
-def test_counters_that_users_wrote(replica: Make, value: str) -> None:
-    """SQLite makes a number of them, and goes by the first of a table."""
+def test_lease_respects_sequence_rows_written_by_the_user(replica: Make, value: str) -> None:
+    """SQLite converts the value to a number, and uses the first row for the table."""
     node = replica(AUTO)
     node.apply(sql(f"INSERT INTO sqlite_sequence (name, seq) VALUES ('auto', {value})"))
     node.apply(sql("INSERT INTO sqlite_sequence (name, seq) VALUES ('auto', 5)"))
@@ -377,7 +377,7 @@ def test_counters_that_users_wrote(replica: Make, value: str) -> None:
     assert lease(node) == 72
 
 
-def test_a_lease_lies_behind_keys_that_were_chosen(replica: Make) -> None:
+def test_lease_starts_above_keys_chosen_in_the_same_batch(replica: Make) -> None:
     node = replica(AUTO)
     commands = [chosen(node, A, 1, 2), node.wrap(KeyLease("auto", 10))]
     _, leased = node.batch(commands)
@@ -385,8 +385,10 @@ def test_a_lease_lies_behind_keys_that_were_chosen(replica: Make) -> None:
     assert leased.result.first_key == 3
 
 
-def test_a_table_that_auto_vacuum_moves_is_not_renamed(replica: Make, tmp_path: Path) -> None:
-    """It may be so on one node alone, since where tables lie is no matter of the log."""
+def test_table_moved_by_auto_vacuum_is_not_treated_as_renamed(
+    replica: Make, tmp_path: Path
+) -> None:
+    """Root pages are not replicated, so a table may move on only one node."""
     allocators = []
     for name in ("compact", "plain"):
         path = tmp_path / name

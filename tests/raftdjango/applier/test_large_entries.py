@@ -1,4 +1,4 @@
-"""A write-set of very many rows is applied in little memory, with the verdict of a small one."""
+"""A very large write-set is applied in little memory, with the same result as a small one."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ def checked(monkeypatch):
 
 
 @pytest.mark.parametrize("foreign_keys_off", [False, True])
-def test_few_keys_await_their_check(node, foreign_keys_off):
-    verdict = node.apply(*PARENTS, *CHILDREN[:95], foreign_keys_off=foreign_keys_off)
-    assert verdict.kind is ApplyResultKind.APPLIED
+def test_pending_foreign_key_checks_stay_bounded(node, foreign_keys_off):
+    result = node.apply(*PARENTS, *CHILDREN[:95], foreign_keys_off=foreign_keys_off)
+    assert result.kind is ApplyResultKind.APPLIED
     assert node.select("SELECT count(*) FROM child") == [(95,)]
     assert sum(map(len, node.applier._machine._executor._checks.pending.values())) < 10
 
 
-def test_parents_may_come_last_and_are_not_looked_for_over_and_over(node, checked):
+def test_parents_inserted_last_cause_a_bounded_number_of_checks(node, checked):
     assert node.apply(*CHILDREN, *PARENTS).kind is ApplyResultKind.APPLIED
     assert 100 < len(checked) < 300
 
@@ -63,7 +63,7 @@ def test_an_early_violation_is_remembered(node):
     assert node.select("SELECT count(*) FROM parent") == [(0,)]
 
 
-def test_a_parent_that_goes_after_its_check_is_missed(node):
+def test_parent_deleted_after_its_check_is_detected(node):
     node.apply(*PARENTS)
-    verdict = node.apply(*CHILDREN, node.delete(PARENT, 0))
-    assert (verdict.kind, verdict.table) == (ApplyResultKind.CONSTRAINT_CONFLICT, "child")
+    result = node.apply(*CHILDREN, node.delete(PARENT, 0))
+    assert (result.kind, result.table) == (ApplyResultKind.CONSTRAINT_CONFLICT, "child")

@@ -34,7 +34,7 @@ APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
 class Nested(Replica):
-    """As a Django connection in a TestCase: converters, foreign keys on, in a transaction."""
+    """Mimics a Django connection in a TestCase: converters, foreign keys on, an open transaction."""
 
     def __init__(self, path, *schema: str) -> None:
         outer = Replica(*schema, path=path)
@@ -71,17 +71,17 @@ def node(tmp_path):
         sqlite3.converters.pop(name.upper(), None)
 
 
-def test_converters_do_not_disturb(node):
+def test_converters_do_not_affect_the_applier(node):
     assert node.select("SELECT * FROM p") == []
     assert node.apply(Insert(P, ROW)) == APPLIED
-    assert node.select("SELECT price FROM p")[0][0] == "converted b'1.5'", "the test bites"
+    assert node.select("SELECT price FROM p")[0][0] == "converted b'1.5'", "the converter is active"
     assert node.apply(Update(P, (1,), row_digest(ROW), ((2, 2.5),))) == APPLIED
     assert node.apply(Update(P, (1,), row_digest(ROW), ((2, 3.5),))).message == "changed"
-    verdict = node.apply(BlindInsert(P, (1, 2), ("2026-01-02", 4), (0, 1, 2)))
-    assert verdict.rows == ((2, "2026-01-02", 4),)
+    result = node.apply(BlindInsert(P, (1, 2), ("2026-01-02", 4), (0, 1, 2)))
+    assert result.rows == ((2, "2026-01-02", 4),)
 
 
-def test_the_transaction_stays_the_tests_own(node):
+def test_entries_are_rolled_back_with_the_tests_transaction(node):
     node.connection.execute("SAVEPOINT test")
     before = read_state(node.connection)
     command = node.command(Insert(P, ROW))
@@ -107,19 +107,19 @@ def test_foreign_keys_are_checked_though_no_commit_comes(node):
 
 
 def test_actions_are_applied_in_the_order_of_the_capture(node):
-    """A cascaded key comes before the parent's: an immediate foreign key must not refuse it."""
+    """The cascaded update precedes the parent's, which must not violate an immediate foreign key."""
     users = Table("u", ("id", "k"), (0,))
     node.apply(Insert(P, ROW), Insert(users, (1, "k")))
-    verdict = node.apply(
+    result = node.apply(
         Update(users, (1,), row_digest((1, "k")), ((1, "new"),)),
         Update(P, (1,), row_digest(ROW), ((4, "new"),)),
     )
-    assert verdict == APPLIED
+    assert result == APPLIED
     assert node.select("PRAGMA defer_foreign_keys")[0][0] == 0
     assert node.select("SELECT k FROM u")[0][0] == "new"
 
 
-def test_statements_are_pinned_and_then_the_functions_are_sqlites_again(node):
+def test_functions_are_pinned_only_during_a_statement(node):
     assert (
         node.apply(sql("CREATE TABLE s AS SELECT random() AS r, datetime('now') AS n")) == APPLIED
     )
@@ -141,13 +141,13 @@ def test_a_schema_that_is_rolled_back_is_forgotten(node):
     assert node.apply(Insert(late, (1, 9))) == APPLIED
 
 
-def test_a_foreign_key_made_by_the_entry_itself_counts(node):
+def test_foreign_key_created_by_the_same_entry_is_checked(node):
     late = Table("late", ("id", "p"), (0,))
     table = (
         "CREATE TABLE late (id integer PRIMARY KEY, p REFERENCES p DEFERRABLE INITIALLY DEFERRED)"
     )
-    verdict = node.apply(Insert(P, ROW), sql(table), Insert(late, (1, 9)))
-    assert verdict.kind == ApplyResultKind.CONSTRAINT_CONFLICT
+    result = node.apply(Insert(P, ROW), sql(table), Insert(late, (1, 9)))
+    assert result.kind == ApplyResultKind.CONSTRAINT_CONFLICT
     assert node.apply(Insert(P, ROW), sql(table), Insert(late, (1, 1))) == APPLIED
 
 

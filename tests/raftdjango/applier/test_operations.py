@@ -1,4 +1,4 @@
-"""Each captured or blind row operation has the expected effect and verdict."""
+"""Each captured or blind row operation has the expected effect and apply result."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def node(replica):
     return replica(SCHEMA)
 
 
-def test_insert_update_delete(node):
+def test_captured_insert_update_and_delete_are_applied(node):
     assert node.apply(node.insert(THING, 1, "a", 1), node.insert(THING, 2, "b", 2)) == APPLIED
     assert node.apply(node.update(THING, 1, value=10)) == APPLIED
     assert node.apply(node.delete(THING, 2)) == APPLIED
@@ -58,7 +58,7 @@ def test_insert_update_delete(node):
         5e-324,
     ],
 )
-def test_storage_values_come_through_exactly(node, value):
+def test_stored_values_are_preserved_exactly(node, value):
     node.apply(node.insert(THING, 1, "a", value))
     ((stored, kind),) = node.select("SELECT value, typeof(value) FROM thing")
     assert repr(stored) == repr(value)
@@ -101,7 +101,7 @@ def test_a_change_of_storage_class_alone_is_a_change(node):
     assert node.apply(mine).kind == ApplyResultKind.CONFLICT
 
 
-def test_an_update_without_changes_is_a_read_that_must_hold(node):
+def test_update_without_changes_validates_the_row(node):
     node.apply(node.insert(THING, 1, "a", 1))
     mine = node.update(THING, 1)
     assert node.apply(mine) == APPLIED
@@ -109,7 +109,7 @@ def test_an_update_without_changes_is_a_read_that_must_hold(node):
     assert node.apply(mine).kind == ApplyResultKind.CONFLICT
 
 
-def test_a_validated_read_must_hold(node):
+def test_validated_read_conflicts_if_the_row_changed(node):
     node.apply(node.insert(THING, 1, "a", 1))
     read, absent = node.read(THING, 1), node.read(THING, 2)
     assert node.apply(read, absent) == APPLIED
@@ -121,7 +121,7 @@ def test_a_validated_read_must_hold(node):
     assert node.apply(read).kind == ApplyResultKind.CONFLICT
 
 
-def test_rows_are_certified_step_by_step(node):
+def test_before_images_are_checked_after_each_operation(node):
     """A row's second change is checked against what the first one left."""
     node.apply(node.insert(THING, 1, "a", 1))
     first = node.update(THING, 1, value=2)
@@ -135,24 +135,24 @@ def test_rows_are_certified_step_by_step(node):
 
 def test_unique_values_can_be_swapped_by_way_of_a_third(node):
     node.apply(node.insert(THING, 1, "a", 1), node.insert(THING, 2, "b", 2))
-    verdict = node.apply(
+    result = node.apply(
         Update(THING, (1,), row_digest((1, "a", 1)), ((1, "tmp"),)),
         Update(THING, (2,), row_digest((2, "b", 2)), ((1, "a"),)),
         Update(THING, (1,), row_digest((1, "tmp", 1)), ((1, "b"),)),
     )
-    assert verdict == APPLIED
+    assert result == APPLIED
     assert node.select("SELECT id, name FROM thing ORDER BY id") == [(1, "b"), (2, "a")]
 
 
-def test_a_constraint_that_held_locally_is_a_constraint_conflict(node):
+def test_constraint_violated_by_captured_rows_is_a_constraint_conflict(node):
     node.apply(node.insert(THING, 1, "a", 1))
-    verdict = node.apply(node.insert(THING, 2, "b", 1), node.insert(THING, 3, "a", 1))
-    assert verdict.kind == ApplyResultKind.CONSTRAINT_CONFLICT
-    assert verdict.message == "UNIQUE constraint failed: thing.name"
+    result = node.apply(node.insert(THING, 2, "b", 1), node.insert(THING, 3, "a", 1))
+    assert result.kind == ApplyResultKind.CONSTRAINT_CONFLICT
+    assert result.message == "UNIQUE constraint failed: thing.name"
     assert node.select("SELECT id FROM thing") == [(1,)], "an entry is all or nothing"
 
 
-def test_a_constraint_met_by_a_blind_operation_is_the_users_integrity_error(node):
+def test_constraint_violated_by_blind_write_is_an_integrity_error(node):
     node.apply(node.insert(THING, 1, "a", 1), node.insert(THING, 2, "b", 1))
     message = "UNIQUE constraint failed: thing.name"
     error = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, table="thing", message=message)
@@ -162,8 +162,8 @@ def test_a_constraint_met_by_a_blind_operation_is_the_users_integrity_error(node
 
 def test_a_blind_update_of_several_rows_is_all_or_nothing(node):
     node.apply(node.insert(THING, 1, "a", 1), node.insert(THING, 2, "b", 1))
-    verdict = node.apply(BlindUpdate(THING, ((1,), (2,)), ((1, "same"),)))
-    assert verdict.kind == ApplyResultKind.INTEGRITY_ERROR
+    result = node.apply(BlindUpdate(THING, ((1,), (2,)), ((1, "same"),)))
+    assert result.kind == ApplyResultKind.INTEGRITY_ERROR
     assert node.row(THING, 1) == (1, "a", 1)
 
 
@@ -174,7 +174,7 @@ def test_a_primary_key_can_change(node):
     assert node.select("SELECT * FROM thing") == [(8, "a", 2)]
 
 
-def test_blind_operations_tell_how_many_rows_they_changed(node):
+def test_blind_operations_report_their_row_count(node):
     node.apply(*(node.insert(THING, n, f"n{n}", 0) for n in range(1, 5)))
     assert node.apply(BlindUpdate(THING, ((1,), (2,), (9,)), ((2, 5),))).row_count == 2
     assert node.apply(BlindUpdate(THING, ((9,),), ((2, 5),))) == APPLIED
@@ -191,35 +191,35 @@ def test_blind_operations_tell_how_many_rows_they_changed(node):
         BlindInsert(THING, (0,), (2,), expected_rows=0),
     ],
 )
-def test_another_row_count_than_user_code_was_told_is_a_conflict(node, operation):
+def test_unexpected_row_count_is_a_conflict(node, operation):
     node.apply(node.insert(THING, 1, "a", 1))
-    verdict = node.apply(operation)
-    assert (verdict.kind, verdict.message) == (ApplyResultKind.CONFLICT, "rows")
+    result = node.apply(operation)
+    assert (result.kind, result.message) == (ApplyResultKind.CONFLICT, "rows")
     assert node.select("SELECT * FROM thing") == [(1, "a", 1)]
 
 
-def test_the_expected_row_count_is_no_conflict(node):
+def test_expected_row_count_does_not_conflict(node):
     node.apply(node.insert(THING, 1, "a", 1))
     assert node.apply(BlindDelete(THING, ((1,), (2,)), expected_rows=1)).row_count == 1
 
 
-def test_a_blind_insert_returns_columns_that_travel_and_columns_that_do_not(replica):
+def test_blind_insert_returns_stored_and_generated_columns(replica):
     node = replica(
         "CREATE TABLE box (id integer PRIMARY KEY, w int, d int DEFAULT 7,"
         ' "the area" AS (w * w), stored AS (w + 1) STORED)'
     )
     box = Table("box", ("id", "w", "d"), (0,))
-    verdict = node.apply(
+    result = node.apply(
         BlindInsert(box, (1,), (3,), (0, 2), ("the area", "stored")),
         BlindInsert(box, (1,), (4,), (0, 2), ("the area", "stored")),
     )
-    assert verdict.rows == ((1, 7, 9, 4), (2, 7, 16, 5))
-    assert verdict.row_count == 1
+    assert result.rows == ((1, 7, 9, 4), (2, 7, 16, 5))
+    assert result.row_count == 1
     assert node.apply(BlindInsert(box, (), (), (0,))).rows == ((3,),)
     assert node.apply(node.update(box, 1, w=5)) == APPLIED, "digests leave generated columns out"
 
 
-def test_a_table_without_rowid_and_with_a_composite_key(replica):
+def test_operations_work_on_composite_key_without_rowid(replica):
     node = replica("CREATE TABLE pair (b int, a text, v, PRIMARY KEY (a, b)) WITHOUT ROWID")
     pair = Table("pair", ("b", "a", "v"), (1, 0))
     node.apply(node.insert(pair, 1, "x", 0), node.insert(pair, 2, "x", 0))
@@ -238,15 +238,15 @@ def test_a_null_in_a_key_is_matched(replica):
     assert node.select("SELECT * FROM odd") == [("y", "x")]
 
 
-def test_a_key_that_several_rows_share_is_refused(replica):
-    """SQLite allows that where a part of the key is NULL; which row is meant cannot be told."""
+def test_key_shared_by_several_rows_is_rejected(replica):
+    """SQLite allows duplicate keys that contain NULL, so the key does not identify a row."""
     node = replica("CREATE TABLE odd (a text, b int, PRIMARY KEY (a))")
     odd = Table("odd", ("a", "b"), (0,))
     node.apply(node.insert(odd, None, 1), node.insert(odd, None, 2))
     for operation in (node.update(odd, None, b=3), node.delete(odd, None)):
-        verdict = node.apply(operation)
-        assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
-        assert verdict.message == "the key is not unique in table odd"
+        result = node.apply(operation)
+        assert result.kind == ApplyResultKind.OPERATIONAL_ERROR
+        assert result.message == "the key is not unique in table odd"
     assert node.select("SELECT b FROM odd ORDER BY b") == [(1,), (2,)]
 
 
@@ -285,18 +285,18 @@ def test_an_explicit_key_raises_sqlites_own_sequence(node):
 
 
 @pytest.mark.parametrize("declared", ["integer PRIMARY KEY AUTOINCREMENT", "integer PRIMARY KEY"])
-def test_sqlite_is_not_asked_for_a_key_behind_the_highest(replica, declared):
-    """It would draw one at random, or call the disk full."""
+def test_insert_fails_after_the_largest_key_was_used(replica, declared):
+    """SQLite would pick a random key, or report that the disk is full."""
     node = replica(f"CREATE TABLE last (id {declared}, v)")
     last = Table("last", ("id", "v"), (0,))
     node.apply(node.insert(last, 2**63 - 1, 0))
-    verdict = node.apply(BlindInsert(last, (1,), (0,), (0,)))
-    assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
-    assert verdict.message == "table last has no keys left"
+    result = node.apply(BlindInsert(last, (1,), (0,), (0,)))
+    assert result.kind == ApplyResultKind.OPERATIONAL_ERROR
+    assert result.message == "table last has no keys left"
 
 
-def test_a_default_that_asks_the_machine_is_refused(replica):
-    """The compiler leaves such columns to the general path; here it must not diverge."""
+def test_nondeterministic_default_fails_a_blind_insert(replica):
+    """The backend never sends such a blind write. Applying it would make the nodes diverge."""
     node = replica("CREATE TABLE log (id integer PRIMARY KEY, at text DEFAULT CURRENT_TIMESTAMP)")
     log = Table("log", ("id", "at"), (0,))
     assert node.apply(BlindInsert(log, (0,), (1,))).kind == ApplyResultKind.OPERATIONAL_ERROR
@@ -304,10 +304,10 @@ def test_a_default_that_asks_the_machine_is_refused(replica):
 
 
 @pytest.mark.parametrize("name", ["raftdjango_state", "RAFTDJANGO_outcome"])
-def test_rows_of_the_products_own_tables_cannot_be_written(node, name):
-    verdict = node.apply(BlindInsert(Table(name, ("id",), (0,)), (0,), (2,)))
-    assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
-    assert verdict.message == f"table {name} may not be modified"
+def test_rows_of_system_tables_cannot_be_written(node, name):
+    result = node.apply(BlindInsert(Table(name, ("id",), (0,)), (0,), (2,)))
+    assert result.kind == ApplyResultKind.OPERATIONAL_ERROR
+    assert result.message == f"table {name} may not be modified"
 
 
 def test_a_missing_table_or_column_is_the_same_error_everywhere(node):
@@ -330,7 +330,7 @@ def test_a_schema_that_changed_since_the_capture_is_a_conflict(node):
     assert node.submit(blind) == conflict
 
 
-def test_many_rows_in_one_entry(node):
+def test_entry_with_many_rows_is_applied_atomically(node):
     rows = [node.insert(THING, n, f"n{n}", n) for n in range(1, 3001)]
     assert node.apply(*rows) == APPLIED
     assert node.select("SELECT count(*), sum(value) FROM thing") == [(3000, 4501500)]

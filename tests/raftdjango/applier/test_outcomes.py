@@ -1,4 +1,4 @@
-"""An outcome is kept while a duplicate could come, and pruned at the same index on every node."""
+"""An outcome is kept while a duplicate may arrive, and is pruned at the same index everywhere."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A row with text that is no UTF-8, which the applier cannot read, does not stop it."""
+"""A row that contains invalid UTF-8 does not stop the applier."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.raftdjango.applier.replica import sql
 T = Table("t", ("id", "parent", "v"), (0,))
 
 
-def test_a_table_can_be_dropped_after_such_a_row_was_met(replica):
+def test_table_can_be_dropped_after_reading_invalid_utf8_failed(replica):
     node = replica(
         "CREATE TABLE t (id integer PRIMARY KEY, parent REFERENCES t, v)",
         "CREATE TABLE other (id integer PRIMARY KEY)",

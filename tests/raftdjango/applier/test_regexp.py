@@ -21,11 +21,11 @@ values = st.one_of(st.text("abcÄ1 \n\0", max_size=8), st.binary(max_size=2), st
 
 
 @given(patterns, values)
-def test_the_results_are_djangos(pattern, value):
+def test_regexp_gives_the_same_results_as_django(pattern, value):
     assert regexp(pattern, value) is _sqlite_regexp(pattern, value)
 
 
-def test_a_wrong_pattern_is_the_statements_error():
+def test_invalid_pattern_raises_re_error():
     with pytest.raises(re.error):
         regexp("(a)*(", "a")
 
@@ -40,7 +40,7 @@ def test_a_wrong_pattern_is_the_statements_error():
         ("a+b", 10**5),
     ],
 )
-def test_searches_that_may_take_long_are_not_run_here(pattern, length):
+def test_potentially_slow_searches_are_not_run_in_process(pattern, length):
     assert module._safe_text_length(pattern) <= length
 
 
@@ -76,7 +76,7 @@ def test_other_threads_run_during_a_search():
     assert results == [None]
 
 
-def test_the_applier_thread_checks_such_a_constraint_in_the_child(replica, monkeypatch):
+def test_regexp_constraint_is_checked_in_the_child_and_never_inline(replica, monkeypatch):
     searched = []
     monkeypatch.setattr(module._child, "search", lambda *asked: searched.append(asked))
     node = replica(f"CREATE TABLE t (id integer PRIMARY KEY, v CHECK (v REGEXP '{WORDS}'))")

@@ -1,4 +1,4 @@
-"""A file becomes the content of the database, at its entry's place in the log."""
+"""A `Restore` entry replaces the database's contents with a file, at the entry's log index."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ITEM = Table("shop_item", ("id", "name"), (0,))
 
 @pytest.fixture
 def replica(tmp_path: Path) -> Replica:
-    """With rows that the file does not have, and keys that go further."""
+    """A replica that has different rows and higher keys than the file to restore."""
     made = Replica(
         "CREATE TABLE shop_item (id integer NOT NULL PRIMARY KEY AUTOINCREMENT, name text NOT NULL)",
         "CREATE TABLE old (id integer PRIMARY KEY)",
@@ -35,7 +35,7 @@ def replica(tmp_path: Path) -> Replica:
     return made
 
 
-def test_the_database_holds_what_the_file_does(replica: Replica) -> None:
+def test_restore_replaces_contents_without_disturbing_readers(replica: Replica) -> None:
     with closing(open_database(database_path(replica.connection), for_applier=False)) as reader:
         reader.execute("BEGIN")
         before = reader.execute("SELECT name FROM shop_item").fetchall()
@@ -48,8 +48,8 @@ def test_the_database_holds_what_the_file_does(replica: Replica) -> None:
     assert state.schema_version == state.applied_index == 4
 
 
-def test_keys_go_on_above_all_that_were_used_or_set_aside(replica: Replica, tmp_path: Path) -> None:
-    # Given by the applier, so that SQLite's counter alone knows it; the row is gone.
+def test_keys_continue_above_all_used_or_leased_keys(replica: Replica, tmp_path: Path) -> None:
+    # The applier assigns the key. Once the row is deleted, only SQLite's counter records it.
     replica.apply(BlindInsert(ITEM, (1,), ("new",), without_key=True))
     replica.apply(replica.delete(ITEM, 102))
     replica.do(ENTRY)
@@ -57,17 +57,17 @@ def test_keys_go_on_above_all_that_were_used_or_set_aside(replica: Replica, tmp_
     fresh = Replica(path=tmp_path / "fresh")
     fresh.applier.find_file = lambda digest: stock_database(tmp_path / "another")
     fresh.do(ENTRY)
-    # The file's highest row has 2, and one with 9 was deleted.
+    # The file's highest key is 2, but a row with the key 9 was deleted.
     assert fresh.do(KeyLease("shop_item", 1)).first_key == 10
 
 
-def test_blocks_under_way_conflict(replica: Replica) -> None:
+def test_transaction_that_began_before_a_restore_conflicts(replica: Replica) -> None:
     under_way = replica.command(replica.update(ITEM, 1, name="mine"))
     replica.do(ENTRY)
     assert replica.submit(under_way).kind is ApplyResultKind.CONFLICT
 
 
-def test_a_second_time_it_is_known_and_too_late_it_does_nothing(replica: Replica) -> None:
+def test_expired_or_duplicate_restore_does_nothing(replica: Replica) -> None:
     late = replica.wrap(ENTRY, expires_at_ms=1)
     assert replica.submit(late).kind is ApplyResultKind.EXPIRED
     command = replica.wrap(ENTRY)
@@ -78,14 +78,14 @@ def test_a_second_time_it_is_known_and_too_late_it_does_nothing(replica: Replica
     assert not replica.select("SELECT * FROM shop_code")
 
 
-def test_entries_before_and_behind_it_share_a_batch(replica: Replica) -> None:
+def test_restore_can_share_a_batch_with_other_entries(replica: Replica) -> None:
     before = replica.command(replica.insert(ITEM, 101, "lost"))
     done = replica.batch([before, replica.wrap(ENTRY), replica.wrap(Barrier())])
     assert [each.result.kind for each in done] == [ApplyResultKind.APPLIED] * 3
     assert replica.select("SELECT id FROM shop_item") == [(1,), (2,)]
 
 
-def test_without_the_file_nothing_is_skipped(replica: Replica) -> None:
+def test_missing_file_stops_the_batch_at_the_restore(replica: Replica) -> None:
     replica.applier.find_file = lambda digest: None
     with pytest.raises(FileMissing) as missing:
         replica.batch([replica.wrap(Barrier()), replica.wrap(ENTRY), replica.wrap(Barrier())])
@@ -95,10 +95,10 @@ def test_without_the_file_nothing_is_skipped(replica: Replica) -> None:
 
 
 @pytest.mark.parametrize("step", ["with_system_tables", "copy_into"])
-def test_ended_at_any_step_the_old_state_is_whole(
+def test_interrupted_restore_keeps_the_old_data(
     replica: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """And the new one comes with the next try."""
+    """The restore then succeeds when it is retried."""
 
     def end(*arguments: object) -> None:
         raise sqlite3.OperationalError("disk I/O error")
@@ -110,7 +110,7 @@ def test_ended_at_any_step_the_old_state_is_whole(
             replica.submit(command)
     assert replica.select("SELECT name FROM shop_item") == [("old",)]
     assert replica.applier.state.applied_index == 3
-    # As the next process finds it.
+    # Reopen the database, as a restarted raftnode would.
     replica.connection.close()
     again = Applier(open_database(tmp_path / "db.sqlite3"))
     again.prepare()
@@ -120,7 +120,7 @@ def test_ended_at_any_step_the_old_state_is_whole(
     assert rows(tmp_path / "db.sqlite3", "SELECT id FROM shop_item") == [(1,), (2,)]
 
 
-def test_a_worker_with_the_write_lock_is_waited_for(
+def test_restore_waits_for_sqlites_write_lock(
     replica: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     worker = sqlite3.connect(tmp_path / "db.sqlite3", isolation_level=None, check_same_thread=False)
@@ -138,7 +138,7 @@ def test_a_worker_with_the_write_lock_is_waited_for(
     worker.close()
 
 
-def test_a_file_with_pages_of_another_size(replica: Replica, tmp_path: Path) -> None:
+def test_file_with_another_page_size_is_restored(replica: Replica, tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / "file")) as file:
         file.execute("PRAGMA page_size = 1024")
         file.execute("VACUUM")
@@ -146,8 +146,8 @@ def test_a_file_with_pages_of_another_size(replica: Replica, tmp_path: Path) -> 
     assert replica.select("SELECT id FROM shop_item") == [(1,), (2,)]
 
 
-def test_nodes_come_to_the_same(replica: Replica, tmp_path: Path) -> None:
-    """Also one that took a copy of another's database, and one whose pages lie elsewhere."""
+def test_restore_gives_the_same_rows_on_all_nodes(replica: Replica, tmp_path: Path) -> None:
+    """The second node starts from a snapshot of the first, and has its own file to restore."""
     with closing(sqlite3.connect(tmp_path / "before")) as copy:
         replica.connection.backup(copy)
     twin = Replica(path=tmp_path / "before")
@@ -160,8 +160,8 @@ def test_nodes_come_to_the_same(replica: Replica, tmp_path: Path) -> None:
         assert replica.select(query) == twin.select(query), name
 
 
-def test_a_restore_is_durable_before_the_file_goes(replica: Replica) -> None:
-    """After a power cut there would else be neither."""
+def test_restore_is_written_with_synchronous_full(replica: Replica) -> None:
+    """Otherwise a power failure could lose both the restored data and the source file."""
     seen = []
 
     class File:

@@ -1,4 +1,4 @@
-"""A member whose SQLite lacks RETURNING reaches the same verdicts and rows as the others."""
+"""A member whose SQLite has no RETURNING gets the same apply results and rows as the others."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def outcomes(steps):
 @example([ChangeWhere(T, (), "WHERE id = ?", (1,)), ((5, 1, 7),), ((5, 1, 1),)])
 @settings(max_examples=40)
 @given(st.lists(operations, max_size=5))
-def test_both_ways_agree(steps):
+def test_results_are_the_same_with_and_without_returning(steps):
     expected = outcomes(steps)
     with mock.patch.object(returning, "HAS_RETURNING", new=False):
         assert outcomes(steps) == expected

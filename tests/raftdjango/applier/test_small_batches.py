@@ -37,7 +37,7 @@ FREE = Table("free", ("id", "name"), (0,))
 MADE = Table("made", ("id", "name"), (0,))
 
 
-def known(*, path: object = ":memory:") -> Replica:
+def cached_replica(*, path: object = ":memory:") -> Replica:
     """A replica whose schema has been read, with one parent and one child."""
     node = Replica(*SCHEMA, path=path)  # type: ignore[arg-type]
     node.apply(Insert(P, (1, "a", "k")), Insert(C, (1, 1, "k", None)))
@@ -76,8 +76,8 @@ HEAVY = {
 
 
 @pytest.mark.parametrize("name", LIGHT)
-def test_light_entries_are_applied_as_in_any_batch(name):
-    first, second = known(), known()
+def test_light_entries_give_the_same_result_inline_and_in_a_batch(name):
+    first, second = cached_replica(), cached_replica()
     with closing(first.connection), closing(second.connection):
         commands = [LIGHT[name](first), LIGHT[name](first)]
         done = first.applier.apply_inline(first.entries(commands))
@@ -88,8 +88,8 @@ def test_light_entries_are_applied_as_in_any_batch(name):
 
 
 @pytest.mark.parametrize("name", HEAVY)
-def test_what_may_be_much_work_is_left_alone(name):
-    with closing((node := known()).connection):
+def test_potentially_slow_entries_are_not_applied_inline(name):
+    with closing((node := cached_replica()).connection):
         light = node.command(Insert(P, (7, "b", "m")))
         before = node.dump()
         for commands in ([HEAVY[name](node)], [light, HEAVY[name](node)]):
@@ -105,8 +105,8 @@ def test_what_may_be_much_work_is_left_alone(name):
         lambda keys: BlindDelete(C, keys),
     ],
 )
-def test_few_rows_are_light_and_many_are_not(operation):
-    with closing((node := known()).connection):
+def test_inline_batch_is_limited_by_its_total_row_count(operation):
+    with closing((node := cached_replica()).connection):
         keys = tuple((key,) for key in range(ROWS_MAX))
         few = node.command(operation(keys))
         assert node.applier.apply_inline(node.entries([few])) is not None
@@ -131,8 +131,8 @@ LONG = "ä" * (ROW_BYTES_MAX // 2 + 1)
 
 
 @pytest.mark.parametrize("name", TOUCHED)
-def test_a_long_row_is_left_alone_and_all_before_it_undone(name):
-    with closing((node := known()).connection):
+def test_long_row_rolls_back_the_whole_inline_batch(name):
+    with closing((node := cached_replica()).connection):
         node.apply(
             Insert(P, (9, LONG, None)), Insert(C, (9, None, None, None)), Insert(FREE, (9, LONG))
         )
@@ -147,14 +147,14 @@ def test_a_long_row_is_left_alone_and_all_before_it_undone(name):
         assert not node.connection.in_transaction
         done = node.applier.apply_batch(entries)
         assert [each.result.kind for each in done] == [ApplyResultKind.APPLIED] * 2, (
-            "never a verdict"
+            "a long row must not affect the result"
         )
         short = node.entries([node.command(Insert(P, (8, "b", "n")))])
         assert node.applier.apply_inline(short) is not None, "the schema is still known"
 
 
-def test_where_outcomes_are_pruned_is_left_alone():
-    with closing((node := known()).connection):
+def test_entry_that_prunes_outcomes_is_not_applied_inline():
+    with closing((node := cached_replica()).connection):
         following = node.applier.state.applied_index + 1
         first = [LogEntry(n, 1, node.time_ms, None) for n in range(following, PRUNE_EVERY)]
         assert node.applier.apply_inline(first) is not None
@@ -163,8 +163,8 @@ def test_where_outcomes_are_pruned_is_left_alone():
         assert node.applier.apply_batch(pruning)
 
 
-def test_a_schema_that_must_be_read_first_is_left_alone():
-    with closing((node := known()).connection):
+def test_entry_is_not_applied_inline_until_the_schema_is_cached():
+    with closing((node := cached_replica()).connection):
         insert = [node.entries([node.command(Insert(P, (n, "b", None)))]) for n in (2, 3)]
         node.applier = Applier(node.connection)
         node.applier.prepare()
@@ -176,7 +176,7 @@ def test_a_schema_that_must_be_read_first_is_left_alone():
 
 def test_a_lock_held_by_another_process_is_not_waited_for(tmp_path):
     path = tmp_path / "db.sqlite3"
-    with closing((node := known(path=path)).connection), closing(_connect(path)) as other:
+    with closing((node := cached_replica(path=path)).connection), closing(_connect(path)) as other:
         node.applier = Applier(node.connection, lock_timeout_s=0)
         node.applier.prepare()
         node.apply(Insert(P, (3, "c", None)))
@@ -191,9 +191,9 @@ def test_a_lock_held_by_another_process_is_not_waited_for(tmp_path):
         assert node.row(P, 2) == (2, "b", None)
 
 
-def test_only_a_full_batch_makes_a_checkpoint(tmp_path):
+def test_inline_batches_do_not_checkpoint(tmp_path):
     path = tmp_path / "db.sqlite3"
-    with closing((node := known(path=path)).connection):
+    with closing((node := cached_replica(path=path)).connection):
         for key in range(2, 82):
             large = node.command(Insert(P, (key, "x" * 60_000, None)))
             assert node.applier.apply_inline(node.entries([large])) is not None
@@ -202,9 +202,9 @@ def test_only_a_full_batch_makes_a_checkpoint(tmp_path):
         assert path.stat().st_size > 4_000_000
 
 
-def test_a_full_disk_is_the_environments_fault_here_too(tmp_path):
+def test_full_disk_is_an_environment_fault_when_applying_inline(tmp_path):
     path = tmp_path / "db.sqlite3"
-    with closing((node := known(path=path)).connection):
+    with closing((node := cached_replica(path=path)).connection):
         pages = node.select("PRAGMA page_count")[0][0]
         node.connection.execute(f"PRAGMA max_page_count = {pages + 2}")
         before = node.dump()
@@ -220,7 +220,7 @@ def _connect(path: object) -> sqlite3.Connection:
     return sqlite3.connect(path, isolation_level=None)  # type: ignore[arg-type]
 
 
-def test_a_constraint_with_printf_has_the_same_verdict_either_way(replica):
+def test_printf_constraint_is_enforced_when_applying_inline(replica):
     """Under a lowered length limit printf() would give NULL, which passes any CHECK."""
     node = replica(
         "CREATE TABLE f (id INTEGER PRIMARY KEY, v CHECK (length(printf('%s%s%s', v, v, v)) < 9))"
@@ -245,11 +245,11 @@ def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
     assert applied.result.kind is ApplyResultKind.APPLIED
 
 
-def test_only_the_thread_truncates_the_wal(tmp_path, monkeypatch):
+def test_only_the_applier_thread_truncates_the_wal(tmp_path, monkeypatch):
     """After a restore of gigabytes, that takes longer than an election timeout."""
     for module in (database, checkpoints):
         monkeypatch.setattr(module, "WAL_KEPT_BYTES", 100_000)
-    with closing((node := known(path=tmp_path / "db")).connection):
+    with closing((node := cached_replica(path=tmp_path / "db")).connection):
         node.apply(Insert(P, (2, "x" * 500_000, None)))
         node.select("PRAGMA wal_checkpoint(PASSIVE)")
         assert node.applier.apply_inline(node.entries([node.command(Insert(P, (3, "", None)))]))

@@ -1,4 +1,4 @@
-"""Rows that are sent in pieces have the same effect as in one entry."""
+"""Rows that are staged in chunks have the same effect as rows in a single entry."""
 
 from __future__ import annotations
 
@@ -52,20 +52,20 @@ def staged(node):
 
 
 @given(st.lists(st.lists(rows, min_size=1, max_size=3), min_size=1, max_size=3))
-def test_verdict_and_rows_are_those_of_one_entry(pieces):
+def test_staged_rows_give_the_same_result_as_one_entry(chunks):
     whole, node = Replica(SCHEMA), Replica(SCHEMA)
-    expected = whole.apply(*[Insert(T, row) for piece in pieces for row in piece])
-    for number, piece in enumerate(pieces):
-        node.do(Stage(3 * number, tuple(piece)))
+    expected = whole.apply(*[Insert(T, row) for chunk in chunks for row in chunk])
+    for number, chunk in enumerate(chunks):
+        node.do(Stage(3 * number, tuple(chunk)))
     assert not node.select("SELECT * FROM t")
-    inserts = [InsertStaged(T, 3 * number, len(piece)) for number, piece in enumerate(pieces)]
+    inserts = [InsertStaged(T, 3 * number, len(chunk)) for number, chunk in enumerate(chunks)]
     assert node.apply(*inserts) == expected
     for query in ("* FROM t", "* FROM sqlite_sequence", "name FROM raftdjango_changes"):
         assert repr(node.select(f"SELECT {query}")) == repr(whole.select(f"SELECT {query}"))
 
 
-def test_no_checkpoint_outlasts_applying_a_log(tmp_path):
-    """Its caller goes on to have the file to itself."""
+def test_apply_log_waits_for_its_checkpoint(tmp_path):
+    """The caller of `apply_log()` needs exclusive access to the file afterwards."""
     node, ended = Replica(SCHEMA, path=tmp_path / "db"), threading.Event()
     commands = node.wrap(Stage(0, ROWS)), node.command(InsertStaged(T, 0, len(ROWS)))
     entries = [Entry(e.index, 1, EntryKind.COMMAND, 0, e.command) for e in node.entries(commands)]
@@ -77,7 +77,7 @@ def test_no_checkpoint_outlasts_applying_a_log(tmp_path):
     assert ended.is_set()
 
 
-def test_without_one_of_its_rows_a_transaction_writes_none():
+def test_missing_staged_row_fails_the_whole_transaction():
     node, inserts = Replica(SCHEMA), (InsertStaged(T, 0, 1), InsertStaged(T, 1, 2))
     assert node.apply(*inserts).kind is ApplyResultKind.CONFLICT
     assert node.do(Unstage(0, 1)).kind is ApplyResultKind.APPLIED
@@ -88,14 +88,14 @@ def test_without_one_of_its_rows_a_transaction_writes_none():
     assert not node.select("SELECT * FROM t")
 
 
-def test_a_piece_overwrites_no_other():
+def test_overlapping_chunk_conflicts():
     node = Replica(SCHEMA)
     node.do(Stage(2, ROWS))
     assert node.do(Stage(0, ROWS)).kind is ApplyResultKind.CONFLICT
     assert staged(node) == [2, 3, 4]
 
 
-def test_later_keys_lie_behind_the_rows():
+def test_later_keys_are_above_the_staged_rows():
     node, keyless = Replica(SCHEMA), BlindInsert(T, (), (), (0,), without_key=True)
     node.do(Stage(0, ROWS))
     node.apply(keyless)
@@ -103,12 +103,12 @@ def test_later_keys_lie_behind_the_rows():
     assert node.apply(keyless).rows == ((10,),)
 
 
-def test_new_rows_do_not_wait_for_locked_ones():
+def test_staged_insert_does_not_wait_for_row_locks():
     insert = Replica(SCHEMA).command(InsertStaged(T, 0, 3))
     assert written_rows(insert, {"t": [()]}) == []
 
 
-def test_the_event_loop_applies_none_of_it():
+def test_staging_commands_are_not_applied_inline():
     node = Replica(SCHEMA)
     node.apply(Insert(T, ROWS[0]))
     for command in (
@@ -119,7 +119,7 @@ def test_the_event_loop_applies_none_of_it():
         assert node.applier.apply_inline(node.entries([command])) is None
 
 
-def test_what_a_dead_worker_left_is_pruned_bit_by_bit(monkeypatch):
+def test_abandoned_staged_rows_are_pruned_incrementally(monkeypatch):
     monkeypatch.setattr(staging, "PRUNED_MAX", 2)
     node = Replica(SCHEMA)
     node.do(Stage(0, ROWS))
@@ -130,7 +130,7 @@ def test_what_a_dead_worker_left_is_pruned_bit_by_bit(monkeypatch):
         assert staged(node) == left
 
 
-def test_a_restore_between_the_pieces_beats_the_transaction(tmp_path):
+def test_restore_after_staging_makes_the_transaction_conflict(tmp_path):
     node = Replica(SCHEMA, path=tmp_path / "db")
     node.applier.find_file = lambda digest: stock_database(tmp_path / "file")
     node.do(Stage(0, ROWS))
@@ -139,7 +139,7 @@ def test_a_restore_between_the_pieces_beats_the_transaction(tmp_path):
     assert node.submit(insert).message == "schema"
 
 
-def test_the_table_is_compared_only_where_it_exists():
+def test_staging_table_is_compared_only_if_it_exists():
     """A node of an earlier release has no digest of it, and would be outvoted."""
     node = Replica(SCHEMA)
     assert "raftdjango_staged" not in compared_tables(node.connection)
@@ -147,7 +147,7 @@ def test_the_table_is_compared_only_where_it_exists():
     assert "raftdjango_staged" in compared_tables(node.connection)
 
 
-def test_a_thread_makes_the_checkpoint(tmp_path):
+def test_staged_insert_is_checkpointed_in_a_thread(tmp_path):
     path = tmp_path / "what? 100%"
     node = Replica(SCHEMA, path=path)
     node.do(Stage(0, ((1, None, "x" * 100_000, 0, 0, 0),)))
@@ -191,6 +191,6 @@ def test_checkpoints_never_overlap(monkeypatch):
         WriteSet(0, (InsertStaged(Table("t", tuple(map(str, range(65))), (0,)), 0, 1),)),
     ],
 )
-def test_what_no_node_could_apply_is_malformed(body):
+def test_invalid_staging_command_is_malformed(body):
     with pytest.raises(MalformedCommand):
         decode_command(encode_command(Command(b"id", 0, body)))

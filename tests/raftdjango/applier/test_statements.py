@@ -16,7 +16,7 @@ def node(replica):
     return replica(SCHEMA)
 
 
-def test_two_nodes_compute_the_same(replica):
+def test_nondeterministic_statements_give_the_same_rows_on_two_nodes(replica):
     statements = [
         "CREATE TABLE t (id integer PRIMARY KEY, a DEFAULT CURRENT_TIMESTAMP,"
         " b DEFAULT (datetime('now', '+1 day')), c DEFAULT (hex(randomblob(8))))",
@@ -38,7 +38,7 @@ def test_two_nodes_compute_the_same(replica):
     assert len(first.select("SELECT DISTINCT r FROM copied")) == 50, "not one number for all rows"
 
 
-def test_two_nodes_come_to_the_same_statistics(replica):
+def test_analyze_gives_the_same_statistics_on_two_nodes(replica):
     first, second = replica(SCHEMA), replica(SCHEMA)
     for node in (first, second):
         node.apply(sql("CREATE INDEX i ON t (v)"))
@@ -50,15 +50,15 @@ def test_two_nodes_come_to_the_same_statistics(replica):
     assert first.select(stat) == second.select(stat)
 
 
-def test_other_pins_give_other_values(node):
+def test_different_pins_give_different_values(node):
     node.apply(sql("INSERT INTO t (v) VALUES (random())", pins=Pins(b"a", PINS.now)))
     node.apply(sql("INSERT INTO t (v) VALUES (random())", pins=Pins(b"b", PINS.now)))
     ((one,), (other,)) = node.select("SELECT v FROM t")
     assert one != other
 
 
-def test_a_rebuild_of_a_table_that_changed_meanwhile_is_refused(node):
-    """A process that migrates may sleep, lose its lock, and wake: the column's data would be gone."""
+def test_rebuild_of_a_concurrently_altered_table_conflicts(node):
+    """A migrating process may pause and lose its lock. Its rebuild would drop the new column."""
     rebuilt = [
         sql("CREATE TABLE new__t (id integer PRIMARY KEY AUTOINCREMENT, v UNIQUE)"),
         sql("INSERT INTO new__t (id, v) SELECT id, v FROM t"),
@@ -73,7 +73,7 @@ def test_a_rebuild_of_a_table_that_changed_meanwhile_is_refused(node):
     assert node.apply(*rebuilt).kind == ApplyResultKind.APPLIED
 
 
-def test_one_statement_alone_is_for_any_schema(node):
+def test_single_statement_is_applied_on_any_schema_version(node):
     before = node.applier.state.schema_version
     node.apply(sql("ALTER TABLE t ADD COLUMN later"))
     assert node.apply(sql("CREATE INDEX i ON t (v)"), schema_version=before).kind == (
@@ -82,14 +82,14 @@ def test_one_statement_alone_is_for_any_schema(node):
 
 
 def test_rows_and_statements_in_one_entry_stay_in_order(node):
-    verdict = node.apply(
+    result = node.apply(
         sql("ALTER TABLE t ADD COLUMN w DEFAULT 5"),
         Insert(Table("t", ("id", "v", "w"), (0,)), (1, "a", 6)),
         sql("UPDATE t SET v = v || w WHERE id = ?", 1),
         sql("ALTER TABLE t RENAME TO u"),
         Insert(Table("u", ("id", "v", "w"), (0,)), (2, "b", 7)),
     )
-    assert verdict.kind == ApplyResultKind.APPLIED
+    assert result.kind == ApplyResultKind.APPLIED
     assert node.select("SELECT * FROM u ORDER BY id") == [(1, "a6", 6), (2, "b", 7)]
 
 
@@ -117,11 +117,11 @@ def test_the_schema_version_is_the_index_of_the_entry(node):
         ("SELECT zeroblob(2000000000)", (), "OPERATIONAL_ERROR", "string or blob too big"),
     ],
 )
-def test_an_error_that_every_node_meets_is_a_verdict(node, text, parameters, kind, message):
+def test_deterministic_error_becomes_the_apply_result(node, text, parameters, kind, message):
     node.apply(Insert(T, (1, 0)))
-    verdict = node.apply(Insert(T, (2, 0)), sql(text, *parameters))
-    assert verdict.kind.name == kind
-    assert verdict.message.startswith(message)
+    result = node.apply(Insert(T, (2, 0)), sql(text, *parameters))
+    assert result.kind.name == kind
+    assert result.message.startswith(message)
     assert node.select("SELECT id FROM t") == [(1,)]
 
 
@@ -153,10 +153,10 @@ def test_an_error_that_every_node_meets_is_a_verdict(node, text, parameters, kin
         "INSERT INTO t (v) VALUES (sqlite_version())",
     ],
 )
-def test_a_statement_cannot_leave_its_entry(node, text):
+def test_statement_cannot_touch_transaction_connection_or_system_tables(node, text):
     before = node.dump()
-    verdict = node.apply(Insert(T, (1, 0)), sql(text))
-    assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
+    result = node.apply(Insert(T, (1, 0)), sql(text))
+    assert result.kind == ApplyResultKind.OPERATIONAL_ERROR
     after = node.dump()
     assert {k: v for k, v in after.items() if "state" not in k and "outcome" not in k} == {
         k: v for k, v in before.items() if "state" not in k and "outcome" not in k
@@ -165,24 +165,24 @@ def test_a_statement_cannot_leave_its_entry(node, text):
     assert node.apply(Insert(T, (1, 0))).kind == ApplyResultKind.APPLIED
 
 
-def test_local_time_is_refused(node):
+def test_local_time_is_rejected(node):
     for text in ("datetime('now', 'localtime')", "strftime('%s', 'now', 'UTC')"):
-        verdict = node.apply(sql(f"INSERT INTO t (v) VALUES ({text})"))
-        assert verdict.kind == ApplyResultKind.OPERATIONAL_ERROR
+        result = node.apply(sql(f"INSERT INTO t (v) VALUES ({text})"))
+        assert result.kind == ApplyResultKind.OPERATIONAL_ERROR
 
 
-def test_a_statement_that_rolls_everything_back_is_recorded_none_the_less(node):
+def test_result_of_or_rollback_statement_is_recorded(node):
     node.apply(Insert(T, (1, 0)))
     command = node.command(
         sql("DELETE FROM t"), sql("INSERT OR ROLLBACK INTO t VALUES (1, 1), (1, 1)")
     )
-    verdict = node.submit(command)
-    assert verdict.kind == ApplyResultKind.INTEGRITY_ERROR
-    assert node.submit(command) == verdict
+    result = node.submit(command)
+    assert result.kind == ApplyResultKind.INTEGRITY_ERROR
+    assert node.submit(command) == result
     assert node.select("SELECT * FROM t") == [(1, 0)]
 
 
-def test_a_foreign_key_that_statements_leave_to_the_commit(replica):
+def test_deferred_foreign_key_violated_by_statement_is_an_integrity_error(replica):
     node = replica(SCHEMA, "CREATE TABLE c (r int REFERENCES t (id) DEFERRABLE INITIALLY DEFERRED)")
     broken = node.command(Insert(T, (1, 0)), sql("INSERT INTO c VALUES (9)"))
     expected = ApplyResult(ApplyResultKind.INTEGRITY_ERROR, message="FOREIGN KEY constraint failed")
@@ -193,22 +193,22 @@ def test_a_foreign_key_that_statements_leave_to_the_commit(replica):
     assert node.apply(Insert(T, (2, 0))).kind == ApplyResultKind.APPLIED
 
 
-def test_django_functions_are_there(node):
+def test_django_functions_are_available(node):
     text = "INSERT INTO t (v) VALUES (MD5('x') || django_date_trunc('month', '2026-05-06', NULL, NULL))"
     assert node.apply(sql(text)).kind == ApplyResultKind.APPLIED
     assert node.select("SELECT v FROM t") == [("9dd4e461268c8034f5c8564e155c67a62026-05-01",)]
 
 
 def test_functions_in_the_schema_still_work_for_rows(replica):
-    """The replaced ones compute what SQLite's own do, as long as nothing asks for the time."""
+    """The overridden functions behave like SQLite's unless they ask for the current time."""
     node = replica(
         "CREATE TABLE d (id integer PRIMARY KEY, at text CHECK (date(at) IS NOT NULL),"
         " day AS (date(at, '-1 day')) STORED, stamp AS (strftime('%Y', at)))",
         "CREATE INDEX d_day ON d (date(at))",
     )
     dates = Table("d", ("id", "at"), (0,))
-    verdict = node.apply(BlindInsert(dates, (1,), ("2026-03-01 10:00",), (0,), ("day", "stamp")))
-    assert verdict.rows == ((1, "2026-02-28", "2026"),)
+    result = node.apply(BlindInsert(dates, (1,), ("2026-03-01 10:00",), (0,), ("day", "stamp")))
+    assert result.rows == ((1, "2026-02-28", "2026"),)
     assert node.apply(Insert(dates, (2, "no date"))).message == (
         "CHECK constraint failed: date(at) IS NOT NULL"
     )

@@ -1,4 +1,4 @@
-"""A time zone that one machine cannot read stops that node; it is no verdict."""
+"""An unreadable time zone is an environment fault of that node, not an apply result."""
 
 from __future__ import annotations
 
@@ -31,6 +31,6 @@ def test_the_entry_is_applied_once_the_zone_can_be_read(replica, error):
     assert node.select("SELECT id FROM event ORDER BY id") == [(1,), (2,)]
 
 
-def test_a_value_that_is_no_time_is_still_a_verdict(replica):
-    verdict = replica(*SCHEMA).apply(Insert(EVENT, (1, "2026-01-01")))
-    assert verdict.kind is ApplyResultKind.OPERATIONAL_ERROR
+def test_invalid_datetime_value_is_an_operational_error(replica):
+    result = replica(*SCHEMA).apply(Insert(EVENT, (1, "2026-01-01")))
+    assert result.kind is ApplyResultKind.OPERATIONAL_ERROR

@@ -47,7 +47,7 @@ def indexed(node: Replica) -> list[tuple[object, ...]]:
         node.connection.execute("DROP TABLE temp.words")
 
 
-def test_what_travels_as_rows_is_done_once(replica):
+def test_applier_does_not_refire_triggers_whose_rows_were_captured(replica):
     node = replica(*SCHEMA)
     node.apply(Insert(ITEM, (1, "a")), Insert(AUDIT, (1, "a")))
     node.apply(Insert(ITEM, (2, "b")))
@@ -55,7 +55,7 @@ def test_what_travels_as_rows_is_done_once(replica):
     assert node.select("SELECT * FROM raftdjango_lock") == []
 
 
-def test_a_worker_has_them_fire(replica):
+def test_triggers_fire_in_an_application_process(replica):
     node = replica(*SCHEMA)
     node.connection.execute("BEGIN")
     node.connection.execute(INSERT_MARKER_SQL)
@@ -64,9 +64,9 @@ def test_a_worker_has_them_fire(replica):
     node.connection.execute("ROLLBACK")
 
 
-def test_a_check_that_no_longer_holds(replica):
-    verdict = replica(*SCHEMA).apply(Insert(ITEM, (1, "no")))
-    assert (verdict.kind, verdict.message) == (ApplyResultKind.CONSTRAINT_CONFLICT, "never")
+def test_trigger_that_aborts_on_apply_is_a_constraint_conflict(replica):
+    result = replica(*SCHEMA).apply(Insert(ITEM, (1, "no")))
+    assert (result.kind, result.message) == (ApplyResultKind.CONSTRAINT_CONFLICT, "never")
 
 
 def test_rows_with_triggers_are_left_to_the_applier_thread(replica):
@@ -77,12 +77,12 @@ def test_rows_with_triggers_are_left_to_the_applier_thread(replica):
         assert (node.applier.apply_inline(entries) is None) is waits
 
 
-class TestIndexThatLacksRows:
-    """The project has made an index of a table with rows, and not filled it."""
+class TestIncompleteIndex:
+    """The project created a full-text index on a non-empty table and did not populate it."""
 
     BEFORE = (*SCHEMA[:1], "INSERT INTO item VALUES (1, 'a b c'), (2, 'd e f')")
 
-    def test_is_made_anew(self, replica):
+    def test_incomplete_index_is_rebuilt(self, replica):
         node = replica(*self.BEFORE, *INDEX)
         changes = [BlindUpdate(ITEM, ((key,),), ((1, "x"),)) for key in (1, 2)]
         applied = node.batch([node.command(Insert(ITEM, (3, "g"))), *map(node.command, changes)])
@@ -94,7 +94,7 @@ class TestIndexThatLacksRows:
         ]
         node.connection.execute("INSERT INTO found (found) VALUES ('integrity-check')")
 
-    def test_is_made_anew_behind_the_entry_of_its_batch_that_made_it_wrong(self, replica):
+    def test_index_made_inconsistent_within_the_batch_is_rebuilt(self, replica):
         node = replica(SCHEMA[0], *INDEX[:3], "INSERT INTO item VALUES (1, 'a'), (2, 'b c')")
         changes = [BlindUpdate(ITEM, ((1,),), ((1, "a x y"),))]
         changes += [BlindDelete(ITEM, ((key,),)) for key in (1, 2)]
@@ -102,7 +102,7 @@ class TestIndexThatLacksRows:
         assert [each.result.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
         assert indexed(node) == []
 
-    def test_stops_the_node_where_nothing_tells_what_was_indexed(self, replica):
+    def test_incomplete_contentless_index_stops_the_node(self, replica):
         contentless = INDEX[0].replace("'item', content_rowid='id'", "''")
         node = replica(*self.BEFORE, contentless, *INDEX[1:])
         with pytest.raises(EnvironmentFault, match="malformed"):
@@ -111,7 +111,7 @@ class TestIndexThatLacksRows:
 
 
 def test_a_node_whose_sqlite_has_no_full_text_search_stops(replica):
-    """It would go on with another schema than the others."""
+    """Otherwise the node would continue with a different schema than the other nodes."""
     with pytest.raises(EnvironmentFault, match="no such module: fts9"):
         replica("CREATE VIRTUAL TABLE found USING fts9 (body)")
 
@@ -125,7 +125,7 @@ changes = st.tuples(st.sampled_from(["insert", "update", "delete"]), st.integers
     st.lists(st.lists(changes, min_size=1, max_size=3), min_size=3, max_size=20),
     st.lists(st.integers(1, 20), max_size=5),
 )
-def test_one_log_with_different_batch_borders(plan, borders):
+def test_full_text_index_does_not_depend_on_batch_boundaries(plan, borders):
     first, second, third = (Replica(*SCHEMA, *INDEX) for _ in range(3))
     try:
         log, expected = [], []
@@ -157,7 +157,7 @@ def test_one_log_with_different_batch_borders(plan, borders):
 
 
 def node_change(node: Replica, what: str, key: int, body: str) -> object:
-    """An update or a delete as of now, or what stands for it where there is no such row."""
+    """Return an update or a delete of the current row, or a read if the row does not exist."""
     if not node.row(ITEM, key):
         return node.read(ITEM, key)
     return node.delete(ITEM, key) if what == "delete" else node.update(ITEM, key, body=body)

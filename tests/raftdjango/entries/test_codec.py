@@ -1,4 +1,4 @@
-"""Commands and verdicts as bytes come back as they were; damaged ones are refused."""
+"""Commands and apply results survive encoding, and corrupt bytes never crash the decoder."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ bodies = st.one_of(
     ),
 )
 commands = st.builds(Command, st.binary(min_size=1, max_size=64), st.integers(0, 2**63 - 1), bodies)
-verdicts = st.builds(
+results = st.builds(
     ApplyResult,
     st.sampled_from(ApplyResultKind),
     table=st.text(max_size=9),
@@ -166,7 +166,7 @@ verdicts = st.builds(
 
 
 @given(commands)
-def test_commands_come_back_as_they_were(command):
+def test_commands_round_trip(command):
     data = encode_command(command)
     again = decode_command(data)
     assert repr(again) == repr(command), "repr tells 1 from 1.0 and True, 0.0 from -0.0"
@@ -174,7 +174,7 @@ def test_commands_come_back_as_they_were(command):
 
 
 @given(commands)
-def test_rows_changed_alike_come_back_one_by_one(command):
+def test_runs_of_similar_operations_round_trip(command):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(module, "RUN_LENGTH_MIN", 2)
         if isinstance(command.body, WriteSet):
@@ -184,22 +184,22 @@ def test_rows_changed_alike_come_back_one_by_one(command):
     assert repr(decode_command(data)) == repr(command)
 
 
-@given(verdicts)
-def test_verdicts_come_back_as_they_were(verdict):
-    assert repr(decode_apply_result(encode_apply_result(verdict))) == repr(verdict)
+@given(results)
+def test_apply_results_round_trip(result):
+    assert repr(decode_apply_result(encode_apply_result(result))) == repr(result)
 
 
 @pytest.mark.parametrize("value", [1, 2**63 - 1, None, *("x" * size for size in range(122, 128))])
 @pytest.mark.parametrize("rows", [1, 2])
-def test_the_verdict_on_a_create_has_the_bytes_that_protobuf_gives(value, rows):
-    """Nodes of other releases store them, too, and databases have to be equal."""
-    verdict = ApplyResult(ApplyResultKind.APPLIED, row_count=1, rows=((value,),) * rows)
+def test_result_of_a_create_is_encoded_exactly_as_by_protobuf(value, rows):
+    """Nodes of other releases store these bytes too, and all databases must be equal."""
+    result = ApplyResult(ApplyResultKind.APPLIED, row_count=1, rows=((value,),) * rows)
     data = pb.ApplyResult(kind=1, row_count=1, rows=[pack_row((value,))] * rows).SerializeToString()
-    assert encode_apply_result(verdict) == data
-    assert decode_apply_result(data) == verdict
+    assert encode_apply_result(result) == data
+    assert decode_apply_result(data) == result
 
 
-def test_known_fields_in_another_order_are_no_unknown_ones():
+def test_known_fields_are_accepted_in_any_order():
     data = (
         pb.Command(barrier={}).SerializeToString()
         + pb.Command(proposal_id=b"a").SerializeToString()
@@ -216,13 +216,13 @@ def test_arbitrary_bytes_are_a_command_or_malformed(data):
 
 
 @given(commands, st.data())
-def test_damaged_bytes_are_a_command_or_malformed(command, data):
-    damaged = bytearray(encode_command(command))
+def test_corrupt_bytes_are_a_command_or_malformed(command, data):
+    corrupt = bytearray(encode_command(command))
     for _ in range(data.draw(st.integers(1, 4))):
-        place = data.draw(st.integers(0, len(damaged) - 1))
-        damaged[place] = data.draw(st.integers(0, 255))
+        place = data.draw(st.integers(0, len(corrupt) - 1))
+        corrupt[place] = data.draw(st.integers(0, 255))
     try:
-        found = decode_command(bytes(damaged[: data.draw(st.integers(0, len(damaged)))]))
+        found = decode_command(bytes(corrupt[: data.draw(st.integers(0, len(corrupt)))]))
     except MalformedCommand:
         return
     encode_command(found)

@@ -109,7 +109,9 @@ def _encode(sample: Command | ApplyResult) -> str:
 
 
 def test_the_format_is_that_of_version_1():
-    """Logs and databases hold these bytes: a change of them needs a new version, not a new file."""
+    """Logs and databases contain these bytes. To change them, add a format version; never
+    regenerate the fixture.
+    """
     stored = json.loads(FIXTURE.read_text())
     assert {name: _encode(sample) for name, sample in SAMPLES.items()} == stored
     for name, sample in SAMPLES.items():

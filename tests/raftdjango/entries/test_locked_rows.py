@@ -68,7 +68,9 @@ def seat(key: int) -> LockedRow:
         (Insert(OTHER, (7, "A", 3)), []),
     ],
 )
-def test_what_an_operation_writes(operation: Operation, expected: list[LockedRow]) -> None:
+def test_written_rows_lists_the_rows_of_each_operation(
+    operation: Operation, expected: list[LockedRow]
+) -> None:
     found = written_rows(command(operation), {"seat", "absent"})
     assert found is not None
     assert sorted(found) == sorted(map(pack_row_name, expected))
@@ -79,7 +81,7 @@ def test_a_key_of_several_columns_is_in_the_keys_order() -> None:
     assert found == [pack_row_name(LockedRow("pair", ("a", "b")))]
 
 
-def test_only_the_applier_knows_the_rows_of_a_condition() -> None:
+def test_written_rows_of_a_condition_are_unknown() -> None:
     locked = {"seat"}
     assert written_rows(command(ChangeWhere(SEATS, (), "", ())), locked) is None
     assert written_rows(command(ChangeWhere(OTHER, (), "", ())), locked) == []
@@ -96,7 +98,7 @@ def test_many_rows_and_rows_beside_statements_are_known() -> None:
     assert written_rows(command(ddl), {"seat"}) == []
 
 
-def test_what_is_no_write_set_writes_no_rows() -> None:
+def test_commands_other_than_write_sets_write_no_rows() -> None:
     for body in (Barrier(), KeyLease("seat", 16)):
         other = encode_command(Command(b"id", 0, body))
         assert written_rows(other, {"seat"}) == []
@@ -134,7 +136,7 @@ def test_locked_rows_keep_their_order() -> None:
         {"seat": 1},
     ],
 )
-def test_malformed_locked_rows_are_refused(wrong: object) -> None:
+def test_malformed_locked_rows_are_rejected(wrong: object) -> None:
     with pytest.raises(MalformedCommand):
         decode_locked_rows(msgpack.packb(wrong))
     with pytest.raises(MalformedCommand):

@@ -1,4 +1,4 @@
-"""The operations of a large write-set stay encoded, and mean what they would as objects."""
+"""The operations of a large write-set stay encoded, and are equivalent to decoded operations."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ COMMAND = Command(b"id", 7, WriteSet(3, MIXED, True, b"", Reads(5, ("",), ()), b
 
 
 def decoded(data: bytes, *, in_parts: bool) -> Command | None:
-    """Return the command with a tuple of operations, or None if it is refused."""
+    """Return the command with a tuple of operations, or None if it is malformed."""
     with pytest.MonkeyPatch.context() as patch, suppress(MalformedCommand):
         if in_parts:
             patch.setattr(codec, "LARGE_BYTES", 0)
@@ -65,7 +65,7 @@ def test_packed_operations_decode_to_the_same(monkeypatch, format_version, in_pa
 
 
 @given(st.integers(0, 400), st.integers(0, 3), st.binary(max_size=3))
-def test_a_damaged_command_means_the_same_in_parts(at, length, other):
+def test_corrupt_command_decodes_the_same_whole_and_in_parts(at, length, other):
     data = encode_command(COMMAND)
     data = data[:at] + other + data[at + length :]
     assert decoded(data, in_parts=True) == decoded(data, in_parts=False)

@@ -19,7 +19,7 @@ class Number(enum.IntEnum):
     ONE = 1
 
 
-def test_near_misses_become_storage_classes():
+def test_subclasses_and_buffers_are_converted_to_storage_classes():
     row = (True, Number.ONE, mark_safe("x"), bytearray(b"a"), memoryview(b"b"), None)
     expected = (1, 1, "x", b"a", b"b", None)
     assert repr(unpack_row(pack_row(row))) == repr(expected)
@@ -27,7 +27,7 @@ def test_near_misses_become_storage_classes():
     assert row_digest(row) == row_digest(expected)
 
 
-def test_what_sqlite_cannot_store_is_refused():
+def test_values_that_sqlite_cannot_store_are_rejected():
     with pytest.raises(TypeError, match="cannot store a value of type dict"):
         pack_row(({},))
     with pytest.raises(OverflowError):
@@ -43,7 +43,7 @@ def test_storage_classes_have_digests_of_their_own():
     assert row_digest(("a", "b")) != row_digest(("ab",))
 
 
-def test_a_row_ends_where_its_bytes_end():
+def test_row_with_trailing_bytes_or_extra_values_is_malformed():
     with pytest.raises(MalformedCommand):
         unpack_row(pack_row((1,)) + b"\x00")
     with pytest.raises(MalformedCommand):
@@ -76,7 +76,7 @@ def test_a_tables_digest_is_of_storage_values_in_the_order_of_the_key():
 
 
 @pytest.mark.parametrize("count", [0, 1, 64, 65, 200])
-def test_many_rows_are_packed_as_single_ones(count):
+def test_pack_rows_equals_packing_each_row(count):
     rows = [
         (n, True, 2**63 - 1, "\u03c0", memoryview(b"\xcf\xff"), None, 1.5) for n in range(count)
     ]
@@ -97,7 +97,7 @@ def test_many_rows_are_packed_as_single_ones(count):
         (b"\x92\x01", "in the middle"),
     ],
 )
-def test_a_wrong_row_is_found_behind_any_number_of_others(before, wrong, words):
+def test_malformed_row_is_detected_after_any_number_of_valid_rows(before, wrong, words):
     with pytest.raises(MalformedCommand, match=words):
         unpack_rows(pack_row((1, 2)) * before + wrong, 2)
 

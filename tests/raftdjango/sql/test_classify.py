@@ -30,7 +30,7 @@ from raftdjango.sql.classify import Kind, classify, parse
         ("VACUUM", Kind.UNSUPPORTED),
     ],
 )
-def test_kinds(sql, kind):
+def test_statement_is_classified_by_kind(sql, kind):
     assert classify(sql) is kind
 
 
@@ -38,7 +38,7 @@ def test_kinds(sql, kind):
     ("sql", "mode"),
     [("BEGIN", ""), ("BEGIN TRANSACTION", ""), ("begin immediate;", "IMMEDIATE")],
 )
-def test_begun_mode(sql, mode):
+def test_begin_statement_gives_its_transaction_mode(sql, mode):
     assert parse(sql).name == mode
 
 
@@ -46,7 +46,7 @@ def test_begun_mode(sql, mode):
     "sql",
     ['SAVEPOINT "A"', "release a ;", "RELEASE SAVEPOINT [a] -- b", "ROLLBACK TO SAVEPOINT 'a'"],
 )
-def test_savepoint_name(sql):
+def test_savepoint_name_is_unquoted_and_lowercased(sql):
     assert parse(sql).name == "a"
 
 
@@ -62,5 +62,5 @@ def test_savepoint_name(sql):
         ("-- nightly\nvacuum;", "VACUUM", ""),
     ],
 )
-def test_only_a_write_that_begins_as_djangos_do_names_its_table(sql, verb, table):
+def test_table_is_extracted_only_from_writes_in_djangos_form(sql, verb, table):
     assert (parse(sql).keyword, parse(sql).table) == (verb, table)

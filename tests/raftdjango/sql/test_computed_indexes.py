@@ -25,7 +25,7 @@ from raftdjango.sql.integrity import find_corruption
         ("CREATE VIRTUAL TABLE t USING fts5 (a)", []),
     ],
 )
-def test_a_function_changes_its_result(schema, expected):
+def test_indexes_made_stale_by_a_changed_function_are_found_and_rebuilt(schema, expected):
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         connection.create_function("f", 1, str.upper, deterministic=True)
         connection.executescript(f"{schema}; INSERT INTO t (a) VALUES ('Ada')")

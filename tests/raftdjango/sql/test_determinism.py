@@ -27,12 +27,12 @@ DJANGO = [
 
 
 @pytest.mark.parametrize("sql", DJANGO)
-def test_what_is_repeated(sql):
+def test_simple_queries_are_repeatable(sql):
     assert is_repeatable(sql)
 
 
 @pytest.mark.parametrize("sql", DJANGO)
-def test_what_is_repeated_does_not_depend_on_how_rows_are_stored(sql):
+def test_repeatable_query_does_not_depend_on_how_rows_are_stored(sql):
     found = set()
     for seed in range(8):
         chance = random.Random(seed)
@@ -145,12 +145,12 @@ def test_what_is_repeated_does_not_depend_on_how_rows_are_stored(sql):
         "SELECT " + "a, " * 40_000 + "a FROM t",
     ],
 )
-def test_what_is_not(sql):
+def test_other_queries_are_not_repeatable(sql):
     assert not is_repeatable(sql)
 
 
 @pytest.mark.parametrize("text", ["1.5", " 2.", "1e3", "-.5", "12345678901234567890"])
-def test_parameters_of_which_sqlite_might_make_an_inexact_number(text):
+def test_text_that_may_become_an_inexact_number_is_not_repeatable(text):
     assert not are_repeatable_parameters((text,))
 
 
@@ -166,7 +166,7 @@ def test_parameters_of_which_sqlite_might_make_an_inexact_number(text):
         ("SELECT 1_0 FROM t", False),
     ],
 )
-def test_oddities_of_the_format_stay(sql, accepted):
+def test_edge_cases_are_classified_as_in_earlier_releases(sql, accepted):
     """A node of an earlier release gives these answers, and all nodes must agree."""
     assert is_repeatable(sql) is accepted
 

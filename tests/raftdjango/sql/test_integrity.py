@@ -1,4 +1,4 @@
-"""What counts as damage in a database file."""
+"""Which integrity check findings count as corruption of a database file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NULLS += "INSERT INTO x VALUES (NULL); INSERT INTO y VALUES (NULL);" * 120
 
 
 def finding(path, schema, *changes):
-    """Return the damage in a database whose declarations were changed behind SQLite's back."""
+    """Edit the declarations in `sqlite_master` directly, and return the corruption found."""
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.create_function("shout", 1, str, deterministic=True)
         connection.executescript(f"BEGIN; {schema} COMMIT; PRAGMA writable_schema = ON;")
@@ -38,17 +38,17 @@ def finding(path, schema, *changes):
         ("k PRIMARY", "k COLLATE NOCASE PRIMARY", "row not in PRIMARY KEY order for keyed"),
     ],
 )
-def test_what_counts(tmp_path, old, new, found):
+def test_index_errors_are_corruption_but_constraint_violations_are_not(tmp_path, old, new, found):
     assert finding(tmp_path / "db", SCHEMA, (old, new)) == found
 
 
 @pytest.mark.parametrize("schema", [NULLS + SCHEMA, SCHEMA + NULLS], ids=["before", "after"])
-def test_many_findings_that_do_not_count_hide_none_that_does(tmp_path, schema):
+def test_many_constraint_violations_do_not_hide_corruption(tmp_path, schema):
     changes = ("n ANY", "n NOT NULL"), ("t (a)", "t (b)")
     assert finding(tmp_path / "db", schema, *changes) == "row 1 missing from index i"
 
 
-def test_a_missing_function_hides_no_damage_in_other_tables(tmp_path):
+def test_missing_function_does_not_hide_corruption_in_other_tables(tmp_path):
     schema = f"{SCHEMA} CREATE TABLE loud (a); CREATE INDEX shouted ON loud (shout(a));"
     assert finding(tmp_path / "sound", schema) == ""
     assert finding(tmp_path / "db", schema, ("t (a)", "t (b)")) == "row 1 missing from index i"

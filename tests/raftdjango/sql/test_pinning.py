@@ -1,4 +1,4 @@
-"""A statement gets its time and random numbers from its pins, or is refused."""
+"""A statement gets its time and random numbers from its pins, or is rejected."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def ask(connection: sqlite3.Connection, expression: str) -> object:
         ("date('now ')", None),
     ],
 )
-def test_time_is_what_the_pins_say(connection, expression, value):
+def test_time_functions_return_the_pinned_time(connection, expression, value):
     pinning = Pinning(connection)
     with pinning.pinned(PINS):
         assert ask(connection, expression) == value
@@ -63,7 +63,7 @@ def test_time_is_what_the_pins_say(connection, expression, value):
     "expression",
     ["random()", "hex(randomblob(100))", "hex(randomblob(0))", "hex(randomblob(NULL))", "RAND()"],
 )
-def test_chance_is_what_the_pins_say(connection, expression):
+def test_random_functions_are_determined_by_the_pins(connection, expression):
     pinning = Pinning(connection)
     with pinning.pinned(PINS):
         first = ask(connection, expression)
@@ -74,8 +74,8 @@ def test_chance_is_what_the_pins_say(connection, expression):
         assert ask(connection, expression) != first
 
 
-def test_the_stream_of_chance_never_changes(connection):
-    """Nodes of different versions must draw the same."""
+def test_random_sequence_is_stable_across_releases(connection):
+    """Nodes of different releases must generate the same values."""
     with Pinning(connection).pinned(PINS):
         drawn = [ask(connection, text) for text in ("random()", "hex(randomblob(70))", "RAND()")]
     assert drawn == [
@@ -121,14 +121,14 @@ def test_outside_of_pins_the_functions_are_as_sqlites_own(connection):
         "datetime('2026-01-01', 'localtime')",
     ],
 )
-def test_the_applier_refuses_outside_of_pins(connection, expression):
+def test_nondeterministic_function_fails_if_required_pins_are_missing(connection, expression):
     Pinning(connection, require_pins=True)
     with pytest.raises(sqlite3.OperationalError):
         ask(connection, expression)
     assert ask(connection, "date('2026-01-01', '+1 day')") == "2026-01-02"
 
 
-def test_the_time_zone_of_the_machine_is_refused_in_a_statement(connection):
+def test_localtime_is_rejected_in_a_pinned_statement(connection):
     with Pinning(connection).pinned(PINS), pytest.raises(sqlite3.OperationalError):
         ask(connection, "datetime('now', 'LocalTime')")
 
@@ -152,7 +152,7 @@ def test_the_time_zone_of_the_machine_is_refused_in_a_statement(connection):
         ("UPDATE t SET v = time(ifnull(v, 0), lower(('UTC')))", "'UTC'"),
     ],
 )
-def test_what_cannot_be_pinned_is_named(sql, reason):
+def test_reason_names_the_construct_that_cannot_be_pinned(sql, reason):
     assert reason in str(nondeterminism_reason(sql))
 
 
@@ -170,18 +170,18 @@ def test_what_cannot_be_pinned_is_named(sql, reason):
         "",
     ],
 )
-def test_what_can_be_pinned_passes(sql):
+def test_statement_that_can_be_pinned_is_accepted(sql):
     assert nondeterminism_reason(sql) is None
 
 
 @given(st.text(max_size=80))
-def test_any_text_can_be_judged(text):
+def test_nondeterminism_reason_accepts_any_text(text):
     nondeterminism_reason(text)
     assert nondeterminism_reason(f"SELECT changes() -- {text}") is not None
 
 
 def test_every_function_of_djangos_that_is_not_deterministic_is_pinned():
-    """A newer Django may bring another one, and each node would store its own values."""
+    """A newer Django may add such a function, and each node would store different values."""
     connection = mock.MagicMock()
     register(connection)
     drawn = {

@@ -29,7 +29,7 @@ def connection():
         yield made
 
 
-def test_columns_and_keys(connection):
+def test_read_table_reports_columns_and_keys(connection):
     parent, child = (schema.read_table(connection, name) for name in ("PARENT", "child"))
     assert (parent.name, parent.column_names, parent.key) == ("Parent", ("a", "b"), (1, 0))
     assert [column.affinity for column in parent.all_columns] == ["TEXT", "INTEGER", "BLOB"]
@@ -49,7 +49,7 @@ def test_keywords_count_only_outside_strings_and_comments(connection):
     assert not schema.describe(connection, child).has_conflict_clause
 
 
-def test_unique_indexes(connection):
+def test_unique_indexes_report_columns_and_collations(connection):
     assert sorted(schema.unique_indexes(connection, "child")) == [
         (("",), ("BINARY",), True),
         (("code",), ("BINARY",), False),
@@ -59,7 +59,7 @@ def test_unique_indexes(connection):
     ]
 
 
-def test_foreign_keys(connection):
+def test_foreign_keys_report_columns_and_actions(connection):
     to_parent = ("child", ("b", "a"), "parent", ("b", "a"), "NO ACTION", "CASCADE")
     to_itself = ("child", ("up",), "child", (), "NO ACTION", "NO ACTION")
     assert schema.foreign_keys(connection) == [to_parent, to_itself]

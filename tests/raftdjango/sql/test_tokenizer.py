@@ -63,7 +63,7 @@ def test_each_token_is_the_one_that_sqlite_complains_about(text):
         (TokenKind.ILLEGAL, "! 1a x'0' : ^ 'open"),
     ],
 )
-def test_kinds(kind, examples):
+def test_tokens_have_the_expected_kind(kind, examples):
     assert [token[:2] for token in tokenize(examples)] == [
         (kind, text) for text in examples.split()
     ]
@@ -110,5 +110,5 @@ def test_time_is_linear(piece):
         ("ON \ufeffCONFLICT", False),
     ],
 )
-def test_has_keyword(sql, expected):
+def test_has_keyword_matches_only_whole_unquoted_words(sql, expected):
     assert has_keyword(sql, "CONFLICT") is expected

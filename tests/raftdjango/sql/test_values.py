@@ -13,7 +13,7 @@ from raftdjango.sql.values import NotBindable, adapt_row, bound_row, is_number
 
 
 @pytest.mark.parametrize("value", [2**63, -(2**63) - 1, object(), [1], 1j])
-def test_what_the_driver_refuses_is_left_to_it(value):
+def test_unbindable_value_is_not_adapted_and_cannot_be_bound(value):
     assert adapt_row([value])[0] is value
     with pytest.raises(NotBindable):
         bound_row([value])

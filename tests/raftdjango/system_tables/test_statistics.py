@@ -46,7 +46,7 @@ def count_steps(driver: sqlite3.Connection, work) -> int:
     return sum(bool(re.search(r'(FROM|UPDATE) "?raft_.* WHERE ', each)) for each in steps)
 
 
-def test_the_list_has_all_our_tables() -> None:
+def test_own_tables_lists_all_of_raftdjangos_tables() -> None:
     ours = {model for model in apps.get_models() if model.__module__.startswith("raftdjango.")}
     tables = {model._meta.db_table for model in ours - {Cluster}}
     assert tables | {FILE_TABLE, CHUNK_TABLE, UNUSED_TABLE} <= set(OWN_TABLES)
@@ -55,7 +55,9 @@ def test_the_list_has_all_our_tables() -> None:
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("rows_when_analyzed", [1, 1000])
 @pytest.mark.parametrize("statement", ["ANALYZE", "ANALYZE raft_queued_task_next"])
-def test_a_workers_transaction_costs_the_same(rows_when_analyzed: int, statement: str) -> None:
+def test_analyze_does_not_change_the_cost_of_running_a_task(
+    rows_when_analyzed: int, statement: str
+) -> None:
     def schedule(count: int) -> None:
         due_at = timezone.now() + timedelta(days=1)
         fields = {"queue": "a", "state": QueuedTask.State.SCHEDULED, "due_at": due_at}

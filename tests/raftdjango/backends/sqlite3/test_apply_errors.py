@@ -1,4 +1,4 @@
-"""A conflict says which row, by model and key, and which entry won."""
+"""A conflict error identifies the row, by model and key, and the entry that won."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ LOST = ApplyResult(ApplyResultKind.CONFLICT, table="note", key=(7,))
 
 class TestNames(TransactionTestCase):
     def lost(self, read: Callable[[], object], others: Callable[[], object]) -> TransactionConflict:
-        """What is raised where something was read that another one changes before the first write."""
+        """Return the conflict raised when `others` changes data between `read` and the first write."""
         with pytest.raises(TransactionConflict) as caught, transaction.atomic():
             read()
             meanwhile(others)
@@ -49,7 +49,7 @@ class TestNames(TransactionTestCase):
         assert caught.value.log_index == elsewhere(applied_index)
         return caught.value
 
-    def test_a_row_that_was_read(self) -> None:
+    def test_conflict_names_the_row_that_was_read(self) -> None:
         ada = Account.objects.create(name="ada")
         bob = Account.objects.create(name="bob")
         accounts = Account.objects.order_by("name")
@@ -72,8 +72,8 @@ class TestNames(TransactionTestCase):
         lost = self.lost(lambda: Account.objects.get(name="bob"), gone.delete)
         assert lost.key == (bob.pk,)
 
-    def test_rows_that_were_read(self) -> None:
-        """Of which table, where it cannot be told which one."""
+    def test_conflict_names_only_the_model_if_the_row_is_unknown(self) -> None:
+        """The changed row cannot be identified from these reads."""
         Account.objects.create(name="ada")
         Account.objects.create(name="bob")
         for number, read in enumerate(
@@ -96,14 +96,14 @@ class TestNames(TransactionTestCase):
                 "Another transaction changed rows of backend.Account that this transaction had read"
             )
 
-    def test_rows_of_several_tables(self) -> None:
+    def test_conflict_on_a_join_names_no_model(self) -> None:
         booking = Booking.objects.create(account=Account.objects.create(name="ada"))
         query = Booking.objects.select_related("account")
         lost = self.lost(lambda: list(query), lambda: Booking.objects.update(amount=7))
         assert (lost.model, lost.key) == (None, ())
         assert Booking.objects.get() == booking
 
-    def test_a_row_that_was_changed_while_the_entry_was_on_its_way(self) -> None:
+    def test_conflict_names_a_row_changed_during_the_proposal(self) -> None:
         Account.objects.create(name="ada")
         with overtaken(lambda: Account.objects.update(balance=5)):
             with pytest.raises(TransactionConflict) as caught, transaction.atomic():
@@ -116,7 +116,7 @@ class TestNames(TransactionTestCase):
         assert "Nothing was written. Retry the transaction." in str(conflict)
 
 
-def test_what_has_no_model_has_no_name() -> None:
+def test_table_without_a_model_has_no_model_label() -> None:
     assert TransactionConflict("lost").model is None
     assert ConstraintConflict("lost", table="gone").model is None
     assert model_label("backend_tag_accounts") == "backend.Tag_accounts"
@@ -139,7 +139,7 @@ def command(*operations: Operation) -> bytes:
         BlindDelete(NOTES, ((7,),)),
     ],
 )
-def test_any_change_of_the_row_may_have_won(operation: Operation) -> None:
+def test_any_write_to_the_row_is_found_as_the_winner(operation: Operation) -> None:
     winners = ConflictWinners()
     winners.record(3, command(operation), APPLIED)
     winners.record(4, command(BlindDelete(NOTES, ((8,),))), APPLIED)
@@ -155,14 +155,14 @@ def test_any_change_of_the_row_may_have_won(operation: Operation) -> None:
         Insert(NOTES, ("7", 8)),
     ],
 )
-def test_what_did_not_change_it_has_not(operation: Operation) -> None:
+def test_entry_that_did_not_change_the_row_is_not_the_winner(operation: Operation) -> None:
     winners = ConflictWinners()
     winners.record(3, command(operation), APPLIED)
     winners.record(4, encode_command(Command(b"p", 0, Barrier())), APPLIED)
     assert winners.find(5, LOST) == 0
 
 
-def test_losers_and_later_entries_have_not_won() -> None:
+def test_failed_and_later_entries_are_not_the_winner() -> None:
     change = command(BlindDelete(NOTES, ((7,),)))
     winners = ConflictWinners()
     winners.record(2, change, APPLIED)

@@ -1,4 +1,4 @@
-"""Statements outside of blocks, which are executed again after a conflict, and what a commit can raise."""
+"""Autocommit statements are retried after a conflict, and commits raise the right errors."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def before_each(method: str, action: Callable[[int], Any]) -> Iterator[list[int]
 
 @contextmanager
 def answering(answer: Callable[[], Outcome]) -> Iterator[None]:
-    """The client answers every proposal so."""
+    """Make the client return `answer()` for every proposal."""
     client = connection.replication.client
     client.propose = lambda *args, **kwargs: answer()
     try:
@@ -67,7 +67,7 @@ def balance() -> int:
 
 
 def increment() -> int:
-    """In SQL of its own, so that it is executed here."""
+    """Increment the balance in raw SQL, so that the write is executed locally."""
     with connection.cursor() as cursor:
         cursor.execute("UPDATE backend_account SET balance = balance + 1 WHERE name = 'ada'")
         return int(cursor.rowcount)
@@ -77,7 +77,7 @@ class TestConflicts(TransactionTestCase):
     def setUp(self) -> None:
         Account.objects.create(name="ada", balance=0)
 
-    def test_executed_again_on_the_winners_row(self) -> None:
+    def test_statement_is_retried_on_the_winners_row(self) -> None:
         def interfere(call: int) -> None:
             if call <= 2:
                 elsewhere(
@@ -89,7 +89,7 @@ class TestConflicts(TransactionTestCase):
         assert len(calls) == 3
         assert balance() == 21
 
-    def test_a_bounded_number_of_times(self) -> None:
+    def test_statement_is_retried_a_bounded_number_of_times(self) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("raftdjango.backends.sqlite3.committer.ATTEMPTS_MAX", 3)
 
@@ -101,12 +101,12 @@ class TestConflicts(TransactionTestCase):
         assert len(calls) == 3
         assert balance() == 103
 
-    def test_many_at_once_lose_nothing(self) -> None:
+    def test_concurrent_increments_are_not_lost(self) -> None:
         together(lambda number: [increment() for _ in range(10)], 4)
         assert balance() == 40
 
-    def test_a_constraint_that_a_faster_one_broke_is_told_as_it_is(self) -> None:
-        """At first a conflict of its own, and an IntegrityError when it is executed again."""
+    def test_concurrent_duplicate_raises_a_plain_integrity_error(self) -> None:
+        """The first attempt is a constraint conflict, and the retry raises IntegrityError."""
 
         def interfere(call: int) -> None:
             if call == 1:
@@ -119,7 +119,7 @@ class TestConflicts(TransactionTestCase):
 
 
 def raw_function(value: str) -> Any:
-    """An expression, so that the statement is no blind one."""
+    """Wrap the value in an expression, so that the statement cannot be a blind write."""
     from django.db.models import Value
     from django.db.models.functions import Lower
 
@@ -134,7 +134,7 @@ class TestDeposedLeader(TransactionTestCase):
 
     @contextmanager
     def deposed(self, meanwhile: Callable[[], Any]) -> Iterator[None]:
-        """The answer brings a write of a later term."""
+        """Commit a write from a later term during the first `refresh()`."""
 
         def arrive(call: int) -> None:
             if call == 1:
@@ -146,12 +146,12 @@ class TestDeposedLeader(TransactionTestCase):
         with pytest.MonkeyPatch.context() as patch, before_each("refresh", arrive):
             yield
 
-    def test_a_row_that_was_missing_is_found(self) -> None:
+    def test_update_finds_a_row_inserted_under_the_new_leader(self) -> None:
         with self.deposed(lambda: Account.objects.create(name="ada")):
             assert increment() == 1
         assert balance() == 1
 
-    def test_a_value_that_was_taken_is_free(self) -> None:
+    def test_insert_succeeds_if_the_new_leader_deleted_the_duplicate(self) -> None:
         Account.objects.create(name="ada")
         with self.deposed(lambda: Account.objects.all().delete()):
             raw("INSERT INTO backend_account VALUES (9, 'ada', lower(7))")
@@ -168,7 +168,7 @@ class TestDeposedLeader(TransactionTestCase):
         ):
             Account.objects.create(name="ada")
 
-    def test_under_the_same_leader_no_row_and_a_taken_value_are_final(self) -> None:
+    def test_empty_update_and_duplicate_error_are_final_under_the_same_leader(self) -> None:
         with before_each("refresh", lambda call: None) as calls, entries() as found:
             assert increment() == 0
         assert (calls, found) == ([1], [])
@@ -177,7 +177,7 @@ class TestDeposedLeader(TransactionTestCase):
             raw("INSERT INTO backend_account VALUES (9, 'ada', lower(7))")
         assert calls == [1]
 
-    def test_a_block_that_proposes_does_not_ask(self) -> None:
+    def test_transaction_that_proposes_does_not_confirm_leadership(self) -> None:
         with before_each("refresh", lambda call: None) as calls, transaction.atomic():
             assert increment() == 0
             Account.objects.create(name="ada")
@@ -187,13 +187,13 @@ class TestDeposedLeader(TransactionTestCase):
 
 
 class OrFail:
-    """Of a statement that says OR FAIL stock SQLite keeps the rows before the one that failed."""
+    """With OR FAIL, stock SQLite keeps the rows written before the row that failed."""
 
     insert = (
         "INSERT OR FAIL INTO backend_account (name, balance) VALUES ('a', 1), ('b', 1), ('a', 1)"
     )
 
-    def test_earlier_rows_are_kept(self) -> None:
+    def test_or_fail_keeps_earlier_inserts(self) -> None:
         with pytest.raises(IntegrityError, match="name"):
             raw(self.insert)
         assert set(Account.objects.values_list("name", flat=True)) == {"a", "b"}
@@ -204,7 +204,7 @@ class OrFail:
             raw("UPDATE OR FAIL backend_account SET name = 'x'")
         assert list(Account.objects.order_by("pk").values_list("name", flat=True)) == list("xbc")
 
-    def test_none_are_of_any_other_statement(self) -> None:
+    def test_statements_without_or_fail_keep_no_rows(self) -> None:
         for verb in ("INSERT", "INSERT OR ABORT"):
             with pytest.raises(IntegrityError):
                 raw(self.insert.replace("INSERT OR FAIL", verb))
@@ -223,7 +223,7 @@ class TestOrFail(OrFail, TransactionTestCase):
             raw(self.insert)
         assert [kinds(each) for each in found] == [["Insert", "Insert"]]
 
-    def test_kept_rows_meet_a_faster_one(self) -> None:
+    def test_or_fail_is_retried_after_a_concurrent_insert(self) -> None:
         def overtake(number: int) -> None:
             if number == 1:
                 elsewhere(lambda: Account.objects.create(name="b", balance=7))
@@ -237,12 +237,12 @@ class TestOrFailInATestCase(OrFail, TestCase):
     pass
 
 
-class TestVerdicts(TransactionTestCase):
-    """What a statement and a block raise for each verdict."""
+class TestApplyResults(TransactionTestCase):
+    """The exception that a commit raises for each kind of apply result."""
 
-    def raised(self, verdict: ApplyResult) -> BaseException:
+    def raised(self, result: ApplyResult) -> BaseException:
         with (
-            answering(lambda: InjectedOutcome(verdict, 10**6)),
+            answering(lambda: InjectedOutcome(result, 10**6)),
             pytest.raises(OperationalError) as caught,
         ):
             with transaction.atomic():
@@ -251,19 +251,19 @@ class TestVerdicts(TransactionTestCase):
         assert not Account.objects.exists()
         return caught.value
 
-    def test_a_conflict_verdict_names_table_key_and_index(self) -> None:
+    def test_conflict_result_names_table_key_and_index(self) -> None:
         error = self.raised(
             ApplyResult(ApplyResultKind.CONFLICT, table="backend_account", key=(1,))
         )
         assert isinstance(error, TransactionConflict)
         assert (error.table, error.key, error.log_index) == ("backend_account", (1,), 10**6)
 
-    def test_conflict_of_schemas(self) -> None:
+    def test_schema_conflict_raises_transaction_conflict(self) -> None:
         error = self.raised(ApplyResult(ApplyResultKind.CONFLICT, message="schema"))
         assert isinstance(error, TransactionConflict)
         assert "schema changed" in str(error)
 
-    def test_an_expired_verdict_raises_cluster_unavailable(self) -> None:
+    def test_expired_result_raises_cluster_unavailable(self) -> None:
         error = self.raised(ApplyResult(ApplyResultKind.EXPIRED))
         assert isinstance(error, ClusterUnavailable)
 
@@ -273,11 +273,11 @@ class TestVerdicts(TransactionTestCase):
         )
         assert str(error) == "no such table: x"
 
-    def test_an_integrity_verdict_raises_integrity_error(self) -> None:
-        verdict = ApplyResult(
+    def test_integrity_error_result_raises_integrity_error(self) -> None:
+        result = ApplyResult(
             ApplyResultKind.INTEGRITY_ERROR, message="FOREIGN KEY constraint failed"
         )
-        with answering(lambda: Outcome(verdict, 1)), pytest.raises(IntegrityError):
+        with answering(lambda: Outcome(result, 1)), pytest.raises(IntegrityError):
             with transaction.atomic():
                 Account.objects.create(name="ada")
 
@@ -304,14 +304,14 @@ class TestCommit(TransactionTestCase):
         assert not isinstance(caught.value, TransactionConflict)
         assert not Booking.objects.exists()
 
-    def test_foreign_key_mended_before_the_end(self) -> None:
+    def test_foreign_key_satisfied_before_commit_is_accepted(self) -> None:
         with transaction.atomic():
             key = far_key()
             Booking.objects.create(account_id=key)
             Account.objects.create(pk=key, name="late")
         assert Booking.objects.get().account.name == "late"
 
-    def test_a_tables_own_conflict_clause(self) -> None:
+    def test_tables_own_conflict_clause_is_honored(self) -> None:
         raw(
             "CREATE TABLE own (id integer PRIMARY KEY AUTOINCREMENT, name UNIQUE ON CONFLICT REPLACE,"
             " balance NOT NULL ON CONFLICT REPLACE DEFAULT 9)"
@@ -330,7 +330,7 @@ class TestCommit(TransactionTestCase):
             Own.objects.filter(pk=again.pk).update(balance=None)
         assert raw("SELECT * FROM own") == [(again.pk, "ada", 9)]
 
-    def test_a_time_zone_that_no_node_has_fails_in_the_worker(self) -> None:
+    def test_unknown_time_zone_fails_before_proposing(self) -> None:
         raw(
             "CREATE INDEX nowhere ON backend_account"
             " (django_datetime_cast_date(name, 'No/Where', 'UTC'))"
@@ -358,7 +358,7 @@ class TestCommit(TransactionTestCase):
             Account.objects.bulk_create([Account(name=name) for name in "abcde"], batch_size=2)
         assert [each.balance for each in Account.objects.order_by("name")] == [0, 1, 2, 3, 4]
 
-    def test_an_oversized_bulk_create_is_refused_before_any_row_is_inserted(self) -> None:
+    def test_oversized_bulk_create_fails_before_inserting_any_row(self) -> None:
         account = Account.objects.create(name="ada")
 
         def create(count, pk=None, **options):
@@ -380,7 +380,7 @@ class TestCommit(TransactionTestCase):
             create(100, far_key())
         assert Booking.objects.count() == 9
 
-    def test_an_oversized_transaction_is_refused_before_sending(self) -> None:
+    def test_oversized_transaction_is_rejected_before_sending(self) -> None:
         client = connection.replication.client
         client.transaction_bytes_max = 10_000
         try:
@@ -420,8 +420,8 @@ class TestCommit(TransactionTestCase):
             del client.propose
         assert seen == [(True, get_settings().commit_timeout_s)]
 
-    def test_a_block_that_read_first_never_goes_blind(self) -> None:
-        """It would lose updates."""
+    def test_transaction_that_read_first_sends_no_blind_write(self) -> None:
+        """A blind write could cause a lost update."""
         pk = Account.objects.create(name="ada", balance=1).pk
 
         def add() -> None:

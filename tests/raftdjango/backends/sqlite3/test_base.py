@@ -1,4 +1,4 @@
-"""What is said to options of a connection that SQLite has not."""
+"""Connection options that SQLite does not support fail as they do on Django's backend."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.db.backends.sqlite3.base import DatabaseWrapper as StockWrapper
 from raftdjango.backends.sqlite3.base import DatabaseWrapper
 
 
-def refusal(wrapper: type[StockWrapper], file: Path) -> str:
+def connect_error(wrapper: type[StockWrapper], file: Path) -> str:
     settings: dict[str, Any] = {**connection.settings_dict, "NAME": str(file)}
     settings["OPTIONS"] = {"pool": True}
     with pytest.raises(TypeError) as caught:
@@ -20,7 +20,7 @@ def refusal(wrapper: type[StockWrapper], file: Path) -> str:
     return str(caught.value)
 
 
-def test_a_pool_is_refused_as_by_stock_sqlite(tmp_path: Path) -> None:
+def test_pool_option_is_rejected_as_on_stock_sqlite(tmp_path: Path) -> None:
     file = tmp_path / "db.sqlite3"
-    assert "pool" in refusal(DatabaseWrapper, file)
-    assert refusal(DatabaseWrapper, file) == refusal(StockWrapper, file)
+    assert "pool" in connect_error(DatabaseWrapper, file)
+    assert connect_error(DatabaseWrapper, file) == connect_error(StockWrapper, file)

@@ -98,7 +98,7 @@ def test_parameters_are_passed_on() -> None:
     assert args == ["sqlite3", "-readonly", "file.db", "-header", "SELECT 1"]
 
 
-def test_without_the_program_django_says_so(tmp_path: Path) -> None:
+def test_missing_sqlite3_program_gives_djangos_error(tmp_path: Path) -> None:
     done = dbshell(tmp_path, PATH=str(tmp_path))
     assert done.returncode == 1
     assert "'sqlite3' program" in done.stderr

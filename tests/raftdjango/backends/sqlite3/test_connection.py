@@ -1,4 +1,4 @@
-"""The driver's own methods: none leads past replication, and none is new."""
+"""No method of the sqlite3 driver bypasses replication, and every method is accounted for."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ CONNECTION = {
     "DataError, DatabaseError, Error, IntegrityError, InterfaceError, InternalError, "
     "NotSupportedError, OperationalError, ProgrammingError, Warning": "classes of errors",
     "execute, executemany, executescript, cursor, iterdump": (
-        "SQL: the guard is asked; changes of rows are refused"
+        "SQL: the guard is asked; changes of rows are rejected"
     ),
     "__call__": "compiles SQL, and the guard is asked; only a cursor executes it",
     "commit, rollback, __enter__, __exit__": "SQL of the driver's: the guard is asked",
     "close": "rolls back",
     "isolation_level, autocommit": "only to what they are already",
     "blobopen": "only to read",
-    "deserialize": "refused",
-    "set_authorizer": "refused",
+    "deserialize": "rejected",
+    "set_authorizer": "rejected",
     "setlimit": "not of triggers' depth; the others have statements fail, or not",
     "setconfig": "only what SQL means with quotes, and plans",
     "enable_load_extension, load_extension": "machine code may do anything; noted",
@@ -72,7 +72,7 @@ def driver() -> LockedConnection:
 
 
 class TestDriverMethods(TransactionTestCase):
-    def refused(self, work: Callable[[], Any], match: str) -> None:
+    def assert_rejected(self, work: Callable[[], Any], match: str) -> None:
         with pytest.raises(NotReplicable, match=match):
             work()
         with transaction.atomic():
@@ -81,14 +81,14 @@ class TestDriverMethods(TransactionTestCase):
                 work()
             transaction.set_rollback(True)
 
-    def test_blobs_are_only_read(self) -> None:
+    def test_blobs_are_read_only(self) -> None:
         account = Account.objects.create(name="hello")
 
         def write() -> None:
             with driver().blobopen("backend_account", "name", account.pk) as blob:
                 blob.write(b"XX")
 
-        self.refused(write, "readonly=True")
+        self.assert_rejected(write, "readonly=True")
         with driver().blobopen("backend_account", "name", account.pk, readonly=True) as blob:
             assert blob.read() == b"hello"
             blob.seek(0)
@@ -96,15 +96,15 @@ class TestDriverMethods(TransactionTestCase):
                 blob.write(b"XX")
         assert elsewhere(lambda: Account.objects.get(pk=account.pk)).name == "hello"
 
-    def test_the_backends_rollback_is_not_lent_from_the_drivers_cache(self) -> None:
+    def test_cached_rollback_statement_cannot_be_reused(self) -> None:
         transaction.atomic(Account.objects.count)()
         with transaction.atomic(), pytest.raises(sqlite3.DatabaseError, match="not authorized"):
             driver().execute("ROLLBACK")
 
-    def test_the_guard_stays(self) -> None:
-        self.refused(lambda: driver().set_authorizer(None), "set_authorizer")
+    def test_authorizer_and_trigger_depth_cannot_be_changed(self) -> None:
+        self.assert_rejected(lambda: driver().set_authorizer(None), "set_authorizer")
         limit = sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH
-        self.refused(lambda: driver().setlimit(limit, 10), "depth")
+        self.assert_rejected(lambda: driver().setlimit(limit, 10), "depth")
         lengths = sqlite3.SQLITE_LIMIT_LENGTH
         before = driver().setlimit(lengths, 10_000)
         assert driver().setlimit(lengths, before) == 10_000
@@ -112,24 +112,28 @@ class TestDriverMethods(TransactionTestCase):
     def test_setconfig_cannot_disable_triggers_or_foreign_keys(self) -> None:
         triggers, foreign_keys, double_quotes = 1003, 1002, 1013
         for setting in (triggers, foreign_keys):
-            self.refused(lambda setting=setting: driver().setconfig(setting, False), "setconfig")
+            self.assert_rejected(
+                lambda setting=setting: driver().setconfig(setting, False), "setconfig"
+            )
         if hasattr(sqlite3.Connection, "setconfig"):
             driver().setconfig(double_quotes, True)
 
-    def test_the_connection_stays_at_its_database(self) -> None:
+    def test_deserialize_is_rejected(self) -> None:
         copy = driver().serialize()
-        self.refused(lambda: driver().deserialize(copy), "deserialize")
+        self.assert_rejected(lambda: driver().deserialize(copy), "deserialize")
 
-    def test_transactions_of_the_drivers_own(self) -> None:
-        self.refused(lambda: setattr(driver(), "isolation_level", "DEFERRED"), "transaction")
-        self.refused(lambda: setattr(driver(), "autocommit", True), "transaction")
+    def test_driver_transaction_control_is_rejected(self) -> None:
+        self.assert_rejected(
+            lambda: setattr(driver(), "isolation_level", "DEFERRED"), "transaction"
+        )
+        self.assert_rejected(lambda: setattr(driver(), "autocommit", True), "transaction")
         with transaction.atomic():
             Account.objects.create(name="ada")
             driver().isolation_level = None
             assert driver().in_transaction
         assert elsewhere(Account.objects.count) == 1
 
-    def test_autocommit_of_the_drivers_own_is_not_asked_for(self) -> None:
+    def test_autocommit_option_is_not_passed_to_the_driver(self) -> None:
         connection.close()
         options = connection.settings_dict["OPTIONS"]
         options["autocommit"] = True
@@ -142,7 +146,7 @@ class TestDriverMethods(TransactionTestCase):
             del options["autocommit"]
             connection.close()
 
-    def test_leaving_the_connection_as_a_context(self) -> None:
+    def test_driver_context_manager_cannot_commit(self) -> None:
         with transaction.atomic():
             raw(INSERT)
             with pytest.raises(sqlite3.DatabaseError), driver():
@@ -150,8 +154,8 @@ class TestDriverMethods(TransactionTestCase):
             transaction.set_rollback(True)
         assert elsewhere(Account.objects.count) == 0
 
-    def test_rows_are_changed_through_djangos_cursors(self) -> None:
-        """Which see to keys, and to what the block has done besides."""
+    def test_rows_can_be_changed_only_through_djangos_cursors(self) -> None:
+        """Django's cursors manage keys and record the transaction's statements for a replay."""
         changes = (INSERT, f"WITH w AS (SELECT 1) {INSERT}", "DELETE FROM backend_account")
         with transaction.atomic():
             Account.objects.create(name="undone")
@@ -171,7 +175,7 @@ class TestDriverMethods(TransactionTestCase):
             "kept"
         ]
 
-    def test_what_comes_in_by_a_side_door_is_committed_with_the_rest(self) -> None:
+    def test_write_by_a_plain_sqlite3_cursor_commits_with_the_transaction(self) -> None:
         with transaction.atomic():
             with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
                 sqlite3.Cursor(driver()).execute(INSERT)  # The block has not begun to write.

@@ -1,4 +1,4 @@
-"""Reads show what they were asked to show, or say that they cannot."""
+"""A read either meets its consistency level or raises an error."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_linearizable_read_shows_what_others_have_committed(node: Node) -> Non
 
 
 @committed
-def test_the_other_database_is_not_asked(node: Node) -> None:
+def test_consistency_level_applies_only_to_its_database(node: Node) -> None:
     with linearizable("other"):
         assert balance() == 0
 
@@ -60,13 +60,13 @@ READS = {
 
 @committed
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
-def test_every_way_to_read(node: Node, read: Any) -> None:
+def test_every_kind_of_read_is_linearizable(node: Node, read: Any) -> None:
     with linearizable():
         assert read() == 7
 
 
 @committed
-def test_linearizable_reads_are_fresh_without_autocommit(node: Node) -> None:
+def test_linearizable_read_works_without_autocommit(node: Node) -> None:
     transaction.set_autocommit(False)
     try:
         with linearizable():
@@ -77,7 +77,7 @@ def test_linearizable_reads_are_fresh_without_autocommit(node: Node) -> None:
 
 
 @committed
-def test_where_it_cannot_be_fresh_it_says_so(node: Node) -> None:
+def test_consistent_read_without_a_node_raises_cluster_unavailable(node: Node) -> None:
     node.down = True
     reads: list[Any] = [balance, lambda: list(Account.objects.iterator()), READS["a block's"]]
     for read in reads:
@@ -100,7 +100,9 @@ def test_where_it_cannot_be_fresh_it_says_so(node: Node) -> None:
 
 
 @committed
-def test_a_bound_costs_a_question_when_it_has_passed(node: Node, clock: Clock) -> None:
+def test_bounded_read_asks_the_node_only_after_the_bound_has_passed(
+    node: Node, clock: Clock
+) -> None:
     with bounded(5):
         clock.now += 4
         assert balance() == 0, "the write of four seconds ago has shown all that was there before"
@@ -117,7 +119,7 @@ def test_a_bound_costs_a_question_when_it_has_passed(node: Node, clock: Clock) -
 
 
 @committed
-def test_what_one_connection_learns_holds_for_its_process(node: Node, clock: Clock) -> None:
+def test_sync_point_is_shared_by_the_connections_of_a_process(node: Node, clock: Clock) -> None:
     def fresh() -> int:
         with bounded(5):
             return balance()
@@ -139,7 +141,7 @@ def test_what_one_connection_learns_holds_for_its_process(node: Node, clock: Clo
 
 
 @committed
-def test_an_unanswered_question_proves_nothing(node: Node, clock: Clock) -> None:
+def test_failed_refresh_does_not_satisfy_a_bound(node: Node, clock: Clock) -> None:
     clock.now += 6
     node.down = True
     with bounded(5):
@@ -151,8 +153,8 @@ def test_an_unanswered_question_proves_nothing(node: Node, clock: Clock) -> None
 
 
 @committed
-def test_a_lock_proves_nothing(node: Node, clock: Clock) -> None:
-    """The node may name the lock's holder before that is applied here."""
+def test_migration_lock_command_does_not_satisfy_a_bound(node: Node, clock: Clock) -> None:
+    """The node may report the lock's holder before that entry is applied locally."""
     clock.now += 6
     until_ms = connection.replication.client.cluster_time_ms() + 60_000
     connection.replication.proposer.propose(MigrationLock(b"another", until_ms))
@@ -163,8 +165,8 @@ def test_a_lock_proves_nothing(node: Node, clock: Clock) -> None:
 
 
 @committed
-def test_a_question_proves_what_was_before_it_was_asked(node: Node, clock: Clock) -> None:
-    """Not what was before it was answered."""
+def test_bound_counts_from_the_start_of_the_refresh(node: Node, clock: Clock) -> None:
+    """Writes committed while the refresh was in progress may be missing."""
     clock.now += 6
     node.behind(lambda: clock.sleep(4))
     with bounded(5):
@@ -188,7 +190,7 @@ def test_an_index_is_waited_for(node: Node) -> None:
 
 
 @committed
-def test_a_new_connection_looks_how_far_its_database_is(node: Node) -> None:
+def test_new_connection_checks_its_applied_index_before_asking(node: Node) -> None:
     def read() -> int:
         with at_least(applied_index(), "default"):
             connection.replication.client.refresh = None  # type: ignore[method-assign]
@@ -198,7 +200,7 @@ def test_a_new_connection_looks_how_far_its_database_is(node: Node) -> None:
 
 
 @committed
-def test_an_index_that_the_cluster_comes_to_later(node: Node, clock: Clock) -> None:
+def test_at_least_polls_until_the_cluster_reaches_the_index(node: Node, clock: Clock) -> None:
     index = applied_index()
     node.meanwhile.clear()
     times = []
@@ -217,7 +219,7 @@ def test_an_index_that_the_cluster_comes_to_later(node: Node, clock: Clock) -> N
 
 
 @committed
-def test_an_index_that_never_comes(node: Node) -> None:
+def test_at_least_times_out_if_the_index_is_never_reached(node: Node) -> None:
     with (
         at_least(10**9, "default", timeout_s=2),
         pytest.raises(ClusterUnavailable, match=r"after 2 s waiting for log index 1000000000"),
@@ -226,7 +228,7 @@ def test_an_index_that_never_comes(node: Node) -> None:
 
 
 @committed
-def test_the_index_of_the_last_write(node: Node) -> None:
+def test_last_write_and_recording_report_the_log_index(node: Node) -> None:
     Account.objects.create(name="bob")
     index = last_write("default")
     assert index == applied_index()
@@ -250,7 +252,9 @@ def test_the_index_of_the_last_write(node: Node) -> None:
 
 @committed
 @pytest.mark.parametrize(("setting", "shows"), [("linearizable", 7), ("bounded:5", 0)])
-def test_the_default(node: Node, setting: str, shows: int, clock: Clock) -> None:
+def test_default_consistency_setting_applies_unless_overridden(
+    node: Node, setting: str, shows: int, clock: Clock
+) -> None:
     with override_settings(RAFTDJANGO={"DEFAULT_CONSISTENCY": setting}):
         assert balance() == shows
         with linearizable():
@@ -264,7 +268,7 @@ def test_the_default(node: Node, setting: str, shows: int, clock: Clock) -> None
     assert balance() == 8
 
 
-def test_a_default_that_is_none() -> None:
+def test_invalid_default_consistency_is_rejected() -> None:
     with (
         override_settings(RAFTDJANGO={"DEFAULT_CONSISTENCY": "strong"}),
         pytest.raises(ImproperlyConfigured, match=r"must be 'local', 'linearizable'.*not 'strong'"),
@@ -292,7 +296,7 @@ def test_in_a_test_case_every_read_is_up_to_date() -> None:
 
 
 @pytest.mark.django_db
-def test_what_a_test_case_undoes_proves_nothing_to_the_next(clock: Clock) -> None:
+def test_test_case_writes_do_not_advance_the_known_index(clock: Clock) -> None:
     known = connection.replication.consistency._index
     Account.objects.create(name="ada")
     with at_least(last_write("default"), "default"):

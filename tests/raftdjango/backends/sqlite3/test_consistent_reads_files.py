@@ -1,4 +1,4 @@
-"""What is known of a database ends with its file, and a test case's own goes no further by waiting."""
+"""Consistent reads after the database file was lost or replaced, and inside a TestCase."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ committed = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture
 def rebuilt(node: Node, clock: Clock) -> Node:
-    """This process knew the database when it had come further: now it is made anew from the log."""
+    """Simulate a database rebuilt from the log, which is behind this process's sync point."""
     proven = clock.now, applied_index() + 1
     consistent_reads._sync_points[str(connection.settings_dict["NAME"])] = proven
     connection.close()
@@ -33,7 +33,7 @@ def rebuilt(node: Node, clock: Clock) -> Node:
 
 
 @committed
-def test_a_bound_is_not_kept_by_a_file_that_was_lost(rebuilt: Node) -> None:
+def test_bounded_read_asks_again_after_the_file_was_lost(rebuilt: Node) -> None:
     with bounded(30):
         assert balance() == 7
     assert len(rebuilt.asked) == 1
@@ -56,7 +56,7 @@ def test_a_bound_inside_an_open_block_asks_again_after_the_file_was_lost(rebuilt
 
 
 @committed
-def test_one_that_has_come_so_far_again_does(node: Node, clock: Clock) -> None:
+def test_sync_point_is_valid_once_the_new_file_has_caught_up(node: Node, clock: Clock) -> None:
     proven = clock.now, applied_index()
     consistent_reads._sync_points[str(connection.settings_dict["NAME"])] = proven
     connection.close()
@@ -68,7 +68,7 @@ def test_one_that_has_come_so_far_again_does(node: Node, clock: Clock) -> None:
 
 
 @committed
-def test_a_connection_to_a_file_that_is_gone_says_so(
+def test_consistent_read_on_a_removed_file_raises_cluster_unavailable(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert balance() == 0
@@ -111,7 +111,7 @@ def test_a_lasting_connection_to_a_replaced_file_is_closed_between_requests(
 
 
 @pytest.mark.parametrize("is_deleted", [True, False], ids=["all files", "only the wal"])
-def test_a_file_that_is_lost_while_a_worker_connects_is_refused(
+def test_file_lost_while_connecting_raises_cluster_unavailable(
     tmp_path, settings, monkeypatch, is_deleted
 ) -> None:
     settings.RAFTDJANGO = {**getattr(settings, "RAFTDJANGO", {}), "DATA_DIR": tmp_path}

@@ -1,4 +1,4 @@
-"""A block has one view: fresh from its beginning, or renewed where its reads allow it."""
+"""A transaction's snapshot is consistent from its start, or is renewed if its reads still hold."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture(autouse=True)
 def _deferred():
-    """A block that takes the write lock before it reads has no old view."""
+    """Use DEFERRED: a transaction that locks before it reads never has a stale snapshot."""
     with transaction_mode("DEFERRED"):
         yield
 
@@ -32,7 +32,7 @@ def slugs() -> list[str]:
     return list(Tag.objects.order_by("slug").values_list("slug", flat=True))
 
 
-def test_a_block_asks_once_at_its_beginning(node: Node) -> None:
+def test_transaction_refreshes_once_at_its_start(node: Node) -> None:
     with linearizable(), transaction.atomic():
         assert balance() == 7
         node.behind(lambda: Account.objects.update(balance=8))
@@ -43,7 +43,7 @@ def test_a_block_asks_once_at_its_beginning(node: Node) -> None:
     assert len(node.asked) == 1
 
 
-def test_a_level_entered_before_the_first_read(node: Node) -> None:
+def test_level_entered_before_the_first_read_takes_effect(node: Node) -> None:
     """As with a decorated view under ATOMIC_REQUESTS."""
     with transaction.atomic():
         with linearizable():
@@ -52,7 +52,7 @@ def test_a_level_entered_before_the_first_read(node: Node) -> None:
         assert len(node.asked) == 1
 
 
-def test_what_was_read_before_and_is_the_same_now(node: Node) -> None:
+def test_snapshot_is_renewed_if_earlier_reads_are_unchanged(node: Node) -> None:
     create("one")
     with transaction.atomic():
         assert slugs() == ["one"]
@@ -66,7 +66,7 @@ def test_what_was_read_before_and_is_the_same_now(node: Node) -> None:
     assert slugs() == ["one", "two"]
 
 
-def test_what_was_read_before_and_is_different_now(node: Node) -> None:
+def test_renewing_the_snapshot_conflicts_if_earlier_reads_changed(node: Node) -> None:
     with (
         pytest.raises(TransactionConflict, match="this transaction had read"),
         transaction.atomic(),
@@ -84,7 +84,7 @@ def test_a_plain_select_for_update_shows_every_earlier_commit(node: Node) -> Non
     assert node.asked == []
 
 
-def test_savepoints_are_open_as_before(node: Node) -> None:
+def test_savepoints_survive_a_snapshot_renewal(node: Node) -> None:
     with transaction.atomic():
         slugs()
         with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -96,7 +96,7 @@ def test_savepoints_are_open_as_before(node: Node) -> None:
     assert slugs() == ["kept"]
 
 
-def test_each_level_entered_later_asks_for_its_own_moment(node: Node) -> None:
+def test_each_newly_entered_level_refreshes_again(node: Node) -> None:
     with transaction.atomic():
         with linearizable():
             assert balance() == 7
@@ -109,7 +109,7 @@ def test_each_level_entered_later_asks_for_its_own_moment(node: Node) -> None:
     assert len(node.asked) == 2
 
 
-def test_the_default_concerns_the_beginning(node: Node) -> None:
+def test_default_consistency_applies_only_at_the_start(node: Node) -> None:
     with override_settings(RAFTDJANGO={"DEFAULT_CONSISTENCY": "linearizable"}):
         with transaction.atomic():
             assert balance() == 7
@@ -119,8 +119,8 @@ def test_the_default_concerns_the_beginning(node: Node) -> None:
         assert len(node.asked) == 1
 
 
-def test_a_block_begun_under_less_than_what_counts_now(node: Node) -> None:
-    """The level around it counts from the block's beginning, not from its own."""
+def test_outer_level_applies_after_a_weaker_level_exits(node: Node) -> None:
+    """The outer level counts from the start of the transaction, not from when it was entered."""
     with linearizable():
         assert balance() == 7
         node.behind(lambda: Account.objects.update(balance=8))
@@ -131,7 +131,7 @@ def test_a_block_begun_under_less_than_what_counts_now(node: Node) -> None:
             assert balance() == 8
 
 
-def test_a_block_that_has_written_goes_on_at_a_fresher_view_too(node: Node) -> None:
+def test_snapshot_can_be_renewed_after_a_write(node: Node) -> None:
     with transaction.atomic():
         create("mine")
         with linearizable():
@@ -151,7 +151,7 @@ def test_a_block_that_began_immediate_keeps_the_lock_and_its_rows(node: Node) ->
     assert slugs() == ["mine"]
 
 
-def test_a_block_that_has_lost_the_lock_unawares_learns_of_later_commits(node: Node) -> None:
+def test_unnoticed_lock_loss_is_detected_by_a_linearizable_read(node: Node) -> None:
     with (
         pytest.raises(TransactionConflict, match="this transaction had read"),
         transaction_mode("IMMEDIATE"),
@@ -177,7 +177,7 @@ def test_an_empty_write_after_a_stale_read_hides_no_conflict(node: Node) -> None
 
 
 @pytest.mark.parametrize("mode", ["DEFERRED", "IMMEDIATE"])
-def test_after_an_error_the_block_goes_on_with_what_it_had(node: Node, mode: str) -> None:
+def test_failed_refresh_keeps_the_snapshot(node: Node, mode: str) -> None:
     node.down = True
     with transaction_mode(mode), transaction.atomic():
         assert balance() == 0
@@ -188,7 +188,7 @@ def test_after_an_error_the_block_goes_on_with_what_it_had(node: Node, mode: str
     assert slugs() == ["other"]
 
 
-def test_after_an_error_the_block_keeps_what_it_wrote(node: Node) -> None:
+def test_failed_refresh_keeps_the_transactions_writes(node: Node) -> None:
     with transaction.atomic():
         create("mine")
         node.down = True
@@ -198,7 +198,7 @@ def test_after_an_error_the_block_keeps_what_it_wrote(node: Node) -> None:
     assert slugs() == ["mine"]
 
 
-def test_a_block_cannot_begin_where_it_cannot_be_fresh(node: Node) -> None:
+def test_transaction_does_not_begin_if_the_refresh_fails(node: Node) -> None:
     node.down = True
     with pytest.raises(ClusterUnavailable), linearizable(), transaction.atomic():
         raise AssertionError("it has begun")
@@ -209,7 +209,7 @@ def test_a_block_cannot_begin_where_it_cannot_be_fresh(node: Node) -> None:
         create("mine")
 
 
-def test_a_bound_inside_a_block(node: Node, clock: Clock) -> None:
+def test_bounded_read_in_a_transaction_refreshes_after_the_bound(node: Node, clock: Clock) -> None:
     with transaction.atomic():
         clock.now += 4
         with bounded(5):
@@ -223,7 +223,7 @@ def test_a_bound_inside_a_block(node: Node, clock: Clock) -> None:
     assert len(node.asked) == 1
 
 
-def test_an_index_inside_a_block(node: Node) -> None:
+def test_at_least_in_a_transaction_refreshes_only_for_a_later_index(node: Node) -> None:
     index = applied_index()
     with transaction.atomic():
         slugs()
@@ -236,7 +236,7 @@ def test_an_index_inside_a_block(node: Node) -> None:
     assert len(node.asked) == 1
 
 
-def test_an_index_that_is_here_but_not_in_the_view(node: Node) -> None:
+def test_at_least_renews_a_snapshot_older_than_the_applied_index(node: Node) -> None:
     index = applied_index()
     node.meanwhile.clear()
     with transaction.atomic():

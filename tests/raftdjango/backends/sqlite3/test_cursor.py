@@ -1,4 +1,4 @@
-"""Reads: buffered, never pinning the snapshot; large ones streamed."""
+"""Reads are buffered so that they do not pin a snapshot, and large reads are streamed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class TestBuffered(TransactionTestCase):
             assert Account.objects.count() == 3
             assert cursor.fetchall() == [("b",)]
 
-    def test_the_cursor_protocol(self) -> None:
+    def test_cursor_implements_the_db_api(self) -> None:
         with connection.cursor() as cursor:
             cursor.execute("SELECT value FROM json_each('[1,2,3,4,5]')")
             assert cursor.description[0][0] == "value"
@@ -71,7 +71,7 @@ class TestIterator(TransactionTestCase):
         with connection.chunked_cursor() as cursor, pytest.raises(DatabaseError):
             cursor.execute("DELETE FROM backend_account")
 
-    def test_connections_are_used_again_and_closed(self) -> None:
+    def test_iterator_connections_are_reused_and_closed(self) -> None:
         for _ in range(5):
             list(Account.objects.iterator())
         assert len(connection._chunk_pool.idle) == 1
@@ -99,7 +99,7 @@ class TestIterator(TransactionTestCase):
                 assert cursor.fetchmany(2) == [("001",), ("002",)]
                 assert len(cursor.fetchall()) == 8
 
-    def test_an_iterator_in_a_block_is_a_read_that_must_hold(self) -> None:
+    def test_iterator_in_a_transaction_is_validated_as_a_read(self) -> None:
         for rows_in_memory in (3, 1000):
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr("raftdjango.backends.sqlite3.cursor.BATCH_ROWS", rows_in_memory)

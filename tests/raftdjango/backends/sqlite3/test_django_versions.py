@@ -19,7 +19,7 @@ from django.db.backends.base.creation import BaseDatabaseCreation
         ((0, True, False, True), {}, True),
     ],
 )
-def test_create_test_db_passes_on_what_it_is_given_and_no_more(
+def test_create_test_db_forwards_exactly_its_arguments(
     args: tuple[Any, ...], kwargs: dict[str, Any], kept: bool
 ) -> None:
     """`serialize` is deprecated in 6.1: a caller that omits it gets no warning."""

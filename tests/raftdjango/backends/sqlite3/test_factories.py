@@ -1,4 +1,4 @@
-"""`text_factory` and `row_factory` say what the application fetches, and never what is stored."""
+"""`text_factory` and `row_factory` affect what is fetched, never what is stored."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def as_dictionary(cursor: Any, row: tuple[Any, ...]) -> dict[str, Any]:
 
 
 class OwnFactories:
-    """Of one test: what Django does behind it takes tuples and texts for granted."""
+    """Resets the factories after each test, because Django's teardown expects tuples and strings."""
 
     def tearDown(self) -> None:
         connection.connection.text_factory = str
@@ -69,8 +69,8 @@ class TestStored(OwnFactories, TransactionTestCase):
             raw("DELETE FROM backend_account")
             raw("DELETE FROM backend_tag")
 
-    def test_texts_of_a_key_that_is_to_be_locked(self) -> None:
-        """The factory has changed the key, so the query takes the write lock alone."""
+    def test_key_changed_by_text_factory_falls_back_to_the_write_lock(self) -> None:
+        """The factory has changed the key, so the row itself cannot be locked."""
         Tag.objects.create(slug="ü")
         connection.connection.text_factory = lambda text: text.decode().upper()
         with transaction_mode("DEFERRED"), transaction.atomic():
@@ -102,8 +102,8 @@ class TestFetched(OwnFactories, TransactionTestCase):
             assert cursor.fetchmany(2)[0]["name"] == "ada"
             assert cursor.fetchone() is None
 
-    def test_what_is_read_again(self) -> None:
-        """The block goes on, since the rows that it had read are the same."""
+    def test_factories_cause_no_false_conflict_in_a_replay(self) -> None:
+        """The transaction continues, because the rows that it read are unchanged."""
         connection.connection.row_factory = sqlite3.Row
         connection.connection.text_factory = bytes
         with transaction.atomic():

@@ -30,13 +30,13 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture(autouse=True)
 def accounts() -> list[Account]:
-    """All alike, and in the reverse order of their names: an index on these finds others first."""
+    """Accounts with equal balances, in reverse name order, so an index scan changes their order."""
     made = [Account.objects.create(name=f"n{9 - n}", balance=7) for n in range(6)]
     Booking.objects.create(account=made[3], amount=5)
     return made
 
 
-def protected() -> set[tuple[str, Any]]:
+def locked_rows() -> set[tuple[str, Any]]:
     """Tables and keys of the rows that this block has locked so far."""
     locked = connection.replication.transaction.lock._rows
     assert len(keeper().rows) == len(locked)
@@ -51,7 +51,7 @@ def for_update(**options: Any) -> Any:
     return Account.objects.select_for_update(**options)
 
 
-WHICH_COME_IS_THE_PLANS_CHOICE: dict[str, Callable[[], Any]] = {
+PLAN_DEPENDENT_QUERIES: dict[str, Callable[[], Any]] = {
     "the first": lambda: for_update()[:1],
     "the second": lambda: for_update()[1:2],
     "of equals": lambda: for_update().order_by("balance")[:2],
@@ -60,12 +60,12 @@ WHICH_COME_IS_THE_PLANS_CHOICE: dict[str, Callable[[], Any]] = {
 }
 
 
-@pytest.mark.parametrize("name", WHICH_COME_IS_THE_PLANS_CHOICE)
-def test_the_rows_that_were_read_are_protected_and_no_others(name):
+@pytest.mark.parametrize("name", PLAN_DEPENDENT_QUERIES)
+def test_exactly_the_rows_that_were_read_are_locked(name):
     for _ in range(5):
         with transaction.atomic():
-            read = list(WHICH_COME_IS_THE_PLANS_CHOICE[name]())
-            assert protected() == all_of(*read)
+            read = list(PLAN_DEPENDENT_QUERIES[name]())
+            assert locked_rows() == all_of(*read)
 
 
 GIVEN: dict[str, tuple[Callable[[Any], Any], Any]] = {
@@ -87,7 +87,7 @@ GIVEN: dict[str, tuple[Callable[[Any], Any], Any]] = {
 
 @pytest.mark.parametrize("name", GIVEN)
 @pytest.mark.parametrize("in_chunks", [False, True])
-def test_what_the_query_gives_is_what_it_gives_without(accounts, name, in_chunks):
+def test_locking_does_not_change_the_query_result(accounts, name, in_chunks):
     shape, expected = GIVEN[name]
     plain = list(shape(Account.objects.all()))
     if expected is not None:
@@ -95,31 +95,31 @@ def test_what_the_query_gives_is_what_it_gives_without(accounts, name, in_chunks
     with transaction.atomic():
         found = shape(for_update())
         assert list(found.iterator(chunk_size=2) if in_chunks else found) == plain
-        assert protected() == all_of(*accounts)
+        assert locked_rows() == all_of(*accounts)
 
 
-def test_instances_are_whole(accounts):
+def test_locked_instances_have_all_fields_and_annotations(accounts):
     with transaction.atomic():
         first = for_update().annotate(more=F("balance") + 1).get(pk=accounts[0].pk)
         assert (first.name, first.balance, first.more) == ("n9", 7, 8)
         assert for_update().in_bulk([first.pk]) == {first.pk: first}
-        assert protected() == all_of(first)
+        assert locked_rows() == all_of(first)
         booking = Booking.objects.select_for_update().select_related("account").get()
         assert booking.account == accounts[3]
-        assert protected() == all_of(first, booking, accounts[3])
+        assert locked_rows() == all_of(first, booking, accounts[3])
 
 
-def test_one_row_is_looked_at_where_it_is_asked_whether_there_is_any(accounts):
+def test_exists_locks_only_the_row_it_finds(accounts):
     with transaction.atomic():
         assert for_update().filter(name="n9").exists()
-        assert protected() == all_of(accounts[0])
+        assert locked_rows() == all_of(accounts[0])
         assert not for_update().filter(name="").exists()
         assert not for_update().none().exists()
         assert list(for_update().none()) == []
-        assert protected() == all_of(accounts[0])
+        assert locked_rows() == all_of(accounts[0])
 
 
-def test_the_rows_of_all_tables_in_the_query_are_protected_unless_it_names_some(accounts):
+def test_rows_of_all_joined_tables_are_locked_unless_of_is_given(accounts):
     booking, account = Booking.objects.get(), accounts[3]
     bookings = Booking.objects.select_related("account")
     for query, expected in [
@@ -133,28 +133,28 @@ def test_the_rows_of_all_tables_in_the_query_are_protected_unless_it_names_some(
     ]:
         with transaction.atomic():
             assert len(query) == 1
-            assert protected() == all_of(*expected)
+            assert locked_rows() == all_of(*expected)
 
 
-def test_what_an_outer_join_did_not_find_cannot_be_protected():
+def test_outer_join_without_a_match_locks_only_the_main_row():
     visit = Visit.objects.create()
     with transaction.atomic():
         assert Visit.objects.select_related("place").select_for_update().get() == visit
-        assert protected() == all_of(visit)
+        assert locked_rows() == all_of(visit)
 
 
-def test_a_row_of_a_parents_table_is_one_of_its_own():
+def test_inherited_model_locks_its_parent_row_unless_of_is_self():
     place = Restaurant.objects.create(name="r")
     both = {("place", place.pk), ("restaurant", place.pk)}
     with transaction.atomic():
         Restaurant.objects.select_for_update().get()
-        assert protected() == both
+        assert locked_rows() == both
     with transaction.atomic():
         Restaurant.objects.select_for_update(of=("self",)).get()
-        assert protected() == {("restaurant", place.pk)}
+        assert locked_rows() == {("restaurant", place.pk)}
 
 
-def test_keys_of_every_kind():
+def test_text_and_composite_keys_are_locked():
     named, pair = (
         NamedKey.objects.create(name="x"),
         PairKey.objects.create(left=1, right="y", value=3),
@@ -165,10 +165,10 @@ def test_keys_of_every_kind():
         assert list(PairKey.objects.select_for_update().values_list("pk", "value")) == [
             ((1, "y"), 3)
         ]
-        assert protected() == {("namedkey", "x"), ("pairkey", 1, "y")}
+        assert locked_rows() == {("namedkey", "x"), ("pairkey", 1, "y")}
 
 
-def test_a_key_that_the_driver_converts():
+def test_converted_key_is_locked_by_its_stored_value():
     with isolate_apps("tests.support.backend"):
 
         class Day(models.Model):
@@ -183,12 +183,12 @@ def test_a_key_that_the_driver_converts():
         Day.objects.create(day=dt.date(2026, 1, 2))
         with transaction.atomic():
             assert Day.objects.select_for_update().get().day == dt.date(2026, 1, 2)
-            assert protected() == {("day", "2026-01-02")}
+            assert locked_rows() == {("day", "2026-01-02")}
     finally:
         raw("DROP TABLE backend_day")
 
 
-def test_a_key_that_another_node_changed_since():
+def test_locking_follows_a_primary_key_changed_by_another_connection():
     with isolate_apps("tests.support.backend"):
 
         class Odd(models.Model):
@@ -211,16 +211,16 @@ def test_a_key_that_another_node_changed_since():
         )
         with transaction.atomic():
             Odd.objects.select_for_update().get()
-            assert protected() == {("odd", 7)}
+            assert locked_rows() == {("odd", 7)}
     finally:
         raw("DROP TABLE backend_odd")
 
 
-def test_options_change_nothing_about_what_is_protected():
+def test_options_do_not_change_which_rows_are_locked():
     for options in ({"nowait": True}, {"no_key": True}, {"skip_locked": True}):
         with transaction.atomic():
             account = for_update(**options).get(name="n9")
-            assert protected() == all_of(account)
+            assert locked_rows() == all_of(account)
 
 
 COMPUTED: dict[str, Callable[[Any], Any]] = {
@@ -237,24 +237,24 @@ COMPUTED: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("name", COMPUTED)
-def test_a_query_that_gives_no_rows_of_a_table_takes_the_write_lock_alone(name):
+def test_query_without_identifiable_rows_takes_only_the_write_lock(name):
     plain = list(COMPUTED[name](Account.objects.all()))
     with transaction.atomic():
         assert list(COMPUTED[name](for_update())) == plain
         assert has_lock()
-        assert protected() == set()
+        assert locked_rows() == set()
 
 
 @pytest.mark.parametrize("options", [{"skip_locked": True}, {"nowait": True}])
 @pytest.mark.parametrize("name", ["distinct", "a subquery"])
-def test_so_does_one_that_was_not_to_wait(name, options):
-    """Or two queue workers would both be given the same jobs."""
+def test_nonwaiting_query_without_identifiable_rows_takes_the_write_lock(name, options):
+    """Otherwise two queue workers could get the same jobs."""
     with transaction.atomic():
         assert list(COMPUTED[name](for_update(**options)))
         assert has_lock()
 
 
-def test_a_view_has_no_rows_of_its_own():
+def test_query_on_a_view_locks_no_rows():
     with isolate_apps("tests.support.backend"):
 
         class Seen(models.Model):
@@ -268,20 +268,20 @@ def test_a_view_has_no_rows_of_its_own():
     try:
         with transaction.atomic():
             assert len(Seen.objects.select_for_update()) == 6
-            assert protected() == set()
+            assert locked_rows() == set()
     finally:
         raw("DROP VIEW backend_seen")
 
 
-def test_a_query_that_is_only_shown_locks_nothing():
+def test_printing_or_explaining_a_query_locks_nothing():
     with transaction.atomic():
         assert "IN (SELECT" in str(Account.objects.filter(pk__in=for_update()).query)
         assert Account.objects.count() == 6
         assert "SCAN" in for_update().explain()
-        assert protected() == set()
+        assert locked_rows() == set()
 
 
-def test_what_is_changed_is_protected_anyway():
+def test_update_and_delete_work_on_select_for_update_querysets():
     with transaction.atomic():
         assert for_update().filter(booking__amount=5).update(balance=1) == 1
         assert Account.objects.filter(pk__in=for_update().filter(name="n9")).update(balance=2) == 1
@@ -289,8 +289,8 @@ def test_what_is_changed_is_protected_anyway():
     assert sorted(Account.objects.values_list("balance", flat=True)) == [2, 7, 7, 7, 7]
 
 
-def test_counts_and_aggregates_protect_nothing():
+def test_counts_and_aggregates_lock_no_rows():
     with transaction.atomic():
         assert for_update().count() == 6
         assert for_update().aggregate(n=Count("pk")) == {"n": 6}
-        assert protected() == set()
+        assert locked_rows() == set()

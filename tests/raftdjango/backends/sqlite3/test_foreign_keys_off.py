@@ -1,4 +1,4 @@
-"""Foreign keys that are deferred, or not minded at all, in and outside of blocks."""
+"""Deferred and disabled foreign key checks, inside and outside transactions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def orphan():
 
 @committed
 @pytest.mark.parametrize("in_block", [False, True], ids=["alone", "in a block"])
-def test_an_orphan_cannot_be_given_its_missing_parent_again(orphan, in_block):
+def test_assigning_an_orphans_missing_parent_again_fails(orphan, in_block):
     orphan.amount, found = 1, Booking.objects.filter(amount=0)
     upsert = {"update_conflicts": True, "unique_fields": ["pk"], "update_fields": ["account"]}
     for write in (
@@ -42,7 +42,7 @@ def test_an_orphan_cannot_be_given_its_missing_parent_again(orphan, in_block):
 
 
 @committed
-def test_other_writes_stay_unexecuted_beside_an_orphan(orphan, proposed):
+def test_writes_that_keep_an_orphans_foreign_key_stay_blind(orphan, proposed):
     booking = Booking.objects.create(account=Account.objects.create(name="ada"))
     booking.save()
     orphan.save(update_fields=["amount"])
@@ -50,7 +50,7 @@ def test_other_writes_stay_unexecuted_beside_an_orphan(orphan, proposed):
 
 
 @committed
-def test_an_orphan_among_packed_rows(orphan, monkeypatch):
+def test_orphan_is_detected_among_packed_rows(orphan, monkeypatch):
     monkeypatch.setattr(packing, "UNPACKED_BYTES_MAX", 1)
     with pytest.raises(IntegrityError, match="FOREIGN KEY"), transaction.atomic():
         orphan.save()
@@ -125,7 +125,7 @@ def test_a_foreign_key_to_no_table_does_not_stop_writes_without_checks():
 
 
 class TestDeferred(TransactionTestCase):
-    """`PRAGMA defer_foreign_keys` is the transaction's: one that begins again has it as well."""
+    """`PRAGMA defer_foreign_keys` stays in effect when the transaction is restarted."""
 
     def setUp(self) -> None:
         raw("CREATE TABLE parent (id INTEGER PRIMARY KEY)")
@@ -136,7 +136,7 @@ class TestDeferred(TransactionTestCase):
         raw("INSERT INTO child VALUES (1, 1)")
         raw("INSERT INTO parent VALUES (1)")
 
-    def test_another_connection_has_written_meanwhile(self) -> None:
+    def test_deferral_survives_a_concurrent_write(self) -> None:
         Account.objects.create(name="ada")  # so that the connection has a journal
         with transaction.atomic():
             raw("PRAGMA defer_foreign_keys = ON")
@@ -145,7 +145,7 @@ class TestDeferred(TransactionTestCase):
             self.write()
         assert elsewhere(lambda: raw("SELECT * FROM child")) == [(1, 1)]
 
-    def test_first_write_of_a_connection(self) -> None:
+    def test_deferral_survives_the_first_write_of_a_connection(self) -> None:
         connection.close()
         with transaction.atomic():
             raw("PRAGMA defer_foreign_keys = ON")
@@ -156,7 +156,7 @@ class TestDeferred(TransactionTestCase):
         with pytest.raises(IntegrityError), transaction.atomic():
             self.write()
 
-    def test_a_view_that_is_renewed(self) -> None:
+    def test_deferral_survives_a_yield(self) -> None:
         with transaction.atomic():
             raw("PRAGMA defer_foreign_keys = ON")
             raw("DELETE FROM parent WHERE id = 9")
@@ -180,7 +180,7 @@ class TestOff(TransactionTestCase):
                 Booking.objects.filter(account_id=-1).update(account_id=-3)
         assert elsewhere(Booking.objects.count) == 4
 
-    def test_switched_off_before_the_connection_was_guarded(self) -> None:
+    def test_init_command_can_disable_foreign_keys(self) -> None:
         connection.close()
         options = connection.settings_dict["OPTIONS"]
         before = options.get("init_command", "")
@@ -194,7 +194,7 @@ class TestOff(TransactionTestCase):
             Booking.objects.create(account_id=-1)
 
     def test_the_applier_does_not_act_on_unchecked_foreign_keys(self) -> None:
-        """A block's only statement, which could travel blind."""
+        """A transaction's only statement could otherwise be sent as a blind write."""
         ada = Account.objects.create(name="ada")
         Booking.objects.create(account=ada)
         with connection.constraint_checks_disabled(), entries() as found, transaction.atomic():

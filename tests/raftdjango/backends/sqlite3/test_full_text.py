@@ -1,4 +1,4 @@
-"""Full-text search: each node has its own index, and all find the same."""
+"""Each node maintains its own full-text index, and all nodes return the same results."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def found(word: str) -> list[str]:
     return [str(name) for (name,) in rows_elsewhere(SEARCH.format(word))]
 
 
-class TestIndexOfATable(ProjectTriggers):
+class TestExternalContentIndex(ProjectTriggers):
     schema = (
         "CREATE VIRTUAL TABLE found USING fts5 (name, content='backend_account', content_rowid='id')",
         *TRIGGERS,
     )
 
-    def test_follows_its_rows(self) -> None:
+    def test_index_follows_inserts_updates_and_deletes(self) -> None:
         ada = Account.objects.create(name="ada lovelace")
         Account.objects.bulk_create([Account(name="ada yonath"), Account(name="grace")])
         assert found("ada") == ["ada lovelace", "ada yonath"]
@@ -71,7 +71,7 @@ class TestIndexOfATable(ProjectTriggers):
             raw("INSERT INTO found (found) VALUES (%s)", [command])
         assert found("ada") == ["ada"]
 
-    def test_ranks_and_snippets(self) -> None:
+    def test_ranking_and_snippets_work(self) -> None:
         Account.objects.create(name="ada and ada")
         Account.objects.create(name="ada once and never again")
         sql = (
@@ -86,16 +86,16 @@ class TestIndexOfATable(ProjectTriggers):
         assert found("ada") == []
         raw("INSERT INTO found (found) VALUES ('integrity-check')")
 
-    def test_writes_to_shadow_tables_are_refused(self) -> None:
+    def test_writes_to_shadow_tables_are_rejected(self) -> None:
         for sql in ("DELETE FROM found_data", 'UPDATE "found_config" SET v = 1'):
             with pytest.raises(NotReplicable, match=r"found_.*Write to the virtual table"):
                 raw(sql)
 
 
-class TestTableOfItsOwn(ProjectTriggers):
+class TestStandaloneTable(ProjectTriggers):
     schema = ("CREATE VIRTUAL TABLE found USING fts5 (name)",)
 
-    def test_written_by_sql(self) -> None:
+    def test_table_can_be_written_in_raw_sql(self) -> None:
         raw("INSERT INTO found (rowid, name) VALUES (1, 'ada lovelace')")
         raw("INSERT INTO found (rowid, name) VALUES (%s, %s)", [2, "ada yonath"])
         with transaction.atomic():
@@ -107,7 +107,7 @@ class TestTableOfItsOwn(ProjectTriggers):
         raw("DELETE FROM found WHERE rowid = 2")
         assert rows_elsewhere(sql) == [(3,), (4,)]
 
-    def test_written_with_named_parameters(self) -> None:
+    def test_table_can_be_written_with_named_parameters(self) -> None:
         insert = "INSERT INTO found (rowid, name) VALUES (%(id)s, %(b)s || ' :b %% ' || %(b)s)"
         with connection.cursor() as cursor:
             cursor.execute(insert, {"b": "a", "id": 1, "unused": None})
@@ -119,7 +119,7 @@ class TestTableOfItsOwn(ProjectTriggers):
         assert rows == [(1, "a :b % a"), (2, "b :b % b"), (3, "d")]
 
     @isolate_apps("tests.support.backend")
-    def test_written_by_a_model(self) -> None:
+    def test_table_can_be_written_by_a_model(self) -> None:
         class Found(models.Model):
             rowid = models.IntegerField(primary_key=True)
             name = models.TextField()
@@ -136,12 +136,12 @@ class TestTableOfItsOwn(ProjectTriggers):
 
 
 class TestInsideOfTestCases(TestCase):
-    """Where worker and applier are the same connection."""
+    """In a TestCase, the application and the applier share one connection."""
 
     @classmethod
     def setUpClass(cls) -> None:
         super().setUpClass()
-        for sql in TestIndexOfATable.schema:
+        for sql in TestExternalContentIndex.schema:
             raw(sql)
 
     def test_a_test_case_indexes_each_row_once(self) -> None:
@@ -156,14 +156,14 @@ class TestInsideOfTestCases(TestCase):
         assert raw("SELECT rowid FROM found WHERE found MATCH 'ada'") == []
 
 
-class TestRowsThatStay(TestInsideOfTestCases):
-    """The same where nothing is captured."""
+class TestWithoutVerifyMode(TestInsideOfTestCases):
+    """The same tests without verify mode, in which nothing is captured."""
 
     @classmethod
     def setUpClass(cls) -> None:
         cls.enterClassContext(unverified())
         super().setUpClass()
 
-    def test_written_by_sql(self) -> None:
+    def test_table_can_be_written_in_raw_sql(self) -> None:
         raw("INSERT INTO found (rowid, name) VALUES (7, 'seven')")
         assert raw("SELECT rowid FROM found WHERE found MATCH 'seven'") == [(7,)]

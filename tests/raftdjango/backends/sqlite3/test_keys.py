@@ -1,4 +1,4 @@
-"""Automatic keys are those that SQLite chooses, in the order of the commits."""
+"""Auto-increment keys are the keys that SQLite would choose, in commit order."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def stored():
 
 
 @both_ways
-def test_keys_of_all_ways_follow_each_other_without_gaps(_database):
+def test_keys_are_consecutive_across_all_kinds_of_insert(_database):
     first = create("first")
     for way in (create, insert, bulk):
         assert way(way.__name__) == stored()[way.__name__]
@@ -67,7 +67,7 @@ def test_keys_of_all_ways_follow_each_other_without_gaps(_database):
 
 @both_ways
 @pytest.mark.parametrize("sql", RAW.values(), ids=RAW)
-def test_the_key_of_a_deleted_row_is_not_given_again(sql, _database):
+def test_key_of_a_deleted_row_is_not_reused(sql, _database):
     last = create("deleted")
     Place.objects.all().delete()
     assert insert("a", sql) == last + 1
@@ -77,7 +77,7 @@ def test_the_key_of_a_deleted_row_is_not_given_again(sql, _database):
 
 
 @committed
-def test_the_key_of_a_row_that_its_own_transaction_deleted_is_not_given_again():
+def test_key_inserted_and_deleted_in_one_transaction_is_not_reused():
     with transaction.atomic():
         key = create("gone")
         Place.objects.all().delete()
@@ -85,7 +85,7 @@ def test_the_key_of_a_row_that_its_own_transaction_deleted_is_not_given_again():
 
 
 @both_ways
-def test_keys_count_on_from_a_given_one(_database):
+def test_keys_continue_after_an_explicit_key(_database):
     last = create("last")
     with transaction.atomic():
         Place.objects.create(pk=last + 50, name="given")
@@ -107,8 +107,8 @@ def test_an_insert_that_fails_uses_no_key(proposed):
 
 
 @committed
-def test_at_level_1_a_single_row_is_executed(monkeypatch, proposed):
-    """A node of that level would choose another key."""
+def test_single_insert_is_not_blind_at_format_version_1(monkeypatch, proposed):
+    """A node at that format version would choose a different key."""
     monkeypatch.setattr(type(connection.replication.client), "format_version", lambda self: 1)
     assert create("a") + 1 == create("b")
     assert proposed == [["Insert"], ["Insert"]]
@@ -129,7 +129,7 @@ def test_a_transaction_that_yields_keeps_its_keys(mine, theirs):
 
 @committed
 @pytest.mark.parametrize("form", ["{} /* a view */", "/* a view */ {}"])
-def test_it_keeps_them_if_a_wrapper_adds_comments_to_its_statements(form):
+def test_yield_keeps_keys_if_a_wrapper_adds_sql_comments(form):
     def comment(execute, sql, *others):
         return execute(form.format(sql), *others)
 
@@ -160,8 +160,8 @@ def test_a_transaction_can_yield_while_a_field_prepares_its_value(monkeypatch):
 
 @committed
 @pytest.mark.parametrize("way", [create, insert])
-def test_after_a_loss_without_warning_a_taken_key_is_a_conflict(way):
-    """So it is even if the other's row is gone by then."""
+def test_key_taken_after_an_unnoticed_lock_loss_is_a_conflict(way):
+    """This holds even if the other transaction's row has since been deleted."""
     told = []
 
     def others():
@@ -175,7 +175,7 @@ def test_after_a_loss_without_warning_a_taken_key_is_a_conflict(way):
 
 
 @committed
-def test_keys_lie_behind_all_reserved_ones():
+def test_new_keys_are_above_all_reserved_keys():
     reserved = create("a") + 1000
     connection.replication.client.cluster.connection.execute(
         "REPLACE INTO raftdjango_key VALUES ('backend_place', ?)", [reserved]
@@ -185,7 +185,7 @@ def test_keys_lie_behind_all_reserved_ones():
 
 
 @committed
-def test_a_counter_that_is_a_text():
+def test_sequence_value_stored_as_text_is_honored():
     last = create("a")
     raw("UPDATE sqlite_sequence SET seq = %s WHERE name = 'backend_place'", [str(last + 70)])
     assert [insert("b"), create("c")] == [last + 71, last + 72]
@@ -208,7 +208,7 @@ def test_threads_that_create_at_once_never_lose_a_row():
 
 
 @committed
-def test_a_row_that_is_created_in_the_midst_of_another(monkeypatch):
+def test_row_created_while_preparing_another_keeps_its_key(monkeypatch):
     inner = []
 
     def get_db_prep_save(value, connection):

@@ -1,4 +1,4 @@
-"""A large insert travels in pieces, and is made whole or not at all."""
+"""A large insert is sent in chunks, and is committed entirely or not at all."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ pytestmark = committed
 
 
 @pytest.fixture(autouse=True)
-def _small_pieces(monkeypatch):
+def _small_chunks(monkeypatch):
     monkeypatch.setattr(large_inserts, "CHUNK_ROWS", 3)
 
 
 @pytest.fixture
 def after_first(monkeypatch):
-    """Has something happen after the first command of a kind."""
+    """Return a function that schedules `work` to run after the first command of a given kind."""
     original = Proposer.propose_auxiliary
 
     def arrange(kind, work):
         def propose(proposer, body, timeout_s, **options):
-            verdict = original(proposer, body, timeout_s, **options)
+            result = original(proposer, body, timeout_s, **options)
             if isinstance(body, kind):
                 monkeypatch.setattr(Proposer, "propose_auxiliary", original)
                 work()
-            return verdict
+            return result
 
         monkeypatch.setattr(Proposer, "propose_auxiliary", propose)
 
@@ -57,7 +57,7 @@ def uncertain():
     raise CommitUncertain("The write may or may not have been made", "", resolver=lambda _: None)
 
 
-def test_others_write_between_the_pieces_and_see_none(after_first, proposed):
+def test_others_can_write_between_chunks_and_see_no_staged_rows(after_first, proposed):
     seen = []
 
     def other():
@@ -81,27 +81,27 @@ def test_rows_of_several_tables_keep_their_order(proposed):
     assert [each.amount for each in first.booking_set.order_by("pk")] == list(range(7))
 
 
-def test_one_statement_of_many_short_rows_travels_in_pieces(proposed):
+def test_single_statement_with_many_rows_is_sent_in_chunks(proposed):
     """Django 6.1 opens no transaction for it."""
     raw(f'INSERT INTO "backend_tag" ("slug") VALUES {", ".join(["(%s)"] * 13)}', list(range(13)))
     assert proposed == [["InsertStaged"]]
     assert Tag.objects.count() == 13
 
 
-def test_long_rows_make_short_pieces(monkeypatch):
+def test_long_rows_make_shorter_chunks(monkeypatch):
     monkeypatch.setattr(large_inserts, "CHUNK_BYTES", 100)
     rows = tuple(("x" * length,) for length in (200, 60, 60, 1, 1, 1, 1))
-    assert [piece.length for piece in large_inserts._make_chunks(rows, 0)] == [1, 2, 3, 1]
+    assert [chunk.length for chunk in large_inserts._make_chunks(rows, 0)] == [1, 2, 3, 1]
 
 
-def test_an_insert_that_ignores_conflicts_travels_whole(proposed):
-    """It has read which rows there are."""
+def test_insert_that_ignores_conflicts_is_not_chunked(proposed):
+    """Its result depends on which rows exist, so it counts as a read."""
     Account.objects.bulk_create([Account(name=str(n)) for n in range(13)], ignore_conflicts=True)
     assert proposed == [["Insert"] * 13]
 
 
 @pytest.mark.parametrize("mode", [None, "IMMEDIATE", "DEFERRED"])
-def test_only_a_transaction_that_has_read_nothing_travels_in_pieces(proposed, monkeypatch, mode):
+def test_only_a_transaction_without_reads_is_chunked(proposed, monkeypatch, mode):
     connection.ensure_connection()
     monkeypatch.setattr(connection, "transaction_mode", mode)
     with transaction.atomic():
@@ -118,21 +118,21 @@ def test_only_a_transaction_that_has_read_nothing_travels_in_pieces(proposed, mo
     assert proposed == [["InsertStaged"], *[["Insert"] * 13] * 3]
 
 
-def test_a_value_that_is_taken_meanwhile_undoes_all(after_first):
+def test_concurrent_duplicate_fails_the_whole_insert(after_first):
     after_first(Stage, lambda: elsewhere(lambda: Account.objects.create(name="12")))
     with pytest.raises(IntegrityError, match="UNIQUE"):
         create()
     assert Account.objects.count() == 1
 
 
-def test_a_missing_parent_is_no_conflict(proposed):
+def test_missing_parent_raises_a_plain_integrity_error(proposed):
     with pytest.raises(IntegrityError, match="FOREIGN KEY") as raised:
         Booking.objects.bulk_create(Booking(pk=n + 1, account_id=-1) for n in range(12))
     assert raised.type is IntegrityError
     assert proposed[0] == ["InsertStaged"]
 
 
-def test_doubt_about_a_piece_is_no_doubt_about_the_transaction(after_first):
+def test_uncertain_chunk_is_reported_as_not_written(after_first):
     seen = []
     after_first(Stage, lambda: (elsewhere(lambda: seen.append(staged_rows())), uncertain()))
     with recording() as record, pytest.raises(ClusterUnavailable, match="chunk 1 of 5"):
@@ -142,8 +142,8 @@ def test_doubt_about_a_piece_is_no_doubt_about_the_transaction(after_first):
     assert not Account.objects.exists()
 
 
-def test_doubt_about_the_write_set_reaches_the_caller(monkeypatch):
-    """Told that nothing was written, it would insert the rows twice."""
+def test_uncertain_write_set_raises_commit_uncertain(monkeypatch):
+    """A caller that believed nothing was written would insert the rows twice."""
     send = Proposer.propose
     with monkeypatch.context() as patch:
         patch.setattr(
@@ -154,7 +154,7 @@ def test_doubt_about_the_write_set_reaches_the_caller(monkeypatch):
     assert Account.objects.count() == 13
 
 
-def test_pieces_that_were_pruned_are_sent_again_with_the_same_keys(after_first, monkeypatch):
+def test_pruned_chunks_are_sent_again_with_the_same_keys(after_first, monkeypatch):
     def lose_the_first(proposer, staged):
         monkeypatch.setattr(large_inserts, "stage", stage)
         stage(proposer, staged[1:])
@@ -166,18 +166,18 @@ def test_pieces_that_were_pruned_are_sent_again_with_the_same_keys(after_first, 
     assert list(Account.objects.exclude(name="other").order_by("pk")) == made
 
 
-def test_a_failure_to_tidy_up_hides_no_commit(after_first):
+def test_failed_cleanup_does_not_hide_the_commit(after_first):
     after_first(Unstage, uncertain)
     assert len(create()) == Account.objects.count() == 13
 
 
-def test_the_size_limit_is_of_the_whole(monkeypatch):
+def test_size_limit_applies_to_the_sum_of_all_chunks(monkeypatch):
     monkeypatch.setattr(InProcessClient, "transaction_bytes_max", 600)
     with pytest.raises(TransactionTooLarge), transaction.atomic():
         create(prefix="x" * 45)
 
 
-def test_few_rows_locks_updates_reads_and_earlier_levels_travel_whole(monkeypatch, proposed):
+def test_few_rows_locks_updates_reads_and_old_formats_are_not_chunked(monkeypatch, proposed):
     with transaction.atomic():
         create(6, "few")
     with transaction.atomic():

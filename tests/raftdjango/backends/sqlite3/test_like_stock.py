@@ -1,4 +1,4 @@
-"""Writes whose row images do not tell all give the results of stock SQLite, in every kind of transaction."""
+"""Writes that row images cannot fully describe give the same results as on stock SQLite."""
 
 from __future__ import annotations
 
@@ -179,19 +179,19 @@ def test_nodes_have_the_rows_of_stock_sqlite(case: str, way: Any) -> None:
 @pytest.mark.django_db
 @pytest.mark.parametrize("way", [alone, in_a_block])
 @pytest.mark.parametrize("case", CASES)
-def test_a_test_case_has_them(case: str, way: Any) -> None:
+def test_test_case_has_the_rows_of_stock_sqlite(case: str, way: Any) -> None:
     compare(case, way, raw)
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("case", CASES)
-def test_a_test_case_has_them_where_rows_stay(case: str) -> None:
+def test_unverified_test_case_has_the_rows_of_stock_sqlite(case: str) -> None:
     with unverified():
         compare(case, alone, raw)
 
 
 @pytest.mark.usefixtures("own_tables")
-def test_a_replace_that_reaches_no_trigger_travels_as_rows() -> None:
+def test_replace_that_fires_no_trigger_is_sent_as_rows() -> None:
     for sql in (ITEM, SCHEMA[1], SCHEMA[3], trigger("AFTER DELETE ON log", "log", "1")):
         raw(sql)
     with entries() as made:
@@ -200,8 +200,8 @@ def test_a_replace_that_reaches_no_trigger_travels_as_rows() -> None:
 
 
 @pytest.mark.usefixtures("own_tables")
-def test_an_update_that_deletes_its_own_row_is_refused() -> None:
-    """No row would be left to replace the one in its way on the nodes."""
+def test_update_that_deletes_its_own_row_is_rejected() -> None:
+    """The entry would have no row left with which to replace the conflicting row."""
     raw("CREATE TABLE item (id INTEGER PRIMARY KEY, a UNIQUE, b REFERENCES item ON DELETE CASCADE)")
     for sql in (SCHEMA[1], ON_DELETE[0], "INSERT INTO item VALUES (1, 'x', NULL), (2, 'y', 1)"):
         raw(sql)
@@ -243,7 +243,7 @@ def test_deferred_foreign_keys_are_checked(follows: str) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_cast_stores_bytes_that_are_no_utf8() -> None:
+def test_cast_can_store_invalid_utf8() -> None:
     key = Reading.objects.create(data=b"\xff").pk
     assert Reading.objects.update(text=Cast("data", TextField())) == 1
     assert Reading.objects.filter(pk=key).update(number=2) == 1
@@ -253,8 +253,8 @@ def test_a_cast_stores_bytes_that_are_no_utf8() -> None:
 
 
 @pytest.mark.usefixtures("own_tables")
-def test_a_row_that_appliers_cannot_read_is_written_by_a_transaction() -> None:
-    """They read a row with foreign keys before they change it."""
+def test_row_with_invalid_utf8_can_be_updated_and_deleted() -> None:
+    """The applier reads a row that has foreign keys before it changes the row."""
     booking = Booking.objects.create(account=Account.objects.create(name="ada"))
     raw("CREATE TABLE item (id INTEGER PRIMARY KEY)")
     raw(f"UPDATE backend_booking SET note = {BAD}")
@@ -270,7 +270,7 @@ def test_a_row_that_appliers_cannot_read_is_written_by_a_transaction() -> None:
 
 
 @pytest.mark.usefixtures("own_tables")
-def test_keys_may_be_no_utf8() -> None:
+def test_keys_may_contain_invalid_utf8() -> None:
     raw("CREATE TABLE item (a TEXT PRIMARY KEY, b)")
     raw("CREATE TABLE part (id INTEGER PRIMARY KEY, item REFERENCES item ON DELETE CASCADE)")
     raw(f"INSERT INTO item VALUES ({BAD}, 1), (x'61ff', 2)")

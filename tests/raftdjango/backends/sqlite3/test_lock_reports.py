@@ -1,4 +1,4 @@
-"""Workers tell their raftnode who asks for the write lock, and why a transaction has lost it."""
+"""Application processes report who asks for the write lock, and why a transaction lost it."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ urlpatterns = [path("reset/<token>/", view), re_path(r"^page/(?P<token>\w+)/$", 
         ("GET", "/page/s3cret/", f"view GET {__name__}.Page"),
     ],
 )
-def test_a_view_is_named_without_what_the_client_sent(is_async, method, url, name):
+def test_view_name_contains_no_client_data(is_async, method, url, name):
     async def ask() -> Any:
         return await AsyncClient().generic(method, url)
 
@@ -151,7 +151,7 @@ def notes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Notes]:
 
 
 @with_database
-def test_an_ordinary_transaction_notes_no_event(notes):
+def test_ordinary_transaction_reports_no_event(notes):
     with transaction.atomic():
         create("bob")
     with transaction.atomic():
@@ -160,7 +160,7 @@ def test_an_ordinary_transaction_notes_no_event(notes):
 
 
 @with_database
-def test_an_idle_holder(notes):
+def test_idle_holder_reports_lost_idle(notes):
     with transaction.atomic():
         create("bob")
         elsewhere(lambda: create("carl"))
@@ -169,7 +169,7 @@ def test_an_idle_holder(notes):
 
 
 @with_database
-def test_a_busy_holder(notes):
+def test_busy_holder_reports_lost_busy(notes):
     with modes.override(modes.Mode("IMMEDIATE", 60, 0.1), None), transaction.atomic():
         create("bob")
         with beside(lambda: Tag.objects.create(slug="x")) as other:
@@ -178,7 +178,7 @@ def test_a_busy_holder(notes):
 
 
 @with_database
-def test_a_lock_that_was_lost_on_the_way(notes):
+def test_lock_lost_during_the_proposal_reports_lost_outage(notes):
     with overtaken(lambda: Tag.objects.create(slug="x")), transaction.atomic():
         create("bob")
     assert notes.events == ["lost_outage"]
@@ -193,7 +193,7 @@ def test_a_lock_that_was_lost_on_the_way(notes):
         ("IMMEDIATE", ["lost_waiting", "conflict_immediate"]),
     ],
 )
-def test_a_conflict(notes, mode, events):
+def test_conflict_is_reported_with_its_transaction_mode(notes, mode, events):
     with modes.override(modes.Mode(mode), None), pytest.raises(TransactionConflict):
         with transaction.atomic():
             change_elsewhere(balance=balance() + 1)
@@ -202,7 +202,7 @@ def test_a_conflict(notes, mode, events):
 
 
 @with_database
-def test_a_waiter_that_gives_up(notes, monkeypatch, settings):
+def test_waiter_that_times_out_reports_gave_up(notes, monkeypatch, settings):
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
     monkeypatch.setattr(write_lock, "WAIT_S", 0)
     monkeypatch.setattr(connection.replication.transaction.lock, "timeout_s", 0.1)

@@ -1,4 +1,4 @@
-"""INSERT OR ROLLBACK that meets a constraint: as with stock SQLite, an IntegrityError that ends all."""
+"""A failing INSERT OR ROLLBACK raises IntegrityError and rolls back the whole transaction."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TWICE = "INSERT OR ROLLBACK INTO backend_account (name, balance) VALUES ('ada', 
 
 
 class TestOrRollback(TransactionTestCase):
-    def test_or_rollback_outside_of_a_block_is_not_repeated(self) -> None:
+    def test_or_rollback_in_autocommit_is_not_retried(self) -> None:
         with entries() as found, pytest.raises(IntegrityError, match="UNIQUE"):
             raw(TWICE)
         assert not found
@@ -27,7 +27,7 @@ class TestOrRollback(TransactionTestCase):
         assert not isinstance(caught.value, TransactionConflict)
         assert elsewhere(Account.objects.count) == 0
 
-    def test_a_block_that_goes_on(self) -> None:
+    def test_statement_after_a_caught_or_rollback_conflicts(self) -> None:
         with pytest.raises(TransactionConflict, match="UNIQUE") as caught, transaction.atomic():
             Account.objects.create(name="undone")
             with pytest.raises(IntegrityError), transaction.atomic():
@@ -38,7 +38,7 @@ class TestOrRollback(TransactionTestCase):
         assert elsewhere(Account.objects.count) == 0
         Account.objects.create(name="ada")
 
-    def test_a_block_that_only_ends(self) -> None:
+    def test_commit_after_a_caught_or_rollback_conflicts(self) -> None:
         with pytest.raises(TransactionConflict, match="UNIQUE"), transaction.atomic():
             Account.objects.create(name="undone")
             with pytest.raises(IntegrityError), transaction.atomic():

@@ -34,7 +34,7 @@ class Everyday:
             1 / 0
         assert not Account.objects.exists()
 
-    def test_savepoint_rolled_back(self) -> None:
+    def test_rolled_back_savepoint_writes_nothing(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="ada")
             with pytest.raises(ZeroDivisionError), transaction.atomic():

@@ -1,4 +1,4 @@
-"""Functions and collations of the project's own: queries may use them, the schema may not."""
+"""Queries may use a project's custom functions and collations, but the schema may not."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ class TestOwnFunctions(TransactionTestCase):
         for name in ("ann", "bob"):
             Account.objects.create(name=name)
 
-    def test_queries_and_updates(self) -> None:
+    def test_queries_and_updates_can_use_custom_functions(self) -> None:
         by_name = Account.objects.order_by(Collate("name", "backwards"))
         assert [account.name for account in by_name] == ["bob", "ann"]
         Account.objects.update(name=Func(F("name"), function="SHOUT"))
         names = elsewhere(lambda: raw("SELECT name FROM backend_account ORDER BY id"))
         assert names == [("ANN!",), ("BOB!",)]
 
-    def test_what_every_node_would_need_is_refused(self) -> None:
+    def test_custom_function_or_collation_in_the_schema_is_rejected(self) -> None:
         for sql, what in {
             "CREATE INDEX i ON backend_account (name COLLATE backwards)": "collation backwards",
             'CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT COLLATE "BackWards")': "collation BackW",
@@ -41,18 +41,18 @@ class TestOwnFunctions(TransactionTestCase):
             with pytest.raises(NotReplicable, match=f"{what}.* is defined by the application"):
                 raw(sql)
 
-    def test_an_iterator_has_them(self) -> None:
+    def test_iterator_can_use_a_custom_collation(self) -> None:
         by_name = Account.objects.order_by(Collate("name", "backwards"))
         assert [account.name for account in by_name.iterator()] == ["bob", "ann"]
 
-    def test_an_iterator_has_the_connections_like(self) -> None:
+    def test_iterator_honors_case_sensitive_like(self) -> None:
         def found() -> list[Account]:
             raw("PRAGMA case_sensitive_like = ON")
             return list(Account.objects.filter(name__startswith="A").iterator())
 
         assert elsewhere(found) == []
 
-    def test_a_table_that_needs_a_function_which_was_replaced_is_not_written(self) -> None:
+    def test_write_to_a_table_that_uses_an_overridden_function_is_rejected(self) -> None:
         raw("CREATE INDEX lowered ON backend_account (lower(name))")
         self.addCleanup(raw, "DROP INDEX lowered")
 
@@ -68,7 +68,7 @@ class TestOwnFunctions(TransactionTestCase):
         elsewhere(write)
         assert Account.objects.count() == 2
 
-    def test_djangos_own_are_everywhere(self) -> None:
+    def test_djangos_functions_are_allowed_in_the_schema(self) -> None:
         raw(
             "CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT CHECK (a REGEXP '^a' AND SIGN(id) = 1))"
         )

@@ -1,4 +1,4 @@
-"""Writes that travel unexecuted are recognised in the cursor, where they look like any other statement."""
+"""The cursor recognizes blind writes, so Django's hooks see them like any other statement."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_an_execute_wrapper_sees_every_write(proposed):
     assert (writes(seen), proposed) == (VERBS, KINDS)
 
 
-def test_debug_logs_every_write_and_takes_the_same_way(settings, proposed):
+def test_debug_mode_logs_every_write_and_keeps_blind_writes(settings, proposed):
     settings.DEBUG = True
     connection.queries_log.clear()
     write_in_five_ways()
@@ -150,8 +150,8 @@ PROGRAMS = {
 }
 
 
-def told(cursor, sql, params, *, has_rowid):
-    """What the cursor tells of a statement, or its error."""
+def result_of(cursor, sql, params, *, has_rowid):
+    """Return the statement's row count, last rowid, description and rows, or its error."""
     try:
         cursor.execute(sql, params)
         names, rows = cursor.description, cursor.fetchall()
@@ -163,7 +163,7 @@ def told(cursor, sql, params, *, has_rowid):
 
 
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
-def test_raw_sql_is_told_what_stock_sqlite_tells(make, program):
+def test_raw_sql_gives_the_same_results_as_stock_sqlite(make, program):
     columns, *statements = program
     has_rowid = columns.startswith("id integer")  # A rowid that is no key differs among nodes.
     make(f"CREATE TABLE t ({columns})")
@@ -171,11 +171,13 @@ def test_raw_sql_is_told_what_stock_sqlite_tells(make, program):
     with closing(stock), connection.cursor() as cursor:
         stock.executescript(f"PRAGMA foreign_keys = ON; CREATE TABLE t ({columns})")
         for sql, *params in [*statements, ("SELECT * FROM t ORDER BY id",)]:
-            expected = told(stock.cursor(), sql.replace("%s", "?"), params, has_rowid=has_rowid)
-            assert told(cursor, sql, params, has_rowid=has_rowid) == expected, (sql, params)
+            expected = result_of(
+                stock.cursor(), sql.replace("%s", "?"), params, has_rowid=has_rowid
+            )
+            assert result_of(cursor, sql, params, has_rowid=has_rowid) == expected, (sql, params)
 
 
-def test_raw_sql_in_djangos_shape_travels_unexecuted(make, proposed):
+def test_raw_sql_in_djangos_form_is_a_blind_write(make, proposed):
     make(f"CREATE TABLE t ({PLAIN})")
     raw(ID, [None, "x"]), raw(SET, ["y", 1, 2]), raw(DELETE, [1, 2])
     assert proposed[1:] == [["BlindInsert"], ["BlindUpdate"], ["BlindDelete"]]
@@ -194,7 +196,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("kind", CALLS)
-def test_a_table_that_calls_python_is_never_written_unexecuted(make, proposed, kind):
+def test_table_that_calls_python_gets_no_blind_writes(make, proposed, kind):
     make(CALLS[kind])
     proposed.clear()
     raw(ID, [None, "2024-05-06"])
@@ -208,7 +210,7 @@ def test_a_table_that_calls_python_is_never_written_unexecuted(make, proposed, k
         assert proposed[3:] == [["Delete"]]
 
 
-def test_a_function_that_fails_does_so_in_the_worker(make):
+def test_failing_function_raises_before_proposing(make):
     make(f"CREATE TABLE t ({KEY}, a CHECK ('x' REGEXP a))")
     with entries() as found, pytest.raises(OperationalError, match="function raised"):
         raw(ID, [None, "("])
@@ -224,7 +226,7 @@ def test_an_index_that_calls_python_is_seen_by_an_open_connection(make, proposed
 
 
 @pytest.mark.parametrize("action", ["", "ON DELETE CASCADE"])
-def test_a_parent_whose_action_reaches_python_is_executed(make, proposed, action):
+def test_delete_that_cascades_to_a_python_function_is_not_blind(make, proposed, action):
     make(
         f"CREATE TABLE t ({KEY}, a); CREATE TABLE u ({KEY}, a, t REFERENCES t {action});"
         f"CREATE INDEX i ON u ({DAY})"

@@ -1,4 +1,4 @@
-"""Many at once, through one file: nothing is lost, nothing is torn, no thread waits for ever."""
+"""Concurrent threads lose no updates, see no partial transactions and do not hang."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class TestRaces(TransactionTestCase):
         assert sorted(won) == [False, True]
         assert Account.objects.get(pk=pk).balance == 1
 
-    def test_get_or_create_makes_one(self) -> None:
+    def test_concurrent_get_or_create_creates_one_row(self) -> None:
         def work(number: int) -> int:
             return Tag.objects.get_or_create(slug="same")[0].pk
 
@@ -89,7 +89,7 @@ class TestRaces(TransactionTestCase):
         together(work, WORKERS)
         assert Account.objects.count() == WORKERS * ROUNDS
 
-    def test_blocks_are_whole(self) -> None:
+    def test_concurrent_transactions_are_atomic(self) -> None:
         account = Account.objects.create(name="ada")
 
         @atomic_retry(attempts=200)

@@ -1,4 +1,4 @@
-"""A block that is run again: what its code was told is so in the end, or the block is lost."""
+"""A replayed transaction commits only if the results that its code has seen still hold."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from tests.support.backend.helpers import elsewhere, far_key, raw
 from tests.support.backend.models import Account, Booking, Reading, Tag
 
 
-class TestAnswers(TransactionTestCase):
+class TestReplayedResults(TransactionTestCase):
     def setUp(self) -> None:
         self.ada = Account.objects.create(name="ada", balance=1)
 
     def balance(self, name: str = "ada") -> int:
         return Account.objects.get(name=name).balance
 
-    def test_what_a_write_took_from_other_tables_and_was_read_then(self) -> None:
-        """The table that is read was changed by the block alone, but from one that others changed."""
+    def test_read_of_a_value_derived_from_a_changed_table_conflicts(self) -> None:
+        """Only this transaction changed the table that it reads, but from data that others changed."""
         Booking.objects.create(account=self.ada, amount=10)
         last = Booking.objects.filter(account=OuterRef("pk")).order_by("-amount")
         with pytest.raises(TransactionConflict), transaction.atomic():
@@ -37,7 +37,7 @@ class TestAnswers(TransactionTestCase):
             ada.save()
         assert self.balance() == 1
 
-    def test_key_asked_for_after_the_block_was_run_again(self) -> None:
+    def test_lastrowid_is_correct_after_a_replay(self) -> None:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("INSERT INTO backend_account (name, balance) VALUES ('eve', 0)")
             give_way()
@@ -46,7 +46,7 @@ class TestAnswers(TransactionTestCase):
             key = cursor.lastrowid
         assert Account.objects.get(name="eve").pk == key
 
-    def test_key_asked_for_after_the_block(self) -> None:
+    def test_lastrowid_is_correct_after_the_commit(self) -> None:
         cursor = connection.cursor()
         with transaction.atomic():
             cursor.execute("INSERT INTO backend_account (name, balance) VALUES ('eve', 0)")
@@ -54,7 +54,7 @@ class TestAnswers(TransactionTestCase):
             elsewhere(lambda: Account.objects.create(name="bob"))
         assert Account.objects.get(name="eve").pk == cursor.lastrowid
 
-    def test_count_asked_for_after_the_block_was_run_again(self) -> None:
+    def test_rowcount_is_correct_after_a_replay(self) -> None:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("UPDATE backend_account SET balance = 5")
             give_way()
@@ -63,7 +63,7 @@ class TestAnswers(TransactionTestCase):
             count = cursor.rowcount
         assert Account.objects.filter(balance=5).count() == count
 
-    def test_parameters_that_change_later(self) -> None:
+    def test_replay_ignores_later_changes_to_parameter_lists(self) -> None:
         row: list[Any] = ["one", 1]
         with transaction.atomic(), connection.cursor() as cursor:
             for name in ("one", "two"):
@@ -75,7 +75,7 @@ class TestAnswers(TransactionTestCase):
             give_way()
         assert Account.objects.filter(name__in=("one", "two")).count() == 2
 
-    def test_bytes_that_change_later(self) -> None:
+    def test_replay_ignores_later_changes_to_buffers(self) -> None:
         for make in (bytearray, lambda data: memoryview(bytearray(data))):
             data = make(b"one")
             with transaction.atomic(), connection.cursor() as cursor:
@@ -85,7 +85,7 @@ class TestAnswers(TransactionTestCase):
             assert bytes(Reading.objects.get().data) == b"one", make
             Reading.objects.all().delete()
 
-    def test_chance_that_was_told(self) -> None:
+    def test_replay_never_commits_a_random_value_other_than_returned(self) -> None:
         for text in ("hex(randomblob(8))", "strftime('%%f %%J', 'now')", "RAND()"):
             with suppress(TransactionConflict), transaction.atomic():
                 told = raw(f"INSERT INTO backend_reading (text) VALUES ({text}) RETURNING text")
@@ -94,14 +94,14 @@ class TestAnswers(TransactionTestCase):
             assert raw("SELECT text FROM backend_reading") in (told, []), text
             Reading.objects.all().delete()
 
-    def test_chance_that_was_read(self) -> None:
+    def test_replay_never_commits_a_random_value_other_than_read(self) -> None:
         with suppress(TransactionConflict), transaction.atomic():
             raw("INSERT INTO backend_reading (text) VALUES (hex(randomblob(8)))")
             told = Reading.objects.get().text
             give_way()
         assert [reading.text for reading in Reading.objects.all()] in ([told], [])
 
-    def test_chance_that_was_read_and_a_newer_view(self) -> None:
+    def test_replay_on_newer_data_never_changes_a_random_value_read(self) -> None:
         with suppress(TransactionConflict), transaction.atomic():
             raw("INSERT INTO backend_reading (text) VALUES (hex(randomblob(8)))")
             told = Reading.objects.get().text
@@ -109,8 +109,8 @@ class TestAnswers(TransactionTestCase):
             elsewhere(lambda: Account.objects.create(name="bob"))
         assert [reading.text for reading in Reading.objects.all()] in ([told], [])
 
-    def test_statement_that_failed_once(self) -> None:
-        """It is not done after all, when its code has done it again."""
+    def test_replay_does_not_apply_a_statement_that_failed(self) -> None:
+        """The application has already retried the statement, so it would take effect twice."""
         failures = [ValueError]
 
         def one() -> int:
@@ -131,7 +131,7 @@ class TestAnswers(TransactionTestCase):
         else:
             assert self.balance() == 2
 
-    def test_setting_that_came_later(self) -> None:
+    def test_pragma_that_would_change_the_replay_is_rejected(self) -> None:
         with transaction.atomic():
             raw("UPDATE backend_account SET balance = 5 WHERE name LIKE 'ADA'")
             with pytest.raises(NotReplicable, match="inside a transaction"):
@@ -140,13 +140,13 @@ class TestAnswers(TransactionTestCase):
         assert self.balance() == 5
 
 
-class TestAppeared(TransactionTestCase):
-    """An INSERT runs into a row: that is no excuse for whatever else is different now."""
+class TestCollisionWithNewRow(TransactionTestCase):
+    """An INSERT collides with a new row. Other changed reads must still cause a conflict."""
 
     def setUp(self) -> None:
         Account.objects.create(name="ada", balance=10)
 
-    def test_row_that_was_not_looked_for(self) -> None:
+    def test_collision_in_another_table_does_not_hide_a_stale_read(self) -> None:
         def spend() -> None:
             Account.objects.filter(name="ada").update(balance=0)
             Tag.objects.create(slug="new")
@@ -158,7 +158,7 @@ class TestAppeared(TransactionTestCase):
             raw("UPDATE backend_account SET balance = balance - 10")
         assert Account.objects.get().balance == 0
 
-    def test_row_of_the_same_table(self) -> None:
+    def test_collision_in_the_same_table_does_not_hide_a_stale_read(self) -> None:
         def spend() -> None:
             Account.objects.filter(name="ada").update(balance=0)
             Account.objects.create(name="eve", balance=50)
@@ -170,7 +170,7 @@ class TestAppeared(TransactionTestCase):
             raw("UPDATE backend_account SET balance = balance - 10 WHERE name = 'ada'")
         assert Account.objects.get(name="ada").balance == 0
 
-    def test_the_row_that_was_looked_for(self) -> None:
+    def test_collision_with_a_row_read_as_absent_conflicts(self) -> None:
         with pytest.raises(TransactionConflict), transaction.atomic():
             assert not Account.objects.filter(name="eve").exists()
             meanwhile(lambda: Account.objects.create(name="eve"))

@@ -1,9 +1,6 @@
-"""Whatever blocks do, whenever their transactions are taken away and whatever comes between: they might as
-well have run one by one on stock SQLite, in the order of their commits.
-
-A block runs up to some statement, gives way to others (whole blocks, on connections of their own, which
-give way to yet others) and goes on.  Its answers and the rows at the end are compared with those of the
-same blocks on Django's own backend.
+"""Interleaved transactions are equivalent to a serial run on stock SQLite, in commit order. Each
+transaction yields at random points to other transactions, which may yield in turn. Their results
+and the final rows are compared with a run on Django's own backend.
 """
 
 from __future__ import annotations
@@ -38,13 +35,13 @@ keys, values = st.integers(0, 2), st.integers(0, 2)
 
 
 class Run:
-    """One block's code on one database: what it was told, and what it keeps for later."""
+    """Runs one transaction's steps on one database and records their results."""
 
     def __init__(self, alias: str, told: list[Any] | None = None) -> None:
         self.alias = alias
         self.told: list[Any] = []
         self.acts_on = self.told if told is None else told
-        """What was told the first time: from that the code decides."""
+        """The results of the first run, on which later steps base their decisions."""
         self.later: list[Callable[[], Any]] = []
         self.last: Any = None
         """The cursor of the last raw INSERT."""
@@ -54,12 +51,12 @@ class Run:
             self.told.append(STEPS[name](self, *arguments))
 
     def interrupted(self, inner: Step, skip: int) -> Any:
-        """Its transaction is taken away in the middle, if it has the write lock."""
+        """Execute a step, and force a yield in the middle of it if the write lock is held."""
         with given_way_at("", skip=skip) if self.alias == "default" else nullcontext():
             return STEPS[inner[0]](self, *inner[1:])
 
     def ask_later(self) -> None:
-        """What the code of a block asks its cursors for at last."""
+        """Fetch the cursor results that the steps left for the end of the transaction."""
         self.told.extend([ask() for ask in self.later])
 
     def accounts(self) -> Any:
@@ -171,7 +168,7 @@ class Run:
         return self.attempt(do)
 
     def book_last(self) -> Any:
-        """For the account that was added so."""
+        """Create a booking for the account that `add_raw()` inserted last."""
         if self.last is not None:
             pk = self.last.lastrowid
             found = self.accounts().filter(pk=pk).values_list("name")
@@ -188,7 +185,7 @@ class Run:
         return self.raw(sql, str(key), value).fetchall()
 
     def add_several(self, how: str, value: int) -> Any:
-        """Of which some may be there; the parameters are changed afterwards."""
+        """Insert rows that may already exist, and then mutate the parameters."""
         rows = [["0", value], ["2", value], ["1", value]]
         sql = f"INSERT {how} INTO backend_account (name, balance) VALUES (%s, %s)"
         told = self.attempt(lambda: self.raw(sql, *rows, many=True).rowcount)
@@ -235,7 +232,7 @@ ORDINARY = "IMMEDIATE", True
 
 
 def blocks(others: Any) -> Any:
-    """Steps, and between them others; and others that come before the commit."""
+    """Generate steps interleaved with other transactions, which may also precede the commit."""
     between = st.just(AWAY) | interrupted | st.tuples(st.just("others"), others)
     return st.tuples(
         st.lists(steps | between, min_size=2, max_size=6), st.lists(others, max_size=1)
@@ -247,7 +244,7 @@ plans = blocks(innermost | blocks(innermost))
 
 
 class Others:
-    """Runs blocks, each on its thread's connection, and keeps those that were committed, in order."""
+    """Runs transactions, each on its thread's connection, and records them in commit order."""
 
     def __init__(self, mode: str, warned: bool) -> None:
         self.mode, self.warned = mode, warned
@@ -255,7 +252,7 @@ class Others:
         self.committed = self.lost = 0
 
     def run(self, block: tuple[list[Step], list[Any]]) -> None:
-        """Run a block; it may be lost, but not without others to lose to."""
+        """Run a transaction. It may conflict only if another transaction has committed."""
         plan, late = block
         before = self.committed
         run, failure = Run("default"), ""
@@ -315,14 +312,14 @@ def contents(alias: str) -> list[Any]:
     ]
 
 
-def begin_anew(alias: str) -> None:
+def reset_data(alias: str) -> None:
     for model in (Booking, Account):
         model.objects.using(alias).all().delete()
     Account.objects.using(alias).bulk_create(Account(name=str(n), balance=n) for n in range(2))
 
 
 def after(*others: Step) -> Step:
-    """Others come between."""
+    """Return a step in which another transaction executes these steps."""
     return "others", (list(others), [])
 
 
@@ -334,7 +331,7 @@ def after(*others: Step) -> Step:
 @example(([("add_several", "OR IGNORE", 1), AWAY], []), *ORDINARY)
 def test_replayed_blocks_equal_a_serial_run(plan, mode, warned):
     for alias in ("default", "plain"):
-        begin_anew(alias)
+        reset_data(alias)
     others = Others(mode, warned)
     others.run(plan)
     event(f"{others.committed} committed, {others.lost} lost")

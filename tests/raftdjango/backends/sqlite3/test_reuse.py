@@ -1,4 +1,4 @@
-"""A connection goes to the next request only if nothing of the last one can still reach it."""
+"""A connection is reused only if the previous request holds no reference to it."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ ORDINARY: dict[str, Callable[[], object]] = {
 
 
 @pytest.mark.parametrize("what", HELD)
-def test_a_connection_is_closed_if_its_request_has_left(what: str) -> None:
+def test_connection_is_closed_if_its_request_kept_a_reference(what: str) -> None:
     first, held = request(HELD[what])
     assert request(Account.objects.count)[0] is not first
     with pytest.raises(sqlite3.ProgrammingError, match="closed database"):
@@ -96,13 +96,15 @@ def test_a_connection_is_closed_if_its_request_has_left(what: str) -> None:
 
 
 @pytest.mark.parametrize("what", ORDINARY)
-def test_a_connection_is_reused_after(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_is_reused_after_an_ordinary_request(
+    what: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr(sys, "getrefcount")
     first, _ = request(ORDINARY[what])
     assert request(Account.objects.count)[0] is first
 
 
-def test_what_is_held_is_closed_as_on_stock_sqlite() -> None:
+def test_kept_connection_and_cursor_are_closed_as_on_stock_sqlite() -> None:
     _, (held, cursor) = request(lambda: (connection.connection, connection.cursor()))
     assert isinstance(held, sqlite3.Connection)
     with pytest.raises(sqlite3.ProgrammingError, match="closed database"):
@@ -127,7 +129,7 @@ def test_a_process_that_serves_no_requests_has_the_drivers_connection(monkeypatc
     assert request(bool)[0] is second
 
 
-def test_the_driver_says_what_it_takes_in_place_of_the_proxy() -> None:
+def test_passing_the_proxy_to_the_driver_raises_a_helpful_error() -> None:
     connection.ensure_connection()
     with pytest.raises(TypeError, match=r"not a proxy: pass its cursor\(\)\.connection"):
         sqlite3.Cursor(connection.connection)

@@ -1,4 +1,4 @@
-"""Rows that `select_for_update()` has locked: others wait for them, pass over them, or are told at once."""
+"""Other transactions wait for, skip or fail on rows that `select_for_update()` has locked."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def add_one(account: Account) -> None:
 
 
 def kept(name: str) -> Any:
-    """Another block has the row, and not the write lock, until it is told to add one to it."""
+    """Hold the row lock, but not the write lock, in another transaction. It adds 1 when resumed."""
     return kept_open(lambda: locked(name, nowait=True), add_one)
 
 
@@ -76,7 +76,7 @@ def test_outside_of_a_transaction_nothing_is_locked():
         assert locked("ada", nowait=True).balance == 0
 
 
-def test_a_block_that_only_reads_gives_its_rows_back_without_an_entry():
+def test_read_only_transaction_releases_its_rows_without_an_entry():
     for end in (names, lambda: 1 / 0):
         with entries() as found, suppress(ZeroDivisionError), transaction.atomic():
             locked("ada")
@@ -84,7 +84,7 @@ def test_a_block_that_only_reads_gives_its_rows_back_without_an_entry():
         assert (found, len(keeper().rows)) == ([], 0)
 
 
-def test_a_block_waits_for_the_row_without_the_write_lock_and_reads_what_was_made_of_it():
+def test_waiter_for_a_row_releases_the_write_lock_and_reads_the_new_value():
     @transaction.atomic
     def block() -> int:
         key = create("carl").pk
@@ -137,7 +137,7 @@ WRITES: dict[str, Callable[[int], Any]] = {
 
 
 @pytest.mark.parametrize("name", WRITES)
-def test_a_single_write_waits_as_well(name):
+def test_autocommit_write_waits_for_a_locked_row(name):
     key = Account.objects.get(name="ada").pk
     with kept("ada") as go_on, beside(lambda: WRITES[name](key)):
         wait_until(lambda: keeper().rows.requested_row_count, "a waiter for rows")
@@ -154,7 +154,7 @@ def test_writers_of_other_rows_do_not_wait():
     assert balance("bob") == 2
 
 
-def test_nowait_says_so_at_once_and_the_block_may_go_on():
+def test_nowait_raises_immediately_and_the_transaction_can_continue():
     with kept("ada"), transaction.atomic():
         with pytest.raises(DatabaseError, match="is locked by another transaction"):
             locked("ada", nowait=True)
@@ -162,7 +162,7 @@ def test_nowait_says_so_at_once_and_the_block_may_go_on():
     assert (balance(), balance("bob")) == (1, 1)
 
 
-def test_skip_locked_passes_over():
+def test_skip_locked_skips_locked_rows():
     with kept("ada"):
         with transaction.atomic():
             assert [account.name for account in queue()[:1]] == ["bob"]
@@ -171,7 +171,7 @@ def test_skip_locked_passes_over():
             assert queue().filter(name="ada").first() is None
 
 
-def test_a_worker_that_has_found_no_job_goes_on_reading_when_one_arrives():
+def test_worker_that_found_no_job_keeps_its_snapshot():
     Account.objects.update(balance=1)
     with transaction.atomic():
         assert not queue()
@@ -180,7 +180,7 @@ def test_a_worker_that_has_found_no_job_goes_on_reading_when_one_arrives():
 
 
 def test_a_worker_whose_jobs_are_always_done_already_takes_the_write_lock(monkeypatch):
-    """As on a slow machine, where others do each job before this one has seen it locked."""
+    """On a slow machine, other workers may finish each job before this worker locks it."""
     for number in range(10):
         create(f"job {number}")
     lock = connection.replication.transaction.lock
@@ -209,7 +209,7 @@ TAKES: dict[str, Callable[[], list[Account]]] = {
 
 
 @pytest.mark.parametrize("name", TAKES)
-def test_a_newer_job_that_sorts_first_is_no_conflict(name):
+def test_newer_job_that_sorts_first_does_not_conflict(name):
     with transaction.atomic():
         jobs = TAKES[name]()
         elsewhere(lambda: create("abe"))
@@ -219,8 +219,8 @@ def test_a_newer_job_that_sorts_first_is_no_conflict(name):
     assert set(Account.objects.filter(balance=1)) == set(jobs)
 
 
-def test_that_there_is_no_job_has_to_hold():
-    """Or both of two blocks would add the job that is missing."""
+def test_empty_skip_locked_result_is_validated():
+    """Otherwise two transactions could both add the missing job."""
     with pytest.raises(TransactionConflict), transaction.atomic():
         assert not queue().filter(name__lt="ad").exists()
         elsewhere(lambda: create("abe"))
@@ -270,7 +270,7 @@ def test_a_holder_that_yields_keeps_its_rows():
     assert balance() == 1
 
 
-def test_safety_does_not_rest_on_the_locks():
+def test_change_after_losing_a_row_lock_is_a_conflict():
     def change() -> None:
         Account.objects.filter(name="ada").update(balance=F("balance") + 5)
 
@@ -286,7 +286,7 @@ def test_safety_does_not_rest_on_the_locks():
     assert not Booking.objects.exists()
 
 
-def test_a_row_is_locked_as_it_is_now_and_not_as_the_snapshot_has_it():
+def test_locking_a_row_reads_its_latest_value():
     for n, options in enumerate(({}, {"nowait": True}, {"skip_locked": True})):
         with transaction.atomic():
             Tag.objects.exists()
@@ -296,7 +296,7 @@ def test_a_row_is_locked_as_it_is_now_and_not_as_the_snapshot_has_it():
 
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", "DEFERRED"])
-def test_ordinary_code_loses_nothing_and_one_of_many_creates(mode):
+def test_concurrent_code_loses_no_update_and_creates_each_row_once(mode):
     def caught(name: str) -> bool:
         with suppress(IntegrityError), transaction.atomic():
             return bool(Tag.objects.create(slug=name))
@@ -320,7 +320,7 @@ def test_ordinary_code_loses_nothing_and_one_of_many_creates(mode):
 
 
 @pytest.mark.parametrize("deletes", [False, True])
-def test_a_writer_of_a_locked_row_is_told_its_count_after_the_wait(deletes):
+def test_writer_of_a_locked_row_gets_the_row_count_after_the_wait(deletes):
     @transaction.atomic
     def block() -> int:
         waiting = Account.objects.filter(name="ada", balance=0)

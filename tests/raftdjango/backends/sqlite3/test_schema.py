@@ -27,9 +27,9 @@ def test_a_check_warns_if_sqlite_renames_columns_in_the_wrong_table() -> None:
             'CREATE TABLE reading (id, number, doubled AS ("number" * 2)); CREATE TABLE log (id, name);'
             "ALTER TABLE log RENAME name TO who; INSERT INTO reading VALUES (1, 2)"
         )
-        is_damaged = stock.execute("SELECT doubled FROM reading").fetchall() != [(4,)]
+        is_corrupt = stock.execute("SELECT doubled FROM reading").fetchall() != [(4,)]
     warned = [each.msg for each in check_databases() if each.id == "raftdjango.W036"]
-    assert any("Reading.doubled" in message for message in warned) == is_damaged
+    assert any("Reading.doubled" in message for message in warned) == is_corrupt
 
 
 class Made(migrations.Migration):
@@ -59,7 +59,7 @@ class Made(migrations.Migration):
 
 
 def migrate(migration_class: type[migrations.Migration], *, backwards: bool = False) -> None:
-    """As `migrate` applies one migration."""
+    """Apply or unapply one migration, as the `migrate` command does."""
     migration = migration_class("0001_made", "backend")
     executor = MigrationExecutor(connection)
     if backwards:
@@ -82,7 +82,7 @@ class TestMigration(TransactionTestCase):
     def things(self) -> list[tuple[object, ...]]:
         return elsewhere(lambda: raw("SELECT name, size FROM backend_thing ORDER BY id"))
 
-    def test_statements_and_rows_in_one_entry(self) -> None:
+    def test_migration_sends_statements_and_rows_in_one_entry(self) -> None:
         with entries() as found:
             migrate(Made)
         assert self.things() == [("a", 3), ("b", 4), ("c", 5)]
@@ -96,7 +96,7 @@ class TestMigration(TransactionTestCase):
         assert "Update" in names
         assert migration.foreign_keys_off
 
-    def test_rows_copied_by_the_schema_editor_travel_as_its_statement(self) -> None:
+    def test_rows_copied_by_the_schema_editor_are_sent_as_a_statement(self) -> None:
         with entries() as found:
             migrate(Made)
         statements = [each.sql for each in found[0].operations if isinstance(each, Statement)]
@@ -105,7 +105,7 @@ class TestMigration(TransactionTestCase):
         names = [each.table.name for each in inserts]
         assert names == ["backend_thing"] * 3 + ["django_migrations"]
 
-    def test_failing_in_the_middle_leaves_nothing(self) -> None:
+    def test_failed_migration_writes_nothing(self) -> None:
         class Fails(Made):
             operations = [*Made.operations, migrations.RunPython(lambda apps, editor: 1 / 0)]
 
@@ -143,12 +143,12 @@ class TestMigration(TransactionTestCase):
         self.assert_as_before()
 
     def assert_as_before(self) -> None:
-        """Neither is a block left open, nor are foreign keys left off."""
+        """Assert that no atomic block is open, foreign keys are on, and others can write."""
         assert not connection.in_atomic_block
         assert raw("PRAGMA foreign_keys") == [(1,)]
         elsewhere(lambda: Account.objects.create(name="not locked out"))
 
-    def test_lost_at_commit(self) -> None:
+    def test_migration_that_conflicts_at_commit_restores_the_connection(self) -> None:
         overtake(make_another)
         with pytest.raises(TransactionConflict, match="schema"):
             migrate(Made)
@@ -200,7 +200,7 @@ class TestMigration(TransactionTestCase):
 
 
 class TestStatements(TransactionTestCase):
-    def test_time_and_chance_are_pinned(self) -> None:
+    def test_time_and_random_values_are_pinned(self) -> None:
         raw("CREATE TABLE drawn (id INTEGER PRIMARY KEY, a DEFAULT 0)")
         raw("INSERT INTO drawn (id) VALUES (1), (2)")
         sql = "CREATE TABLE copied (id INTEGER PRIMARY KEY, a, b, c)"
@@ -217,12 +217,12 @@ class TestStatements(TransactionTestCase):
         for name in ("copied", "drawn"):
             raw(f"DROP TABLE {name}")
 
-    def test_what_cannot_be_pinned_is_refused(self) -> None:
+    def test_statement_that_cannot_be_pinned_is_rejected(self) -> None:
         with entries() as found, pytest.raises(NotReplicable, match="sqlite_version"):
             raw("CREATE TABLE versions AS SELECT 1 AS id, sqlite_version() AS v")
         assert not found
 
-    def test_flush_travels_as_statements(self) -> None:
+    def test_flush_is_sent_as_statements(self) -> None:
         *_, last = Account.objects.bulk_create([Account(name=str(n)) for n in range(50)])
         with entries() as found:
             call_command("flush", verbosity=0, interactive=False, reset_sequences=False)
@@ -235,14 +235,14 @@ class TestStatements(TransactionTestCase):
         call_command("flush", verbosity=0, interactive=False)
         assert Account.objects.create(name="first").pk == 1
 
-    def test_sequences_in_raw_sql(self) -> None:
+    def test_sequence_can_be_set_in_raw_sql(self) -> None:
         Account.objects.create(name="x")
         key = far_key()
         raw("UPDATE sqlite_sequence SET seq = %s WHERE name = 'backend_account'", [key])
         assert Account.objects.create(name="y").pk == key + 1
 
-    def test_statistics_and_indexes_are_made_anew_on_every_node(self) -> None:
-        """As statements, for what ANALYZE writes is part of the file that is to be equal everywhere."""
+    def test_analyze_and_reindex_are_sent_as_statements(self) -> None:
+        """The statistics are part of the database, so they must be equal on all nodes."""
         Account.objects.create(name="a")
         self.addCleanup(raw, "DROP TABLE IF EXISTS sqlite_stat1")
         for sql in ("ANALYZE", "ANALYZE backend_account", "REINDEX", "REINDEX backend_account"):
@@ -253,7 +253,7 @@ class TestStatements(TransactionTestCase):
         assert "backend_account" in analyzed
         assert "raftdjango_state" not in analyzed
 
-    def test_schema_changed_and_used_in_one_block(self) -> None:
+    def test_schema_can_be_changed_and_used_in_one_transaction(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="before")
             raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY, a)")
@@ -273,10 +273,10 @@ class TestStatements(TransactionTestCase):
 
 
 class TestQuotedName(TransactionTestCase):
-    """Django takes `db_table` as it is where it is quoted already; SQLite has it without the quotes."""
+    """Django keeps the quotes of a quoted `db_table`, but SQLite stores the name without them."""
 
     @isolate_apps("tests.support.backend")
-    def test_keys_are_reserved_for_the_table_that_it_means(self) -> None:
+    def test_keys_are_reserved_under_the_unquoted_table_name(self) -> None:
         class Quoted(models.Model):
             name = models.CharField(max_length=9)
 

@@ -1,4 +1,4 @@
-"""Every transaction is serializable: what others must not change while it is without the lock, and what they may."""
+"""Every transaction is serializable: which concurrent writes conflict with which reads."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ def add() -> None:
     Account.objects.create(pk=EVE, name="eve", balance=1)
 
 
-def in_vain(do: Callable[[], Any]) -> None:
+def rolled_back(do: Callable[[], Any]) -> None:
     """Do it in a savepoint that is undone."""
     with transaction.atomic():
         do()
         transaction.set_rollback(True)
 
 
-def beaten(read: Callable[[], Any], write: Callable[[], Any]) -> None:
-    """Run a block that reads, and whose entry comes behind that of `write`."""
+def commit_after(read: Callable[[], Any], write: Callable[[], Any]) -> None:
+    """Run a transaction that calls `read`, and commit `write` just before its entry."""
     with overtaken(write), transaction.atomic():
         read()
         Tag.objects.create(slug="mine")
@@ -117,8 +117,8 @@ NOT_SERIALIZABLE: dict[str, tuple[Callable[[], Any], Callable[[], Any]]] = {
         lambda: Booking.objects.create(account=ada().get()),
     ),
     "a name that is taken": (lambda: fails(lambda: create("ada")), lambda: ada().delete()),
-    "an insert in vain": (lambda: in_vain(lambda: Account.objects.create(name="eve")), add),
-    "a read in vain": (lambda: in_vain(lambda: Account.objects.count()), add),
+    "an insert in vain": (lambda: rolled_back(lambda: Account.objects.create(name="eve")), add),
+    "a read in vain": (lambda: rolled_back(lambda: Account.objects.count()), add),
     "a row for update": (
         lambda: list(ada().select_for_update()),
         lambda: ada().update(balance=4),
@@ -127,9 +127,9 @@ NOT_SERIALIZABLE: dict[str, tuple[Callable[[], Any], Callable[[], Any]]] = {
 
 
 @pytest.mark.parametrize("name", NOT_SERIALIZABLE)
-def test_what_was_read_must_still_be_so(name):
+def test_concurrent_change_to_data_that_was_read_conflicts(name):
     with pytest.raises(TransactionConflict):
-        beaten(*NOT_SERIALIZABLE[name])
+        commit_after(*NOT_SERIALIZABLE[name])
     assert not Tag.objects.exists()
 
 
@@ -161,8 +161,8 @@ SERIALIZABLE: dict[str, tuple[Callable[[], Any], Callable[[], Any]]] = {
 
 
 @pytest.mark.parametrize("name", SERIALIZABLE)
-def test_what_others_may_change(name):
-    beaten(*SERIALIZABLE[name])
+def test_concurrent_change_to_other_data_does_not_conflict(name):
+    commit_after(*SERIALIZABLE[name])
     assert Tag.objects.exists()
 
 
@@ -183,7 +183,7 @@ def test_a_serializable_block_is_rolled_back_as_any_block_is():
     assert Tag.objects.count() == 0
 
 
-def test_only_the_outermost_block_can_be_one():
+def test_serializable_must_be_the_outermost_block():
     with (
         transaction.atomic(),
         pytest.raises(
@@ -226,7 +226,7 @@ def test_serializable_works_as_a_decorator():
     assert len(made) == 3
 
 
-def test_functions_whose_body_would_run_outside_are_refused():
+def test_serializable_rejects_coroutines_and_generators():
     async def asynchronous() -> None: ...
 
     def generator() -> Any:
@@ -238,7 +238,7 @@ def test_functions_whose_body_would_run_outside_are_refused():
 
 
 @pytest.mark.django_db(transaction=True, databases=["default"])
-def test_a_database_that_is_not_replicated(monkeypatch):
+def test_serializable_rejects_a_database_that_is_not_replicated(monkeypatch):
     monkeypatch.delattr(connections["default"], "replication")
     with pytest.raises(Exception, match="'default' because it is not a replicated database"):
         serializable().__enter__()

@@ -1,4 +1,4 @@
-"""One thread has blocks of several databases, as `ATOMIC_REQUESTS` makes them.  No two threads deadlock."""
+"""Threads with transactions on several databases, as under `ATOMIC_REQUESTS`, never deadlock."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_threads_that_lock_in_opposite_orders_both_commit_and_keep_their_keys():
             assert Account.objects.using(alias).get(pk=account.pk).name == account.name
 
 
-def test_a_single_statement_against_the_order_yields_as_well():
+def test_single_statements_in_opposite_lock_orders_do_not_deadlock():
     keys = {alias: Account.objects.using(alias).create(name="ada").pk for alias in ORDERS[0]}
     both_have_one = threading.Barrier(2)
 
@@ -96,7 +96,7 @@ def test_a_writer_keeps_its_lock_while_it_waits_for_an_earlier_database(patient_
         with writing("default"):
             has_default.set()
             wait_until(lambda: len(keeper()) > 1, "the other to wait")
-            # This one waits for the writer, but has no lock and so closes no deadlock.
+            # This thread waits for the writer, but holds no lock, so there is no deadlock.
             threads.submit(elsewhere, lambda: Account.objects.using("other").create(name="third"))
             wait_until(lambda: hold.has_waiters, "the watchdog to notice it")
             noticed_s = hold.last_check_s

@@ -1,4 +1,4 @@
-"""A signal handler raises wherever Python runs it: a block is committed once, whole, or not at all."""
+"""A transaction commits once or not at all, wherever a signal handler interrupts it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def fail() -> None:
 
 
 def interrupt(files: tuple[str, ...], calls: int, handler=fail) -> list[str]:
-    """Call the handler when so many functions of these files have begun or returned; the one at which that was."""
+    """Call `handler` after `calls` function calls and returns in these files. The returned list
+    receives the interrupted function's name.
+    """
     met: list[str] = []
     numbers = count()
 
@@ -48,7 +50,7 @@ class TestSignals(TransactionTestCase):
         Account.objects.filter(pk=self.key).update(balance=F("balance") + 1)
 
     def outcomes(self, work, files=FILES, handler=fail) -> set[int]:
-        """What `work(arm)` has added, interrupted at each point behind `arm()` in turn."""
+        """Interrupt `work` at each point after `arm()`, and return the set of balance increases."""
         found = set()
 
         def attempt(calls: int) -> bool:
@@ -69,15 +71,15 @@ class TestSignals(TransactionTestCase):
                 return found
         raise AssertionError
 
-    def test_in_a_commit(self) -> None:
+    def test_interrupted_commit_is_all_or_nothing(self) -> None:
         def work(arm) -> None:
             with transaction.atomic():
                 self.add()
                 arm()
 
-        assert self.outcomes(work) == {0, 1}
+        assert self.outcomes(work) == {0, 1}  # The balance grew by 0 or 1, never by 2.
 
-    def test_in_a_second_commit_by_hand(self) -> None:
+    def test_repeating_an_interrupted_commit_writes_at_most_once(self) -> None:
         def work(arm) -> None:
             transaction.set_autocommit(False)
             self.add()
@@ -98,7 +100,7 @@ class TestSignals(TransactionTestCase):
 
         assert self.outcomes(work, ("transaction.py",), Account.objects.count) == {1}
 
-    def test_in_a_rollback(self) -> None:
+    def test_interrupted_rollback_writes_nothing(self) -> None:
         def work(arm) -> None:
             with transaction.atomic():
                 self.add()
@@ -107,7 +109,7 @@ class TestSignals(TransactionTestCase):
 
         assert self.outcomes(work) == {0}
 
-    def test_while_the_write_lock_is_taken(self) -> None:
+    def test_interrupted_lock_acquisition_leaves_no_lock(self) -> None:
         def work(arm) -> None:
             arm()
             connection.replication.transaction.begin("IMMEDIATE")

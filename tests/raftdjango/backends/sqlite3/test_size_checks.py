@@ -1,4 +1,4 @@
-"""A transaction is refused as soon as it is too large, and a smaller one needs little memory."""
+"""A transaction fails as soon as it is too large, and a smaller one needs little memory."""
 
 from __future__ import annotations
 
@@ -127,8 +127,8 @@ def test_statements_that_every_node_executes_count_too():
 
 
 @pytest.mark.parametrize("inner", [transaction.atomic, suppress])
-def test_code_that_catches_the_refusal_commits_nothing(inner):
-    refused = []
+def test_transaction_that_catches_the_size_error_commits_nothing(inner):
+    rejected = []
     with pytest.raises(TransactionTooLarge), transaction.atomic():
         create("before")
         for number in range(20):
@@ -136,17 +136,17 @@ def test_code_that_catches_the_refusal_commits_nothing(inner):
                 with inner():
                     Reading.objects.create(text="x" * 10_000)
             except TransactionTooLarge:
-                refused.append(number)
+                rejected.append(number)
         assert not connection.replication.has_write_lock
-    assert 6 <= refused[0] <= 8
-    assert refused == list(range(refused[0], 20))
+    assert 6 <= rejected[0] <= 8
+    assert rejected == list(range(rejected[0], 20))
     assert not Reading.objects.exists()
     create("after")
     assert names() == ["after"]
 
 
 @pytest.mark.parametrize("block", [transaction.atomic, suppress])
-def test_a_huge_value_is_refused_before_it_is_copied(block):
+def test_huge_value_is_rejected_before_it_is_copied(block):
     value, reading = b"x" * 5_000_000, Reading.objects.create()
     for write in (Reading.objects.create, Reading.objects.filter(pk=reading.pk).update):
         with allocating_less_than(1_000_000), pytest.raises(TransactionTooLarge), block():
@@ -163,7 +163,7 @@ def test_a_huge_value_that_is_stored_can_be_saved_unchanged(monkeypatch):
     assert Reading.objects.get().number == 1
 
 
-def test_packing_adds_next_to_nothing_to_the_entry(monkeypatch, sent):
+def test_packing_barely_increases_the_entry_size(monkeypatch, sent):
     def size_of_entry():
         with transaction.atomic():
             raw(f"{NUMBERS} INSERT INTO backend_reading (id) SELECT i FROM n", [2000])
@@ -243,7 +243,7 @@ def test_a_missing_parent_is_found_among_packed_rows():
     assert not Reading.objects.exists()
 
 
-def test_a_signal_handler_s_exception_is_not_swallowed(monkeypatch):
+def test_signal_handlers_exception_is_not_swallowed(monkeypatch):
     def time_is_up(*_):
         raise TimeoutError
 
@@ -285,7 +285,7 @@ def test_a_history_that_outgrows_its_memory_is_dropped(monkeypatch, settings):
     assert names() == ["ada", "bob"]
 
 
-def test_answers_that_are_kept_as_a_hash_are_still_compared(monkeypatch):
+def test_results_kept_as_a_hash_are_still_compared(monkeypatch):
     monkeypatch.setattr(history, "UNCOMPACTED_STEPS", 0)
     monkeypatch.setattr(history, "STEPS_WITH_ROWS_MAX", 0)
     with pytest.raises(TransactionConflict), transaction.atomic():
@@ -303,7 +303,7 @@ def test_a_large_executemany_keeps_its_parameters_in_a_file(monkeypatch):
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_such_an_executemany_can_be_replayed(monkeypatch, tmp_path, has_room):
+def test_large_executemany_can_be_replayed(monkeypatch, tmp_path, has_room):
     monkeypatch.setattr(parameters, "IN_MEMORY_BYTES_MAX", 1000)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path if has_room else tmp_path / "missing"))
     with transaction.atomic():
@@ -336,7 +336,7 @@ def loaddata(rows, directory):
 @pytest.mark.parametrize("prepare", [cascade, saves, loaddata])
 def test_ten_times_the_rows_take_ten_times_the_work(monkeypatch, tmp_path, prepare):
     def work(rows):
-        """Return the Python calls of worker and applier, and the worker's steps in SQLite."""
+        """Return the number of Python calls, including the applier's, and of local SQLite steps."""
         run, steps = prepare(rows, tmp_path), itertools.count()
         connection.ensure_connection()
         connection.connection.set_progress_handler(lambda: next(steps) < 0, 100)

@@ -1,4 +1,4 @@
-"""What nodes execute by themselves gives the same with the SQLite of Debian 12 and with the newest one."""
+"""Blind writes give the same results with Debian 12's SQLite and with the newest version."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def shown(rows: Any) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_changes_with_a_condition(seed: int) -> None:
+def test_conditional_writes_give_the_same_rows_on_both_versions(seed: int) -> None:
     words = Words(seed)
     old, new = sqlite3.connect(":memory:", isolation_level=None), apsw.Connection(":memory:")
     old.execute(DDL)
@@ -123,7 +123,7 @@ def test_changes_with_a_condition(seed: int) -> None:
     assert travelled > 300
 
 
-def test_numbers_in_inserts() -> None:
+def test_inserted_numbers_are_the_same_on_both_versions() -> None:
     old, new = sqlite3.connect(":memory:"), apsw.Connection(":memory:")
     new.execute(DDL)
     old.execute(DDL)

@@ -1,4 +1,4 @@
-"""Blocks: one entry each, with savepoints and hooks."""
+"""Each transaction is one entry, and supports savepoints and `on_commit()` hooks."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class TestOneEntry(TransactionTestCase):
             create("bob")
         assert (names(), balance()) == (["ada", "bob"], 0)
 
-    def test_keys_of_ones_own_mix_with_those_of_sqlite(self) -> None:
+    def test_explicit_keys_mix_with_auto_increment_keys(self) -> None:
         with transaction.atomic(), connection.cursor() as cursor:
             ada = create("ada")
             Account.objects.create(pk=ada.pk + 1, name="bob")
@@ -81,13 +81,13 @@ class TestOneEntry(TransactionTestCase):
         assert not isinstance(caught.value, TransactionConflict)
         assert not Booking.objects.exists()
 
-    def test_what_fails_before_it_is_sent_gives_the_lock_back(self) -> None:
+    def test_failure_before_sending_releases_the_write_lock(self) -> None:
         with mock.patch.object(connection.replication.client, "transaction_bytes_max", 500):
             with pytest.raises(TransactionTooLarge), transaction.atomic():
                 create("x" * 1000)
         assert keeper().holder is None
 
-    def test_set_autocommit_false(self) -> None:
+    def test_manual_commit_and_rollback_work_without_autocommit(self) -> None:
         with entries() as found:
             transaction.set_autocommit(False)
             try:
@@ -140,7 +140,7 @@ class TestSavepoints(TransactionTestCase):
         else:
             transaction.savepoint_rollback(savepoint)
 
-    def test_rolled_back_twice_and_used_again(self) -> None:
+    def test_savepoint_can_be_rolled_back_twice_and_reused(self) -> None:
         with transaction.atomic():
             savepoint = connection.savepoint()
             for name in ("ada", "bob"):
@@ -150,7 +150,7 @@ class TestSavepoints(TransactionTestCase):
             transaction.savepoint_commit(savepoint)
         assert names() == ["carl"]
 
-    def test_releasing_an_outer_one_releases_the_inner(self) -> None:
+    def test_releasing_an_outer_savepoint_keeps_the_inner_writes(self) -> None:
         with transaction.atomic():
             outer = connection.savepoint()
             Account.objects.create(name="ada")
@@ -159,7 +159,7 @@ class TestSavepoints(TransactionTestCase):
             transaction.savepoint_commit(outer)
         assert names() == ["ada", "bob"]
 
-    def test_triggers_made_in_an_undone_savepoint_are_made_again(self) -> None:
+    def test_capture_triggers_are_recreated_after_a_savepoint_rollback(self) -> None:
         with transaction.atomic():
             savepoint = connection.savepoint()
             Tag.objects.create(slug="first")
@@ -190,7 +190,7 @@ class TestOnCommit(TransactionTestCase):
             assert seen == []
         assert seen == [("first", ["ada"]), ("second", ["ada"])]
 
-    def test_hooks_of_a_lost_block_never_run(self) -> None:
+    def test_hooks_of_a_conflicting_transaction_never_run(self) -> None:
         Account.objects.create(name="ada")
         seen = []
         with pytest.raises(TransactionConflict), transaction.atomic():

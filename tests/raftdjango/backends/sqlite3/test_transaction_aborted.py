@@ -17,19 +17,19 @@ from tests.support.backend.models import Account
 
 
 class TestAborted(TransactionTestCase):
-    """A lost block stays lost, whatever user code catches."""
+    """An aborted transaction stays aborted, whatever exceptions the application catches."""
 
     def setUp(self) -> None:
         Account.objects.create(name="ada", balance=1)
 
     def lose(self) -> None:
-        """Inside a block: a read that no longer holds."""
+        """Abort the current transaction by changing a row that it has read."""
         assert Account.objects.get(name="ada").balance == 1
         change_elsewhere(balance=5)
         with pytest.raises(TransactionConflict):
             Account.objects.create(name="bob")
 
-    def test_every_statement_raises_the_same(self) -> None:
+    def test_every_later_statement_raises_the_same_conflict(self) -> None:
         statements = [
             lambda: Account.objects.create(name="carl"),
             Account.objects.count,
@@ -55,7 +55,7 @@ class TestAborted(TransactionTestCase):
         assert names() == ["ada"]
         assert Account.objects.get().balance == 5
 
-    def test_everything_swallowed_everywhere(self) -> None:
+    def test_swallowing_every_error_still_commits_nothing(self) -> None:
         """`except Exception: pass` around every statement and every inner block."""
         with entries() as found, pytest.raises(TransactionConflict), transaction.atomic():
             self.lose()
@@ -78,8 +78,8 @@ class TestAborted(TransactionTestCase):
         assert names() == ["ada"]
         assert Account.objects.get().balance == 5
 
-    def test_lost_in_an_inner_block_that_swallowed_it(self) -> None:
-        """Django marks the outer block for rollback then, and would end it without a word."""
+    def test_conflict_swallowed_around_an_inner_block_is_raised_at_commit(self) -> None:
+        """Otherwise the outer block could be rolled back without an error."""
         with pytest.raises(TransactionConflict), transaction.atomic():
             assert Account.objects.get(name="ada").balance == 1
             change_elsewhere(balance=5)
@@ -90,7 +90,7 @@ class TestAborted(TransactionTestCase):
                 pass
         assert names() == ["ada"]
 
-    def test_lost_in_save_that_was_swallowed(self) -> None:
+    def test_conflict_swallowed_around_save_is_raised_at_commit(self) -> None:
         """`Model.save()` marks the block for rollback, too."""
         with pytest.raises(TransactionConflict), transaction.atomic():
             ada = Account.objects.get(name="ada")
@@ -106,19 +106,19 @@ class TestAborted(TransactionTestCase):
             1 / 0
         assert names() == ["ada"]
 
-    def test_rollback_on_purpose_is_obeyed_in_silence(self) -> None:
+    def test_explicit_rollback_raises_no_conflict(self) -> None:
         with transaction.atomic():
             self.lose()
             transaction.set_rollback(True)
         assert names() == ["ada"]
 
-    def test_the_write_lock_is_given_back_at_once(self) -> None:
+    def test_conflict_releases_the_write_lock_immediately(self) -> None:
         with pytest.raises(TransactionConflict), transaction.atomic():
             self.lose()
             elsewhere(lambda: Account.objects.create(name="other"))
         assert names() == ["ada", "other"]
 
-    def test_the_next_block_is_a_fresh_one(self) -> None:
+    def test_next_transaction_is_not_aborted(self) -> None:
         with pytest.raises(TransactionConflict), transaction.atomic():
             self.lose()
         with transaction.atomic():

@@ -1,4 +1,4 @@
-"""Constraints fail inside a block and its code goes on.  They fail in the same way in its replay."""
+"""A transaction continues after a constraint failure, which must recur in its replay."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ class Replayed(TransactionTestCase):
 
 
 class TestConfirmed(Replayed):
-    """What failed because of the block's own rows is no conflict."""
+    """A constraint failure that recurs in the replay is confirmed, and is not a conflict."""
 
-    def test_row_of_the_same_block(self) -> None:
+    def test_collision_with_the_transactions_own_row_is_confirmed(self) -> None:
         with transaction.atomic():
             create("ada")
             fails(lambda: create("ada"))
@@ -40,14 +40,14 @@ class TestConfirmed(Replayed):
         assert names() == ["ada"]
         assert Tag.objects.exists()
 
-    def test_row_that_was_there(self) -> None:
+    def test_collision_with_an_existing_row_is_confirmed(self) -> None:
         create("ada")
         with transaction.atomic():
             fails(lambda: create("ada"))
             create("bob")
         assert names() == ["ada", "bob"]
 
-    def test_get_or_create(self) -> None:
+    def test_failed_get_or_create_is_confirmed(self) -> None:
         with transaction.atomic():
             create("ada")
             fails(lambda: Account.objects.get_or_create(balance=5, defaults={"name": "ada"}))
@@ -56,7 +56,7 @@ class TestConfirmed(Replayed):
             assert not Account.objects.update_or_create(name="bob", defaults={"balance": 3})[1]
         assert names() == ["ada", "bob"]
 
-    def test_several_at_different_points(self) -> None:
+    def test_several_failures_are_confirmed(self) -> None:
         with transaction.atomic():
             for name in ("ada", "bob", "carl"):
                 create(name)
@@ -65,7 +65,7 @@ class TestConfirmed(Replayed):
             fails(lambda: create("ada"))
         assert names() == ["ada", "bob", "carl"]
 
-    def test_row_deleted_later(self) -> None:
+    def test_collision_with_a_row_deleted_later_is_confirmed(self) -> None:
         with transaction.atomic():
             ada = create("ada")
             fails(lambda: create("ada"))
@@ -73,7 +73,7 @@ class TestConfirmed(Replayed):
             create("bob")
         assert names() == ["bob"]
 
-    def test_row_renamed_later(self) -> None:
+    def test_collision_with_a_row_renamed_later_is_confirmed(self) -> None:
         with transaction.atomic():
             ada = create("ada")
             fails(lambda: create("ada"))
@@ -82,7 +82,7 @@ class TestConfirmed(Replayed):
             fails(lambda: create("eva"))
         assert names() == ["ada", "eva"]
 
-    def test_row_renamed_earlier(self) -> None:
+    def test_collision_with_a_row_renamed_earlier_is_confirmed(self) -> None:
         create("ada")
         with transaction.atomic():
             Account.objects.filter(name="ada").update(name="eva")
@@ -90,7 +90,7 @@ class TestConfirmed(Replayed):
             create("ada")
         assert names() == ["ada", "eva"]
 
-    def test_row_undone_later(self) -> None:
+    def test_collision_with_a_row_rolled_back_later_is_confirmed(self) -> None:
         with transaction.atomic():
             savepoint = connection.savepoint()
             create("ada")
@@ -101,8 +101,8 @@ class TestConfirmed(Replayed):
             fails(lambda: create("bob"))
         assert names() == ["ada", "bob"]
 
-    def test_journal_undone_to_different_lengths(self) -> None:
-        """Places in the journal are used again, for other rows."""
+    def test_failures_between_nested_rollbacks_are_confirmed(self) -> None:
+        """After each rollback, the journal reuses its positions for other rows."""
         with transaction.atomic():
             create("0")
             for name in ("ada", "bob", "carl"):
@@ -145,7 +145,7 @@ class TestConfirmed(Replayed):
         assert names() == ["ada"]
 
     def test_a_failed_executemany_is_confirmed(self) -> None:
-        """What the sets of parameters before the failed one wrote is not among the rows before it."""
+        """Rows written by the earlier parameter sets belong to the failed statement."""
 
         def insert(*found: str) -> None:
             many(INSERT, *([name] for name in found))
@@ -172,7 +172,7 @@ class TestConfirmed(Replayed):
             fails(lambda: create("bob"))
         assert names() == ["ada", "bob", "carl"]
 
-    def test_every_storage_class(self) -> None:
+    def test_failures_are_confirmed_for_every_storage_class(self) -> None:
         values = "1.5, 'äöü', x'00ff', 10.25, NULL, '0', '{}'"
         with transaction.atomic():
             raw(
@@ -193,13 +193,13 @@ class TestConfirmed(Replayed):
             fails(lambda: create("ada"))
         assert Account.objects.get().pk == 500
 
-    def test_nothing_written_in_the_end(self) -> None:
+    def test_transaction_with_only_a_failure_proposes_nothing(self) -> None:
         create("ada")
         with entries() as found, transaction.atomic():
             fails(lambda: create("ada"))
         assert not found
 
-    def test_nothing_of_it_stays(self) -> None:
+    def test_failure_leaves_no_trace_in_the_entry_or_journal(self) -> None:
         with entries() as found, transaction.atomic():
             ada = create("ada")
             fails(lambda: create("ada"))
@@ -212,7 +212,7 @@ class TestConfirmed(Replayed):
         with pytest.raises(IntegrityError):
             create("bob")
 
-    def test_many_of_them(self) -> None:
+    def test_forty_failures_are_confirmed(self) -> None:
         with transaction.atomic():
             create("ada")
             for _ in range(40):
@@ -221,7 +221,7 @@ class TestConfirmed(Replayed):
 
 
 class TestForeignKeys(Replayed):
-    """Checked at once, with actions of their own: journal and database must not do things twice."""
+    """Immediate foreign keys with actions, which a replay must not carry out twice."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -253,7 +253,7 @@ class TestForeignKeys(Replayed):
         assert raw("SELECT * FROM child ORDER BY id") == [(20, 7, 3), (30, 3, None)]
 
     def test_a_failure_with_deferred_foreign_keys_is_confirmed(self) -> None:
-        """As the block had them when the statement failed."""
+        """The replay defers foreign keys, as the transaction did when the statement failed."""
         with transaction.atomic():
             raw("PRAGMA defer_foreign_keys = ON")
             raw("INSERT INTO child VALUES (40, 4, NULL)")
@@ -277,13 +277,13 @@ class TestForeignKeys(Replayed):
 
 
 class TestSchema(Replayed):
-    """As in a migration that does more than one thing."""
+    """Constraint failures in transactions that change the schema, as migrations do."""
 
     def setUp(self) -> None:
         super().setUp()
         self.addCleanup(raw, "DROP TABLE IF EXISTS fresh")
 
-    def test_table_made_in_the_block(self) -> None:
+    def test_failures_in_a_table_created_by_the_transaction_are_confirmed(self) -> None:
         with transaction.atomic():
             raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY, old TEXT, name TEXT UNIQUE)")
             raw("INSERT INTO fresh VALUES (1, 'x', 'ada')")
@@ -297,14 +297,14 @@ class TestSchema(Replayed):
             raw("UPDATE fresh SET more = abs(8)")
         assert kinds(*found) == ["Update"]
 
-    def test_statement_that_travels_fails(self) -> None:
+    def test_failed_schema_statement_is_confirmed(self) -> None:
         with transaction.atomic():
             raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY, name TEXT)")
             raw("INSERT INTO fresh VALUES (1, 'ada'), (2, 'ada')")
             fails(lambda: raw("CREATE UNIQUE INDEX fresh_name ON fresh (name)"))
         assert raw("SELECT count(*) FROM fresh") == [(2,)]
 
-    def test_schema_changed_by_others(self) -> None:
+    def test_failure_is_confirmed_after_a_concurrent_schema_change(self) -> None:
         with transaction.atomic():
             create("ada")
             fails(lambda: create("ada"))

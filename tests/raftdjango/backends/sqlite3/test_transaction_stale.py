@@ -1,4 +1,4 @@
-"""A constraint has failed inside a block.  If it does not fail in the replay, that is a conflict."""
+"""A constraint failure that does not recur in the transaction's replay is a conflict."""
 
 from __future__ import annotations
 
@@ -18,14 +18,16 @@ if TYPE_CHECKING:
 
 
 class TestStale(TransactionTestCase):
-    """User code was told what is not so."""
+    """The application has seen a constraint failure that may no longer be valid."""
 
     def setUp(self) -> None:
         create("ada")
 
-    def lost(self, others: Callable[[], Any], block: Callable[[], Any]) -> None:
-        why = "had read stale data|committed first|this transaction had read|was trying to write"
-        with pytest.raises(TransactionConflict, match=why) as caught, transaction.atomic():
+    def assert_conflicts(self, others: Callable[[], Any], block: Callable[[], Any]) -> None:
+        reasons = (
+            "had read stale data|committed first|this transaction had read|was trying to write"
+        )
+        with pytest.raises(TransactionConflict, match=reasons) as caught, transaction.atomic():
             Tag.objects.create(slug="mine")
             block()
             meanwhile(others)
@@ -33,19 +35,19 @@ class TestStale(TransactionTestCase):
         assert not Tag.objects.exists()
         assert not connection.connection.in_transaction
 
-    def test_the_row_is_gone(self) -> None:
-        self.lost(
+    def test_conflict_if_the_colliding_row_was_deleted(self) -> None:
+        self.assert_conflicts(
             lambda: Account.objects.filter(name="ada").delete(),
             lambda: fails(lambda: create("ada")),
         )
 
-    def test_the_second_of_two(self) -> None:
+    def test_conflict_if_only_the_second_failure_no_longer_recurs(self) -> None:
         def block() -> None:
             create("bob")
             fails(lambda: create("bob"))
             fails(lambda: create("ada"))
 
-        self.lost(lambda: Account.objects.filter(name="ada").delete(), block)
+        self.assert_conflicts(lambda: Account.objects.filter(name="ada").delete(), block)
 
     def test_a_block_conflicts_if_its_statement_now_fails_for_another_reason(self) -> None:
         key = far_key()
@@ -54,10 +56,12 @@ class TestStale(TransactionTestCase):
             Account.objects.filter(name="ada").delete()
             Account.objects.create(pk=key, name="eva")
 
-        self.lost(others, lambda: fails(lambda: Account.objects.create(pk=key, name="ada")))
+        self.assert_conflicts(
+            others, lambda: fails(lambda: Account.objects.create(pk=key, name="ada"))
+        )
 
-    def test_the_block_could_not_have_written_its_own_row(self) -> None:
-        """And has undone it itself, so that nothing of it is in the entry."""
+    def test_conflict_if_a_rolled_back_insert_would_now_fail(self) -> None:
+        """The transaction rolled the insert back, so the row is not in its entry."""
 
         def block() -> None:
             savepoint = connection.savepoint()
@@ -65,18 +69,18 @@ class TestStale(TransactionTestCase):
             fails(lambda: create("ada"))
             transaction.savepoint_rollback(savepoint)
 
-        self.lost(lambda: create("bob"), block)
+        self.assert_conflicts(lambda: create("bob"), block)
 
-    def test_the_block_changed_a_row_that_is_different_now(self) -> None:
+    def test_conflict_if_a_rolled_back_update_would_now_match_no_row(self) -> None:
         def block() -> None:
             savepoint = connection.savepoint()
             raw("UPDATE backend_account SET name = 'bob' WHERE balance = 0")
             fails(lambda: create("bob"))
             transaction.savepoint_rollback(savepoint)
 
-        self.lost(lambda: Account.objects.update(balance=9), block)
+        self.assert_conflicts(lambda: Account.objects.update(balance=9), block)
 
-    def test_the_block_deleted_a_row_that_is_gone(self) -> None:
+    def test_conflict_if_a_rolled_back_delete_would_now_match_no_row(self) -> None:
         def block() -> None:
             savepoint = connection.savepoint()
             bob = create("bob")
@@ -85,10 +89,10 @@ class TestStale(TransactionTestCase):
             bob.delete()
             transaction.savepoint_rollback(savepoint)
 
-        self.lost(lambda: Account.objects.filter(name="ada").delete(), block)
+        self.assert_conflicts(lambda: Account.objects.filter(name="ada").delete(), block)
 
-    def test_the_table_is_not_so_any_more(self) -> None:
-        """A row that the block refers to is gone: no longer a question of the name."""
+    def test_conflict_if_a_referenced_row_was_deleted(self) -> None:
+        """The parent of the transaction's booking has been deleted."""
         account = Account.objects.get()
 
         def block() -> None:
@@ -98,10 +102,10 @@ class TestStale(TransactionTestCase):
             transaction.savepoint_rollback(savepoint)
             fails(lambda: create("ada"))
 
-        self.lost(Account.objects.all().delete, block)
+        self.assert_conflicts(Account.objects.all().delete, block)
 
-    def test_what_is_left_of_the_failed_statement_does_not_count(self) -> None:
-        """It would make it fail, whatever others did."""
+    def test_rows_kept_by_a_failed_statement_do_not_confirm_its_failure(self) -> None:
+        """Those rows would make the statement fail again, whatever other transactions did."""
 
         def half_of_many() -> None:
             with pytest.raises(IntegrityError):
@@ -112,10 +116,10 @@ class TestStale(TransactionTestCase):
                 raw(INSERT.replace("INTO", "OR FAIL INTO") % "'bob'" + ", ('ada', 0)")
 
         for block in (half_of_many, or_fail):
-            self.lost(lambda: Account.objects.filter(name="ada").delete(), block)
+            self.assert_conflicts(lambda: Account.objects.filter(name="ada").delete(), block)
             create("ada")
 
-    def test_others_wrote_what_does_not_matter(self) -> None:
+    def test_unrelated_concurrent_write_is_not_a_conflict(self) -> None:
         with transaction.atomic():
             fails(lambda: create("ada"))
             create("bob")
@@ -125,9 +129,9 @@ class TestStale(TransactionTestCase):
 
 
 class TestInsideATestCase(TestCase):
-    """There views are never stale, and no statement of a block has to be remembered."""
+    """In a TestCase, snapshots are never stale, so statements need not be recorded."""
 
-    def test_failures_in_a_test_case_do_not_pile_up_in_the_script(self) -> None:
+    def test_failures_in_a_test_case_do_not_accumulate_in_the_history(self) -> None:
         with transaction.atomic():
             for _ in range(3):
                 with transaction.atomic():

@@ -1,4 +1,4 @@
-"""Deferred blocks that began by reading, when others have committed before their first write."""
+"""Deferred transactions that read first, and find newer commits at their first write."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class TestUpgrade(TransactionTestCase):
         Account.objects.create(name="ada", balance=1)
         Account.objects.create(name="bob", balance=1)
 
-    def test_equal_reads_and_the_block_goes_on(self) -> None:
+    def test_transaction_continues_if_its_reads_are_unchanged(self) -> None:
         with transaction.atomic():
             assert Account.objects.get(name="bob").balance == 1
             change_elsewhere(balance=5)
@@ -45,7 +45,7 @@ class TestUpgrade(TransactionTestCase):
             assert Account.objects.get(name="ada").balance == 5
         assert Account.objects.get(name="bob").balance == 2
 
-    def test_different_reads_and_the_block_is_lost(self) -> None:
+    def test_transaction_conflicts_if_its_reads_changed(self) -> None:
         with pytest.raises(TransactionConflict) as caught, transaction.atomic():
             ada = Account.objects.get(name="ada")
             change_elsewhere(balance=5)
@@ -55,7 +55,7 @@ class TestUpgrade(TransactionTestCase):
         assert caught.value.log_index == applied_index()
         assert Account.objects.get(name="ada").balance == 5
 
-    def test_a_file_that_another_program_has_locked_loses_the_block(self) -> None:
+    def test_file_locked_by_another_program_aborts_the_transaction(self) -> None:
         with closing(sqlite3.connect(connection.settings_dict["NAME"])) as program:
             program.execute("BEGIN IMMEDIATE")
             with (
@@ -69,7 +69,7 @@ class TestUpgrade(TransactionTestCase):
         assert not caught.value.stale_read
         assert Account.objects.get(name="ada").balance == 1
 
-    def test_schema_changed_between_looking_and_locking(self) -> None:
+    def test_schema_change_just_before_locking_is_picked_up(self) -> None:
         client = connection.replication.client
 
         def late(*args: object, **kwargs: object) -> object:
@@ -113,8 +113,8 @@ class TestUpgrade(TransactionTestCase):
                 Account.objects.create(name="carl")
         assert "carl" in names()
 
-    def test_a_row_and_then_the_schema_changed_meanwhile(self) -> None:
-        """With the schema it is forgotten which tables were changed before."""
+    def test_row_change_followed_by_a_schema_change_conflicts(self) -> None:
+        """A schema change clears the record of which tables were changed."""
         self.addCleanup(raw, "DROP TABLE IF EXISTS fresh")
         with (
             pytest.raises(TransactionConflict, match="this transaction had read"),
@@ -125,7 +125,7 @@ class TestUpgrade(TransactionTestCase):
             elsewhere(lambda: raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)"))
             Account.objects.create(name="carl")
 
-    def test_a_random_order_is_no_change(self) -> None:
+    def test_random_ordering_causes_no_conflict(self) -> None:
         with transaction.atomic():
             for _ in range(20):
                 assert len(Account.objects.order_by("?")) == 2
@@ -133,14 +133,14 @@ class TestUpgrade(TransactionTestCase):
             Account.objects.create(name="carl")
         assert "carl" in names()
 
-    def test_no_other_transaction_is_blamed_for_chance(self) -> None:
+    def test_conflict_from_a_random_result_does_not_blame_others(self) -> None:
         with pytest.raises(TransactionConflict, match="each time"), transaction.atomic():
             Account.objects.create(name="carl")
             raw("SELECT random() FROM backend_account")
             give_way()
 
-    def test_a_block_that_did_too_much_to_be_taken_up_again_loses_nothing_in_silence(self) -> None:
-        """Its writes are gone with its transaction, also where no other block has committed."""
+    def test_transaction_too_long_to_replay_conflicts_after_a_yield(self) -> None:
+        """Yielding discards its writes, even if no other transaction has committed."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(history, "STEPS_MAX", 3)
             with pytest.raises(TransactionConflict, match="too numerous"), transaction.atomic():
@@ -150,7 +150,7 @@ class TestUpgrade(TransactionTestCase):
         assert names() == ["ada", "bob"]
 
     def test_a_lock_held_by_another_local_transaction_is_no_change(self) -> None:
-        """Waiting for the lock is not losing: the reads are not even run again."""
+        """Only a commit can cause a conflict. The other transaction rolls back."""
         order = []
 
         def hold() -> None:
@@ -166,8 +166,8 @@ class TestUpgrade(TransactionTestCase):
         assert order == ["held"]
         assert Account.objects.get(name="ada").balance == 2
 
-    def beaten(self, read: Callable[[], object]) -> None:
-        """Run a block that reads, and whose row another one changes while the entry is on its way."""
+    def commit_after_update(self, read: Callable[[], object]) -> None:
+        """Run a transaction whose row is changed by another while its entry is being proposed."""
         with (
             overtaken(lambda: Account.objects.filter(name="ada").update(balance=5)),
             transaction.atomic(),
@@ -175,18 +175,18 @@ class TestUpgrade(TransactionTestCase):
             read()
             Account.objects.filter(name="ada").update(balance=F("balance") + 1)
 
-    def test_beaten_by_what_does_not_concern_it_the_block_is_run_again(self) -> None:
-        self.beaten(lambda: Account.objects.filter(name="ada").exists())
+    def test_overtaken_transaction_is_replayed_if_its_reads_hold(self) -> None:
+        self.commit_after_update(lambda: Account.objects.filter(name="ada").exists())
         assert Account.objects.get(name="ada").balance == 6
 
-    def test_beaten_by_what_it_had_read_the_block_is_lost(self) -> None:
+    def test_overtaken_transaction_conflicts_if_its_reads_changed(self) -> None:
         ada = Account.objects.get(name="ada")
         with pytest.raises(TransactionConflict) as caught:
-            self.beaten(lambda: Account.objects.get(name="ada"))
+            self.commit_after_update(lambda: Account.objects.get(name="ada"))
         assert (caught.value.table, caught.value.key) == ("backend_account", (ada.pk,))
         assert Account.objects.get(pk=ada.pk).balance == 5
 
-    def test_constraint_that_no_longer_holds_at_apply(self) -> None:
+    def test_constraint_violated_on_apply_raises_constraint_conflict(self) -> None:
         with (
             overtaken(lambda: create("carl")),
             pytest.raises(ConstraintConflict) as caught,

@@ -1,4 +1,4 @@
-"""A block has to yield the write lock in the middle of something, and goes on."""
+"""A transaction continues after it is forced to yield the write lock at any point."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def forget_tables() -> None:
     connection.replication.capture._clear_spec_cache()
 
 
-class TestTakenAway(TransactionTestCase):
-    """In the middle of whatever a block does: it goes on as if nothing had happened."""
+class TestForcedYield(TransactionTestCase):
+    """A forced yield is invisible to the application, whichever statement it interrupts."""
 
     def setUp(self) -> None:
         Account.objects.create(name="ada", balance=1)
 
-    def goes_on(self, part: str, action: Callable[[], Any]) -> Any:
-        """A block whose transaction is taken away while `action` executes a statement with `part` in it."""
+    def survives_yield(self, part: str, action: Callable[[], Any]) -> Any:
+        """Force a yield while `action` executes SQL that contains `part`, and check the commit."""
         before = Account.objects.get(name="ada").balance
         with transaction.atomic():
             Account.objects.filter(name="ada").update(balance=F("balance") + 1)
@@ -51,10 +51,10 @@ class TestTakenAway(TransactionTestCase):
         return result
 
     def test_a_block_survives_an_interrupted_statement(self) -> None:
-        assert self.goes_on("UPDATE", lambda: Account.objects.update(name="ada")) == 1
+        assert self.survives_yield("UPDATE", lambda: Account.objects.update(name="ada")) == 1
 
     def test_a_block_survives_an_interrupted_read(self) -> None:
-        assert self.goes_on("count", lambda: Account.objects.count()) == 1
+        assert self.survives_yield("count", lambda: Account.objects.count()) == 1
 
     def test_a_block_that_wrote_to_a_full_text_index_survives_an_interrupted_read(self) -> None:
         raw("CREATE VIRTUAL TABLE found USING fts5 (name)")
@@ -64,7 +64,7 @@ class TestTakenAway(TransactionTestCase):
             raw("INSERT INTO found VALUES ('ada')")
             return Account.objects.count()
 
-        assert self.goes_on("COUNT", index_and_count) == 1
+        assert self.survives_yield("COUNT", index_and_count) == 1
         assert raw("SELECT name FROM found WHERE found MATCH 'ada'") == [("ada",)]
 
     def test_a_block_with_a_half_read_query_survives_an_interrupted_read(self) -> None:
@@ -72,21 +72,23 @@ class TestTakenAway(TransactionTestCase):
             with closing(connection.connection.execute("VALUES (1), (2), (3)")):
                 return Account.objects.count()
 
-        assert self.goes_on("COUNT", count_beside_it) == 1
+        assert self.survives_yield("COUNT", count_beside_it) == 1
 
-    def test_statement_that_is_logged(self) -> None:
+    def test_interrupted_statement_is_logged_once(self) -> None:
         with CaptureQueriesContext(connection) as queries:
-            self.goes_on("UPDATE", lambda: Account.objects.filter(name="ada").update(name="ada"))
+            self.survives_yield(
+                "UPDATE", lambda: Account.objects.filter(name="ada").update(name="ada")
+            )
         assert sum("UPDATE" in query["sql"] for query in queries) == 3, "each is logged once"
 
-    def test_what_is_logged_is_not_quoted_on_this_connection(self) -> None:
+    def test_query_logging_executes_no_quote_statement(self) -> None:
         with given_way_at("QUOTE") as met, CaptureQueriesContext(connection) as queries:
             Account.objects.filter(name="o'hara").update(balance=5)
         assert not met
         assert "'o''hara'" in queries[0]["sql"]
 
     def test_a_block_survives_an_interrupted_iterator(self) -> None:
-        assert len(self.goes_on("SELECT", lambda: list(Account.objects.iterator()))) == 1
+        assert len(self.survives_yield("SELECT", lambda: list(Account.objects.iterator()))) == 1
 
     def test_a_block_survives_an_interrupted_savepoint(self) -> None:
         def undone() -> None:
@@ -94,28 +96,32 @@ class TestTakenAway(TransactionTestCase):
             Account.objects.create(name="bob")
             transaction.savepoint_rollback(savepoint)
 
-        self.goes_on("SAVEPOINT", undone)
+        self.survives_yield("SAVEPOINT", undone)
         assert Account.objects.count() == 1
 
-    def test_rows_read_for_update(self) -> None:
+    def test_a_block_survives_an_interrupted_select_for_update(self) -> None:
         assert (
-            len(self.goes_on('SELECT "backend', lambda: list(Account.objects.select_for_update())))
+            len(
+                self.survives_yield(
+                    'SELECT "backend', lambda: list(Account.objects.select_for_update())
+                )
+            )
             == 1
         )
 
-    def test_tables_looked_up(self) -> None:
+    def test_a_block_survives_an_interrupted_schema_lookup(self) -> None:
         def for_update() -> None:
             forget_tables()
             list(Account.objects.select_for_update().all())
 
-        self.goes_on(CATALOGUE_IS_READ, for_update)
+        self.survives_yield(CATALOGUE_IS_READ, for_update)
 
-    def test_triggers_put_in_place(self) -> None:
+    def test_a_block_survives_interrupted_trigger_creation(self) -> None:
         connection.close()
-        self.goes_on("CREATE TEMP TRIGGER", lambda: Tag.objects.create(slug="x"))
+        self.survives_yield("CREATE TEMP TRIGGER", lambda: Tag.objects.create(slug="x"))
         assert Tag.objects.count() == 1
 
-    def test_a_write_that_found_no_row(self) -> None:
+    def test_a_block_survives_a_yield_after_a_write_that_found_no_row(self) -> None:
         with transaction.atomic(), given_way_at(JOURNAL_IS_READ):
             assert Account.objects.filter(pk=999).update(balance=7) == 0
             Account.objects.create(name="bob")
@@ -130,12 +136,12 @@ class TestTakenAway(TransactionTestCase):
 
     def test_a_block_survives_an_interrupted_schema_statement(self) -> None:
         for part in ("DROP TRIGGER", "CREATE TABLE", "INSERT INTO temp.raftdjango_journal"):
-            self.goes_on(part, lambda: raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)"))
+            self.survives_yield(part, lambda: raw("CREATE TABLE fresh (id INTEGER PRIMARY KEY)"))
             assert "fresh" in connection.introspection.table_names()
             raw("DROP TABLE fresh")
 
-    def test_again_and_again(self) -> None:
-        """At every statement of a block, reruns included, and each time with something to undo."""
+    def test_a_block_survives_repeated_yields(self) -> None:
+        """Each statement is interrupted, and each yield has writes to roll back."""
         with transaction.atomic():
             for number in range(5):
                 with given_way_at("INSERT INTO") as met:
@@ -146,13 +152,13 @@ class TestTakenAway(TransactionTestCase):
                 assert met
         assert Account.objects.count() == 6
 
-    def test_what_others_did_meanwhile_is_seen_then(self) -> None:
+    def test_concurrent_commits_are_visible_after_a_yield(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="bob")
             meanwhile(lambda: Account.objects.create(name="carl"))
             assert Account.objects.count() == 3
 
-    def test_what_was_read_and_is_different_now_loses(self) -> None:
+    def test_read_that_changed_during_a_yield_conflicts(self) -> None:
         with pytest.raises(TransactionConflict) as caught, transaction.atomic():
             assert Account.objects.get(name="ada").balance == 1
             Account.objects.create(name="bob")
@@ -161,14 +167,14 @@ class TestTakenAway(TransactionTestCase):
         assert caught.value.model == "backend.Account"
         assert list(Account.objects.values_list("name", "balance")) == [("ada", 7)]
 
-    def test_autocommit_starts_over(self) -> None:
+    def test_interrupted_autocommit_write_is_retried(self) -> None:
         with given_way_at(JOURNAL_IS_READ) as met:
             raw("UPDATE backend_account SET balance = balance + 1 WHERE name = 'ada'")
         assert met
         assert Account.objects.get().balance == 2
         Account.objects.update(balance=1)
 
-    def test_autocommit_starts_over_before_it_has_written(self) -> None:
+    def test_autocommit_write_interrupted_before_writing_is_retried(self) -> None:
         forget_tables()
         with given_way_at(CATALOGUE_IS_READ) as met:
             raw("INSERT INTO backend_account (name, balance) VALUES ('bob', lower(0))")
@@ -176,7 +182,7 @@ class TestTakenAway(TransactionTestCase):
         Account.objects.filter(name="bob").delete()
 
 
-class TestEveryInstant(TransactionTestCase):
+class TestYieldAtEveryPoint(TransactionTestCase):
     def test_a_block_yields_at_each_of_its_own_and_the_backends_statements(self) -> None:
         for skip in count():
             connection.close()
@@ -219,13 +225,13 @@ class TestEveryInstant(TransactionTestCase):
 
 
 class TestForeignKeysOff(TransactionTestCase):
-    """Then nothing keeps a journal's row from being committed to the connection's own memory."""
+    """With foreign keys off, nothing prevents a journal row from being committed locally."""
 
-    def test_statement_is_not_noted_outside_of_the_transaction(self) -> None:
+    def test_statement_is_not_journaled_outside_of_the_transaction(self) -> None:
         replication = connection.replication
         original = replication.capture.schema_changed
 
-        def taken_away() -> None:
+        def change_and_yield() -> None:
             original()
             del replication.capture.schema_changed
             elsewhere(replication.transaction.yield_lock)
@@ -234,7 +240,7 @@ class TestForeignKeysOff(TransactionTestCase):
         try:
             with transaction.atomic():
                 raw("UPDATE backend_account SET balance = 1")
-                replication.capture.schema_changed = taken_away
+                replication.capture.schema_changed = change_and_yield
                 raw("REINDEX backend_account")
             assert replication.capture.length() == 0
         finally:

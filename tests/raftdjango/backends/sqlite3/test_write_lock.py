@@ -1,4 +1,4 @@
-"""Transactions take turns under the cluster's write lock: when they take it, and what they keep when it goes."""
+"""When transactions take the cluster's write lock, and what they keep when they lose it."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def options(**values: Any) -> Iterator[None]:
 
 
 def locked_after() -> list[bool]:
-    """Whether a block has the lock after its beginning, after a query and after a write."""
+    """Return whether the lock is held after `atomic()` begins, after a query and after a write."""
     with transaction.atomic():
         found = [has_lock()]
         for statement in (names, lambda: Account.objects.update(balance=F("balance") + 1)):
@@ -120,7 +120,7 @@ def test_a_holder_that_has_written_may_be_idle_for_as_long_as_on_sqlite(mode):
         assert limits_after_a_write() == (7, None, 30)
 
 
-def test_a_project_that_has_chosen_keeps_its_limits(settings):
+def test_explicit_mode_or_yield_setting_overrides_the_default_limits(settings):
     with transaction_mode("DEFERRED"):
         assert limits_after_a_write() == (0.2, None, math.inf)
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 200}
@@ -147,7 +147,7 @@ def test_a_writer_that_pauses_keeps_the_others_waiting(mode):
 
 
 @pytest.mark.parametrize("is_one_query", [False, True], ids=["many queries", "one query"])
-def test_a_busy_reader_lets_a_writer_by_and_keeps_its_snapshot(is_one_query):
+def test_busy_reader_yields_to_a_writer_and_keeps_its_snapshot(is_one_query):
     with options(timeout=600), ThreadPoolExecutor() as threads, transaction.atomic():
         assert names() == ["ada"]
         other = threads.submit(elsewhere, lambda: create("bob"))
@@ -188,7 +188,7 @@ def test_an_idle_holder_yields_to_a_waiter_and_goes_on(mode):
     assert keys().items() >= {"bob": bob.pk, "carl": carl.pk}.items()
 
 
-def test_the_innermost_choice_for_the_database_holds():
+def test_innermost_transaction_mode_for_the_database_applies():
     @transaction_mode("IMMEDIATE")
     def decorated() -> None:
         with transaction_mode("DEFERRED", using="other"):
@@ -215,7 +215,7 @@ def test_a_chosen_mode_has_no_limit_and_its_own_timeout():
 @pytest.mark.parametrize(
     ("mode", "timeout"), [("LAZY", 1), (None, 1), ("DEFERRED", -1), ("DEFERRED", math.nan)]
 )
-def test_a_wrong_mode_or_timeout_is_refused(mode, timeout):
+def test_invalid_mode_or_timeout_is_rejected(mode, timeout):
     with pytest.raises(ValueError, match=", not "):
         transaction_mode(mode, timeout=timeout)
 
@@ -234,7 +234,7 @@ def test_atomic_retry_becomes_immediate_after_some_conflicts(after, immediate):
     assert began_locked == [False] * (4 - immediate) + [True] * immediate
 
 
-def test_the_conflict_of_a_hook_does_not_have_its_block_made_again():
+def test_conflict_in_an_on_commit_hook_is_not_retried():
     def hook() -> None:
         raise TransactionConflict("The hook's own.")
 
@@ -264,7 +264,7 @@ def test_a_hook_cannot_begin_a_transaction_in_sql():
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS", "POST", "DELETE"])
 @pytest.mark.parametrize("mode", [None, "IMMEDIATE"])
-def test_requests_that_are_meant_to_read_do_so_side_by_side(rf, monkeypatch, method, mode):
+def test_atomic_requests_with_safe_methods_read_without_the_lock(rf, monkeypatch, method, mode):
     def view(request: Any) -> bool:
         transaction.on_commit(lambda: later.append(locked_after()))
         names()
@@ -360,7 +360,7 @@ def test_a_holder_may_read_more_than_can_be_replayed_before_it_writes(monkeypatc
     assert names() == ["ada", "bob"]
 
 
-def test_a_block_is_replayed_on_a_new_schema():
+def test_transaction_is_replayed_after_a_column_change():
     add = "ALTER TABLE backend_account ADD COLUMN late DEFAULT 5"
     try:
         with transaction.atomic():
@@ -435,7 +435,7 @@ BY_DJANGO = [by_create, by_bulk_create, by_upsert, after_a_rollback]
 
 
 @pytest.mark.parametrize("insert", BY_DJANGO)
-def test_told_keys_survive_a_yield(insert):
+def test_returned_keys_survive_a_yield(insert):
     with transaction.atomic():
         told = insert()
         for n in range(2):
@@ -447,7 +447,7 @@ def test_told_keys_survive_a_yield(insert):
 
 
 @pytest.mark.parametrize("insert", [*BY_DJANGO, by_sql])
-def test_told_keys_survive_yields_to_writers_of_other_rows(insert):
+def test_returned_keys_survive_yields_to_writers_of_other_rows(insert):
     with transaction.atomic():
         told = insert()
         for n in range(3):
@@ -456,7 +456,7 @@ def test_told_keys_survive_yields_to_writers_of_other_rows(insert):
     assert told.items() <= keys().items()
 
 
-def test_keys_told_by_raw_sql_are_not_replaced_in_silence():
+def test_keys_returned_by_raw_sql_conflict_instead_of_changing():
     with pytest.raises(TransactionConflict), transaction.atomic():
         told = by_sql()
         other = meanwhile(lambda: create("other"))
@@ -478,7 +478,7 @@ def test_two_blocks_that_yield_to_each_other_keep_their_keys():
 
 
 @pytest.mark.parametrize("insert", [*BY_DJANGO, by_sql])
-def test_a_loss_without_warning_is_a_conflict_only_if_a_key_is_taken(insert):
+def test_unnoticed_lock_loss_conflicts_only_if_a_key_is_taken(insert):
     for other in (lambda: create("other"), lambda: create("gone").delete()):
         with pytest.raises(TransactionConflict), transaction.atomic():
             insert()
@@ -490,7 +490,7 @@ def test_a_loss_without_warning_is_a_conflict_only_if_a_key_is_taken(insert):
     assert told.items() <= keys().items()
 
 
-def test_told_keys_survive_a_yield_in_a_table_without_autoincrement():
+def test_returned_keys_survive_a_yield_without_autoincrement():
     with isolate_apps("tests.support.backend"):
 
         class Legacy(models.Model):
@@ -548,7 +548,7 @@ def test_a_statement_that_needs_longer_than_the_limit_fails_while_others_wait():
 
 
 @pytest.mark.usefixtures("patient")
-def test_a_waiter_that_gives_up_is_told_who_has_the_lock(monkeypatch):
+def test_lock_timeout_error_names_the_holder(monkeypatch):
     who = r"Nothing was written: The database is locked: process \d+ .* on test has held the write lock for"
     monkeypatch.setattr(write_lock, "WAIT_S", 0)
     with options(timeout=0.1), kept_open(names):

@@ -95,7 +95,7 @@ EXECUTED: dict[str, Callable[[], Any]] = {
 
 
 def fill() -> None:
-    """Some rows of each model."""
+    """Create a few rows of each model."""
     for name in "ab":
         Visit.objects.create(place=Place.objects.create(name=name))
     NamedKey.objects.create(name="k", value="v")
@@ -120,7 +120,7 @@ def contents() -> list[Any]:
 
 @both_ways
 @pytest.mark.parametrize("change", TRAVELS.values(), ids=TRAVELS)
-def test_a_condition_travels(
+def test_deterministic_update_is_sent_as_its_condition(
     proposed: list[list[str]], _database: None, change: Callable[[], int]
 ) -> None:
     fill()
@@ -135,7 +135,7 @@ def test_a_condition_travels(
 
 @committed
 @pytest.mark.parametrize("change", EXECUTED.values(), ids=EXECUTED)
-def test_what_may_differ_between_nodes_is_executed(
+def test_update_that_may_differ_between_nodes_is_executed_locally(
     proposed: list[list[str]], change: Callable[[], Any]
 ) -> None:
     fill()
@@ -198,7 +198,7 @@ NUMERIC_COLUMNS = ["integer", "big", "number", "amount"]
 
 
 class Expressions:
-    """Random ones, of numbers and of texts that look like numbers, with any declared type."""
+    """Generates random expressions of numbers and numeric strings, with any output field."""
 
     def __init__(self, seed):
         self.rng = random.Random(seed)
@@ -237,7 +237,7 @@ class Expressions:
 
 @committed
 @pytest.mark.parametrize("seed", range(4))
-def test_any_expression_that_travels_equals_executing_it(proposed, seed):
+def test_random_expression_sent_as_condition_matches_local_execution(proposed, seed):
     expressions, travelled = Expressions(seed), 0
     rng = expressions.rng
     rows = [
@@ -275,7 +275,7 @@ def test_a_large_delete_by_a_calculated_decimal_leaves_other_rows():
 
 
 @committed
-def test_a_delete_of_arbitrary_rows_is_executed(proposed):
+def test_delete_with_limit_is_executed_locally(proposed):
     """Which rows a LIMIT leaves depends on each node's query plan."""
     fill()
     proposed.clear()
@@ -283,7 +283,7 @@ def test_a_delete_of_arbitrary_rows_is_executed(proposed):
         with connection.cursor() as cursor:
             cursor.execute('DELETE FROM "backend_everything" LIMIT 1', ())
     except OperationalError:
-        # Some builds of SQLite lack this syntax, although they name its compile option.
+        # Some builds of SQLite do not support this syntax, although they list its compile option.
         with closing(sqlite3.connect(":memory:")) as stock:
             stock.execute("CREATE TABLE t (a)")
             with pytest.raises(sqlite3.OperationalError, match="syntax error"):
@@ -294,7 +294,7 @@ def test_a_delete_of_arbitrary_rows_is_executed(proposed):
 
 
 @committed
-def test_an_error_is_told_in_its_own_words(proposed: list[list[str]]) -> None:
+def test_constraint_error_has_sqlites_message(proposed: list[list[str]]) -> None:
     fill()
     ALL.update(positive=F("integer"))
     proposed.clear()
@@ -313,7 +313,7 @@ def test_foreign_keys_are_checked() -> None:
 
 
 def many() -> None:
-    """Make so many rows that a `delete()` of them sends its condition."""
+    """Create enough rows for `delete()` to send its condition instead of the rows."""
     ALL.bulk_create([Everything(char="a", integer=n) for n in range(DELETED_ROWS_MIN)])
     ALL.create(char="b")
 
@@ -323,7 +323,7 @@ def change_the_schema() -> None:
 
 
 @committed
-def test_after_a_change_of_the_schema_an_update_still_travels_as_its_condition(proposed):
+def test_update_is_still_sent_as_its_condition_after_a_schema_change(proposed):
     many()
     ALL.filter(char="a").update(big=1)
     change_the_schema()
@@ -337,7 +337,7 @@ def test_after_a_change_of_the_schema_an_update_still_travels_as_its_condition(p
 @pytest.mark.parametrize(
     "before", [list, connections.close_all, change_the_schema], ids=["known", "new", "changed"]
 )
-def test_a_large_delete_travels_as_its_condition(proposed, monkeypatch, mode, before):
+def test_large_delete_is_sent_as_its_condition(proposed, monkeypatch, mode, before):
     many()
     before()
     connection.ensure_connection()
@@ -350,7 +350,7 @@ def test_a_large_delete_travels_as_its_condition(proposed, monkeypatch, mode, be
 
 
 @committed
-def test_whatever_follows_it_in_the_block_sees_what_it_did(proposed: list[list[str]]) -> None:
+def test_later_statements_in_the_transaction_see_a_large_delete(proposed: list[list[str]]) -> None:
     many()
     proposed.clear()
     with atomic(savepoint=False):
@@ -366,7 +366,7 @@ def test_whatever_follows_it_in_the_block_sees_what_it_did(proposed: list[list[s
 
 
 @committed
-def test_other_rows_than_it_told_of_are_a_conflict() -> None:
+def test_large_delete_conflicts_if_a_row_was_deleted_concurrently() -> None:
     many()
     overtake(lambda: ALL.filter(integer=0).delete())
     with pytest.raises(TransactionConflict):
@@ -376,7 +376,7 @@ def test_other_rows_than_it_told_of_are_a_conflict() -> None:
 
 @committed
 @pytest.mark.parametrize("where", [Q(), Q(char="a") | Q(char="b")], ids=["all", "some"])
-def test_rows_that_come_meanwhile_are_not_deleted_untold(where):
+def test_large_delete_conflicts_if_a_matching_row_was_inserted(where):
     many()
     overtake(lambda: ALL.create(char="a", text="new"))
     with pytest.raises(TransactionConflict):
@@ -402,7 +402,7 @@ def test_a_large_delete_that_loses_the_lock_to_other_rows_is_replayed():
 
 
 @committed
-def test_rows_are_not_named_by_rowids_that_a_migration_changes():
+def test_large_delete_conflicts_if_a_migration_renumbered_rowids():
     NamedKey.objects.bulk_create(NamedKey(name=f"k{n}") for n in range(DELETED_ROWS_MIN + 1))
     NamedKey.objects.filter(name="k0").delete()
 
@@ -419,7 +419,7 @@ def test_rows_are_not_named_by_rowids_that_a_migration_changes():
 
 @pytest.fixture
 def model_of(transactional_db):
-    """Makes a table `odd` of the columns given, whose key is `id`, and a model for it."""
+    """Return a factory for a table `odd` with the primary key `id`, and a model for it."""
 
     def make(columns, key):
         raw(f"CREATE TABLE odd ({columns})")
@@ -432,7 +432,7 @@ def model_of(transactional_db):
     raw("DROP TABLE odd")
 
 
-def test_a_large_delete_that_cascades_within_its_table(model_of):
+def test_large_delete_can_cascade_within_its_table(model_of):
     columns = "id integer PRIMARY KEY, other integer REFERENCES odd ON DELETE CASCADE"
     odd = model_of(columns, IntegerField(primary_key=True)).objects
     count = DELETED_ROWS_MIN

@@ -1,4 +1,4 @@
-"""Statements that go to the applier without local execution write what executing them would have."""
+"""A blind write stores the same rows as executing the statement locally would."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ examples = settings(max_examples=60, suppress_health_check=[HealthCheck.function
 @committed
 @examples
 @given(everything, everything)
-def test_a_blind_row_is_the_row_that_execution_writes(
+def test_blind_write_stores_the_same_row_as_local_execution(
     proposed: list[list[str]], values: dict[str, Any], changes: dict[str, Any]
 ) -> None:
     proposed.clear()
@@ -116,7 +116,7 @@ def test_storage_classes_are_what_the_driver_binds(values: list[Any]) -> None:
 
 
 @committed
-def test_a_number_given_as_text_travels_as_a_number(sent: list[Any]) -> None:
+def test_numeric_text_for_a_numeric_column_is_sent_as_a_number(sent: list[Any]) -> None:
     # SQLite 3.40 makes 0.25888100000000003 of "0.258881", and newer versions 0.258881.
     one = Everything.objects.create(char="0.25888", amount=Decimal("0.25888"))
     Everything.objects.filter(pk=one.pk).update(amount=Decimal("1.25888"), char="2.5")
@@ -126,7 +126,7 @@ def test_a_number_given_as_text_travels_as_a_number(sent: list[Any]) -> None:
 
 
 def _relatives(value: Any) -> list[Any]:
-    """The value in a type of its own, as enumerations and safe strings have."""
+    """Return the value as related types: a subclass, as enums and safe strings are, or buffers."""
     kind = type(value)
     if kind in {int, float, str}:
         return [type("Sub", (kind,), {})(value)]
@@ -149,7 +149,7 @@ def _relatives(value: Any) -> list[Any]:
         ("DEFAULT ('a' || random() || 'b')", False),
     ],
 )
-def test_only_columns_with_constant_defaults_may_be_left_out(default: str, constant: bool) -> None:
+def test_only_columns_with_constant_defaults_may_be_omitted(default: str, constant: bool) -> None:
     with closing(sqlite3.connect(":memory:")) as raw:
         raw.execute(f"CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT, b {default})")
         spec = read_spec(raw, "t")
@@ -165,7 +165,7 @@ def test_adapters_of_the_driver_are_used() -> None:
 
 @committed
 @pytest.mark.parametrize("value", [2**63, [1]])
-def test_a_refused_value_raises_what_it_raises_in_stock_django(value: Any) -> None:
+def test_unbindable_value_raises_and_writes_nothing(value: Any) -> None:
     # FloatField has no range of its own to check first.
     with pytest.raises((OverflowError, TypeError, django.db.Error)):
         Everything.objects.create(raw_day=value)
@@ -176,7 +176,7 @@ def test_a_refused_value_raises_what_it_raises_in_stock_django(value: Any) -> No
 
 
 @both_ways
-def test_creates_saves_updates_and_deletes_by_key_go_blind(
+def test_creates_saves_updates_and_deletes_by_key_are_blind_writes(
     proposed: list[list[str]], _database: None
 ) -> None:
     place = Place.objects.create(name="a")
@@ -225,7 +225,9 @@ EXECUTED: dict[str, Callable[[], Any]] = {
 
 @committed
 @pytest.mark.parametrize("write", EXECUTED.values(), ids=EXECUTED)
-def test_everything_else_is_executed(proposed: list[list[str]], write: Callable[[], Any]) -> None:
+def test_other_writes_are_not_blind_inserts_updates_or_deletes(
+    proposed: list[list[str]], write: Callable[[], Any]
+) -> None:
     NamedKey.objects.create(name="k", value="v")
     PairKey.objects.create(left=1, right="r")
     RandomKey.objects.create()

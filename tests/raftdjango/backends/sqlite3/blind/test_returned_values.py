@@ -1,4 +1,4 @@
-"""What comes back from blind statements: keys, columns that the database fills, row counts."""
+"""Values that blind writes return: keys, columns that the database computes, and row counts."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 @committed
-def test_the_key_reaches_the_object_and_only_when_it_is_stored() -> None:
+def test_primary_key_is_set_only_after_a_successful_insert() -> None:
     place = Place.objects.create(name="a")
     assert Place.objects.get(pk=place.pk) == place
     twin = Place(name="a")
@@ -52,7 +52,7 @@ def test_the_key_reaches_the_object_and_only_when_it_is_stored() -> None:
 
 
 @both_ways
-def test_columns_that_the_database_fills_come_back(
+def test_database_defaults_and_generated_columns_are_returned(
     proposed: list[list[str]], _database: None
 ) -> None:
     made = Defaulted.objects.create(name="a")
@@ -67,8 +67,8 @@ def test_columns_that_the_database_fills_come_back(
 
 
 @both_ways
-def test_saving_a_row_with_a_computed_column(_database: None) -> None:
-    """Django 6 asks an UPDATE for such columns."""
+def test_save_updates_a_generated_column(_database: None) -> None:
+    """Django 6 fetches generated columns with UPDATE ... RETURNING."""
     row = Everything.objects.create(integer=4)
     row.integer = 5
     row.save()
@@ -79,7 +79,7 @@ def test_saving_a_row_with_a_computed_column(_database: None) -> None:
 
 @both_ways
 @pytest.mark.parametrize("values", [{}, {"at": Now()}], ids=["db_default", "given"])
-def test_the_time_of_the_database_travels_as_a_value(values, proposed, _database):
+def test_database_time_is_sent_as_a_value(values, proposed, _database):
     before = timezone.now() - dt.timedelta(milliseconds=1)  # SQLite's clock has no finer steps.
     made = Dated.objects.create(name="a", **values)
     assert proposed == [["BlindInsert"]]
@@ -105,7 +105,7 @@ TWICE = "date(%(expressions)s) || ' ' || strftime('%%%%H:%%%%M:%%%%f', %(express
 
 @both_ways
 @pytest.mark.parametrize("inside", ["subquery", "template"])
-def test_a_statement_has_one_time_wherever_it_asks_for_it(inside, _database):
+def test_now_has_one_value_throughout_a_statement(inside, _database):
     Dated.objects.create()
     for _ in range(20):  # Two readings of the clock may fall into one millisecond.
         Dated.objects.create(
@@ -130,7 +130,7 @@ def test_updates_and_deletes_take_the_time_as_a_value_too(proposed):
 
 
 @committed
-def test_a_replay_keeps_the_time_that_the_block_was_told():
+def test_replay_keeps_the_time_that_the_transaction_saw():
     def theirs():
         time.sleep(0.002)
         NamedKey.objects.update(value="theirs")
@@ -164,7 +164,9 @@ def test_fields_convert_the_keys_assigned_to_them(
 
 
 @both_ways
-def test_a_model_of_nothing_but_a_key(proposed: list[list[str]], _database: None) -> None:
+def test_model_with_only_a_primary_key_is_inserted_blindly(
+    proposed: list[list[str]], _database: None
+) -> None:
     first, second = OnlyKey.objects.create(), OnlyKey.objects.create()
     assert first.pk != second.pk
     assert set(OnlyKey.objects.all()) == {first, second}
@@ -172,7 +174,7 @@ def test_a_model_of_nothing_but_a_key(proposed: list[list[str]], _database: None
 
 
 @both_ways
-def test_keys_of_other_kinds(_database: None) -> None:
+def test_uuid_explicit_composite_and_inherited_keys_are_saved(_database: None) -> None:
     assert RandomKey.objects.get(pk=RandomKey.objects.create().pk).value == 0
     assert Place.objects.create(pk=4711, name="a").pk == 4711
     assert Place.objects.create(pk="4712", name="b").pk in {4712, "4712"}
@@ -213,7 +215,7 @@ def test_mixed_bulk_create_leaves_given_keys_alone(_database: None) -> None:
 
 
 @committed
-def test_a_batch_leaves_room_for_keys() -> None:
+def test_bulk_batch_size_leaves_parameters_for_keys() -> None:
     Place.objects.count()
     limit = connection.connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 100)
     try:
@@ -231,7 +233,7 @@ def test_a_batch_leaves_room_for_keys() -> None:
 
 
 @both_ways
-def test_row_counts_are_those_of_the_rows_there_were(_database: None) -> None:
+def test_row_counts_include_only_existing_rows(_database: None) -> None:
     places = [Place.objects.create(name=str(number)) for number in range(3)]
     keys = [place.pk for place in places]
     assert Place.objects.filter(pk=keys[0]).update(name="x") == 1
@@ -255,7 +257,7 @@ def test_save_with_a_key_updates_or_inserts() -> None:
 
 
 @committed
-def test_constraints_are_checked_where_the_row_is_written(proposed: list[list[str]]) -> None:
+def test_blind_writes_enforce_constraints(proposed: list[list[str]]) -> None:
     with pytest.raises(IntegrityError, match="FOREIGN KEY"):
         Visit.objects.create(place_id=12345)
     with pytest.raises(IntegrityError, match="NOT NULL"):
@@ -271,7 +273,7 @@ def test_constraints_are_checked_where_the_row_is_written(proposed: list[list[st
 
 @committed
 def test_constraints_are_not_checked_while_they_are_disabled(proposed: list[list[str]]) -> None:
-    """As on stock SQLite, outside of a block: fixtures and tests use it."""
+    """Fixtures and tests rely on disabling the checks outside a transaction, as on stock SQLite."""
     place = Place.objects.create(name="a")
     visit = Visit.objects.create(place=place)
     with connection.constraint_checks_disabled():

@@ -1,4 +1,4 @@
-"""Blind statements of a connection that has not looked at the schema since it changed."""
+"""Blind writes on a connection whose cached schema is out of date."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture
 def known() -> Iterator[Stamped]:
-    """A row written by this connection, which so knows its table; that is put back at the end."""
+    """Write a row, so that this connection caches its table. Recreate the table afterwards."""
     ((sql,),) = raw("SELECT sql FROM sqlite_master WHERE name = 'backend_stamped'")
     yield Stamped.objects.create(name="known")
     raw("DROP TABLE IF EXISTS backend_stranger")
@@ -28,7 +28,7 @@ def known() -> Iterator[Stamped]:
 
 
 def remade_with(column: str) -> None:
-    """Another connection makes the table anew, with one more column."""
+    """Recreate the table on another connection, with one more column."""
     ((sql,),) = raw("SELECT sql FROM sqlite_master WHERE name = 'backend_stamped'")
 
     def remake() -> None:
@@ -38,7 +38,7 @@ def remade_with(column: str) -> None:
     elsewhere(remake)
 
 
-def test_a_known_schema_is_not_looked_at_again(known: Stamped, proposed: list[list[str]]) -> None:
+def test_cached_schema_is_not_read_again(known: Stamped, proposed: list[list[str]]) -> None:
     statements: list[str] = []
     proposed.clear()
     connection.connection.set_trace_callback(statements.append)
@@ -51,7 +51,9 @@ def test_a_known_schema_is_not_looked_at_again(known: Stamped, proposed: list[li
     assert set(statements) == {STATE_SQL}
 
 
-def test_another_tables_change_costs_no_round(known: Stamped, proposed: list[list[str]]) -> None:
+def test_change_to_another_table_causes_no_extra_proposal(
+    known: Stamped, proposed: list[list[str]]
+) -> None:
     elsewhere(lambda: raw("CREATE TABLE backend_stranger (id INTEGER PRIMARY KEY)"))
     proposed.clear()
     Stamped.objects.create(name="a")
@@ -61,14 +63,16 @@ def test_another_tables_change_costs_no_round(known: Stamped, proposed: list[lis
     assert sorted(Stamped.objects.values_list("name", flat=True)) == ["a", "b"]
 
 
-def test_an_update_meets_a_change_as_well(known: Stamped, proposed: list[list[str]]) -> None:
+def test_update_after_a_schema_change_is_proposed_once(
+    known: Stamped, proposed: list[list[str]]
+) -> None:
     elsewhere(lambda: raw("CREATE TABLE backend_stranger (id INTEGER PRIMARY KEY)"))
     proposed.clear()
     assert Stamped.objects.filter(pk=known.pk).update(name="b") == 1
     assert proposed == [["BlindUpdate"]]
 
 
-def test_an_update_names_the_table_as_it_is_now(known: Stamped) -> None:
+def test_blind_update_uses_the_current_columns(known: Stamped) -> None:
     Stamped.objects.filter(pk=known.pk).update(name="b")
     remade_with("extra TEXT")
     Stamped.objects.create(pk=known.pk, name="a")
@@ -87,7 +91,7 @@ def test_a_new_column_is_seen(known: Stamped, proposed: list[list[str]]) -> None
     assert raw("SELECT extra FROM backend_stamped WHERE id = %s", [made.pk]) == [("x",)]
 
 
-def test_a_default_that_is_constant_no_longer_is_seen(
+def test_insert_is_not_blind_once_a_default_is_no_longer_constant(
     known: Stamped, proposed: list[list[str]]
 ) -> None:
     ((sql,),) = raw("SELECT sql FROM sqlite_master WHERE name = 'backend_stamped'")
@@ -101,7 +105,7 @@ def test_a_default_that_is_constant_no_longer_is_seen(
     assert raw("SELECT extra > '2' FROM backend_stamped WHERE id = %s", [made.pk]) == [(1,)]
 
 
-def test_a_change_on_the_way_has_the_row_written_as_the_table_is_then(known, monkeypatch):
+def test_schema_change_during_the_proposal_causes_a_retry(known, monkeypatch):
     client = connection.replication.client
     propose = client.propose
 

@@ -1,4 +1,4 @@
-"""Blocks of one statement by key, and rows read with `select_for_update()`."""
+"""Transactions with one statement by primary key, and rows read with `select_for_update()`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 @committed
-def test_of_two_blocks_of_one_statement_the_last_one_wins() -> None:
+def test_last_of_two_single_statement_transactions_wins() -> None:
     NamedKey.objects.create(name="k")
     with transaction.atomic():
         NamedKey.objects.filter(pk="k").update(value="mine")
@@ -37,7 +37,7 @@ def test_of_two_blocks_of_one_statement_the_last_one_wins() -> None:
 
 
 @committed
-def test_a_row_count_that_no_longer_holds_is_a_conflict() -> None:
+def test_changed_row_count_is_a_conflict() -> None:
     NamedKey.objects.create(name="k")
     with pytest.raises(TransactionConflict), transaction.atomic():
         assert NamedKey.objects.filter(pk="k").update(value="mine") == 1
@@ -46,7 +46,7 @@ def test_a_row_count_that_no_longer_holds_is_a_conflict() -> None:
 
 
 @committed
-def test_a_block_that_found_no_row_goes_on_with_what_it_had(proposed: list[list[str]]) -> None:
+def test_transaction_continues_after_a_write_that_matches_no_row(proposed: list[list[str]]) -> None:
     NamedKey.objects.create(name="k")
     proposed.clear()
     with transaction.atomic():
@@ -61,7 +61,7 @@ def test_a_block_that_found_no_row_goes_on_with_what_it_had(proposed: list[list[
 
 
 @committed
-def test_a_value_that_is_still_taken_fails_its_statement_alone():
+def test_duplicate_value_fails_only_its_statement():
     NamedKey.objects.create(name="taken")
     with transaction.atomic():
         place = Place.objects.create(name="before")
@@ -74,7 +74,7 @@ def test_a_value_that_is_still_taken_fails_its_statement_alone():
 
 @committed
 def test_a_failed_constraint_does_not_replay_a_write_whose_result_would_differ():
-    """As with `db_default=Now()`."""
+    """`db_default=Now()` is another example of such a write."""
     NamedKey.objects.create(name="k")
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("UPDATE backend_namedkey SET value = hex(randomblob(8)) RETURNING value")
@@ -122,7 +122,7 @@ def locked(read: Callable[[], Any], monkeypatch: pytest.MonkeyPatch) -> set[tupl
 
 
 @committed
-def test_rows_read_for_update_are_those_that_the_query_reads(
+def test_select_for_update_locks_the_rows_that_the_query_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     names = [Place.objects.create(name=name).pk for name in "abcd"]
@@ -207,7 +207,7 @@ def test_all_of_a_bulk_create_is_prepared_before_it_takes_the_write_lock(
 
 
 @committed
-def test_an_object_of_a_bulk_create_that_failed_is_saved_as_it_is_now() -> None:
+def test_objects_of_a_failed_bulk_create_are_saved_with_current_values() -> None:
     Place.objects.create(name="0")
     rows = [Place(name=str(number)) for number in range(1001)]
     with pytest.raises(IntegrityError):

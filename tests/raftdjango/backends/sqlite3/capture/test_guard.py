@@ -1,4 +1,4 @@
-"""The guard refuses whatever would bypass replication, in raw SQL and in the driver's methods."""
+"""The guard rejects raw SQL and driver calls that would bypass replication."""
 
 from __future__ import annotations
 
@@ -18,34 +18,34 @@ INSERT = "INSERT INTO backend_account (name, balance) VALUES ('ada', 0)"
 
 
 def count_elsewhere() -> int:
-    """As committed."""
+    """Return the number of committed accounts, as another connection sees it."""
     return int(elsewhere(Account.objects.count))
 
 
-class TestCommitIsRefused(TransactionTestCase):
-    def refused(self, function: object) -> None:
+class TestCommitIsRejected(TransactionTestCase):
+    def assert_rejected(self, function: object) -> None:
         with pytest.raises((DatabaseError, sqlite3.Error)):
             function()  # type: ignore[operator]
         assert count_elsewhere() == 0
 
-    def test_a_commit_in_sql_is_refused(self) -> None:
+    def test_commit_in_sql_is_rejected(self) -> None:
         for sql in ("COMMIT", "END", " commit transaction", "/* x */ COMMIT", "ROLLBACK"):
             with transaction.atomic():
                 raw(INSERT)
-                self.refused(lambda sql=sql: raw(sql))
+                self.assert_rejected(lambda sql=sql: raw(sql))
                 transaction.set_rollback(True)
 
-    def test_a_commit_by_the_driver_is_refused(self) -> None:
+    def test_commit_by_the_driver_is_rejected(self) -> None:
         with transaction.atomic():
             raw(INSERT)
-            self.refused(connection.connection.commit)
-            self.refused(lambda: connection.connection.execute("COMMIT"))
-            self.refused(connection.connection.rollback)
-            self.refused(lambda: connection.connection.executescript("SELECT 1"))
+            self.assert_rejected(connection.connection.commit)
+            self.assert_rejected(lambda: connection.connection.execute("COMMIT"))
+            self.assert_rejected(connection.connection.rollback)
+            self.assert_rejected(lambda: connection.connection.executescript("SELECT 1"))
             transaction.set_rollback(True)
 
-    def test_release_of_an_outermost_savepoint(self) -> None:
-        """The authorizer cannot tell it from any other, so the journal's foreign key has to."""
+    def test_release_of_an_outermost_savepoint_is_rejected(self) -> None:
+        """The authorizer cannot recognize this RELEASE, so the journal's foreign key must stop it."""
         with transaction.atomic():
             raw(INSERT)  # so that the triggers are there
             transaction.set_rollback(True)
@@ -58,7 +58,7 @@ class TestCommitIsRefused(TransactionTestCase):
             capture.guard.transaction_open = True
             capture.allow_changes()
             connection.replication.transaction.local.run(lambda: driver.execute(INSERT))
-            self.refused(lambda: driver.execute("RELEASE outermost"))
+            self.assert_rejected(lambda: driver.execute("RELEASE outermost"))
         finally:
             with capture.guard.unlocked():
                 driver.rollback()
@@ -66,16 +66,16 @@ class TestCommitIsRefused(TransactionTestCase):
             capture.forbid_changes()
         assert count_elsewhere() == 0
 
-    def test_writes_of_the_driver_outside_a_transaction(self) -> None:
-        """Compiled anew or from the driver's cache, with the triggers in place and without them."""
+    def test_driver_writes_outside_a_transaction_are_rejected(self) -> None:
+        """This holds for new and cached statements, with and without the capture triggers."""
         connection.ensure_connection()
         driver = connection.connection
-        self.refused(lambda: driver.execute(INSERT))
+        self.assert_rejected(lambda: driver.execute(INSERT))
         for _ in range(2):
             with transaction.atomic():
                 raw(INSERT)
                 transaction.set_rollback(True)
-            self.refused(lambda: driver.execute(INSERT))
+            self.assert_rejected(lambda: driver.execute(INSERT))
         with transaction.atomic():
             pass  # the triggers are kept now
         with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
@@ -83,26 +83,26 @@ class TestCommitIsRefused(TransactionTestCase):
         connection.replication.capture.allow_changes()
         try:
             # Even so there is the journal's foreign key.
-            self.refused(lambda: driver.execute(INSERT))
+            self.assert_rejected(lambda: driver.execute(INSERT))
         finally:
             connection.replication.capture.forbid_changes()
 
-    def test_a_commit_with_foreign_keys_off_is_refused(self) -> None:
-        """The journal's foreign key does not count then."""
+    def test_commit_with_foreign_keys_off_is_rejected(self) -> None:
+        """The journal's foreign key cannot prevent the commit in this case."""
         raw("PRAGMA foreign_keys = OFF")
         driver = connection.connection
         try:
             for _ in range(2):
                 with transaction.atomic():
                     raw(INSERT)
-                    self.refused(driver.commit)
+                    self.assert_rejected(driver.commit)
                     transaction.set_rollback(True)
-                self.refused(lambda: driver.execute(INSERT))
+                self.assert_rejected(lambda: driver.execute(INSERT))
         finally:
             raw("PRAGMA foreign_keys = ON")
 
-    def test_statement_that_was_let_pass_without_capture(self) -> None:
-        """It is in the driver's cache, and no trigger would stop it."""
+    def test_cached_uncaptured_statement_is_rejected(self) -> None:
+        """The statement is in the driver's cache, and no trigger would stop it."""
         Account.objects.create(name="stays")
         sql = "DELETE FROM backend_account"
         driver = connection.connection
@@ -113,18 +113,18 @@ class TestCommitIsRefused(TransactionTestCase):
             driver.execute(sql)
         assert count_elsewhere() == 1
 
-    def test_savepoint_outside_a_transaction(self) -> None:
+    def test_savepoint_outside_a_transaction_is_rejected(self) -> None:
         with pytest.raises(NotReplicable, match="atomic"):
             raw("SAVEPOINT mine")
         connection.ensure_connection()
         with pytest.raises(sqlite3.DatabaseError):
             connection.connection.execute("SAVEPOINT mine")
 
-    def test_begin_in_sql(self) -> None:
+    def test_begin_in_sql_is_rejected(self) -> None:
         with pytest.raises(NotReplicable, match=r"django\.db\.transaction"):
             raw("BEGIN IMMEDIATE")
 
-    def test_nothing_may_change_between_transactions(self) -> None:
+    def test_trigger_depth_limit_is_zero_except_while_writing(self) -> None:
         def depth() -> int:
             return int(connection.connection.getlimit(sqlite3.SQLITE_LIMIT_TRIGGER_DEPTH))
 
@@ -140,14 +140,14 @@ class TestCommitIsRefused(TransactionTestCase):
             raw("INSERT OR ROLLBACK INTO backend_account (name) VALUES (NULL)")
         assert depth() == 0
 
-    def test_executescript_is_refused(self) -> None:
+    def test_executescript_is_rejected(self) -> None:
         with connection.cursor() as cursor, pytest.raises(NotReplicable):
             cursor.executescript(INSERT)
         assert count_elsewhere() == 0
 
 
-class TestRefused(TransactionTestCase):
-    def assert_refused(self, sql: str, match: str | None = None) -> None:
+class TestRejectedStatements(TransactionTestCase):
+    def assert_rejected(self, sql: str, match: str | None = None) -> None:
         for inside in (False, True):
             with entries() as found, pytest.raises(NotReplicable, match=match):
                 if inside:
@@ -157,13 +157,13 @@ class TestRefused(TransactionTestCase):
                     raw(sql)
             assert not found
 
-    def test_attach_and_vacuum(self) -> None:
-        self.assert_refused("ATTACH ':memory:' AS mine", "ATTACH")
-        self.assert_refused("DETACH mine")
-        self.assert_refused("VACUUM", "Run `manage.py raftctl vacuum` on each machine")
-        self.assert_refused("/* nightly */ vacuum;", "VACUUM is not supported.* raftctl vacuum")
+    def test_attach_detach_and_vacuum_are_rejected(self) -> None:
+        self.assert_rejected("ATTACH ':memory:' AS mine", "ATTACH")
+        self.assert_rejected("DETACH mine")
+        self.assert_rejected("VACUUM", "Run `manage.py raftctl vacuum` on each machine")
+        self.assert_rejected("/* nightly */ vacuum;", "VACUUM is not supported.* raftctl vacuum")
 
-    def test_pragmas_that_write(self) -> None:
+    def test_pragmas_that_write_are_rejected(self) -> None:
         for pragma in (
             "query_only = OFF",
             "user_version = 3",
@@ -171,44 +171,44 @@ class TestRefused(TransactionTestCase):
             "writable_schema = ON",
             "recursive_triggers = OFF",
         ):
-            self.assert_refused(f"PRAGMA {pragma}", pragma.split()[0])
+            self.assert_rejected(f"PRAGMA {pragma}", pragma.split()[0])
 
-    def test_pragmas_that_read(self) -> None:
+    def test_pragmas_that_read_are_allowed(self) -> None:
         assert raw("PRAGMA journal_mode") == [("wal",)]
         assert raw("PRAGMA table_info(backend_account)")
         assert raw("SELECT name FROM pragma_table_info('backend_account')")
         assert raw("SELECT value FROM json_each('[1]')") == [(1,)]
 
-    def test_the_products_own_tables(self) -> None:
+    def test_system_tables_are_read_only(self) -> None:
         raw("SELECT * FROM raftdjango_state")
-        self.assert_refused("UPDATE raftdjango_state SET applied_index = 9", "raftdjango_state")
-        self.assert_refused("DELETE FROM raftdjango_outcome", "raftdjango_outcome")
-        self.assert_refused("DROP TABLE raftdjango_key", "raftdjango_key")
-        self.assert_refused("DELETE FROM temp.raftdjango_journal")
+        self.assert_rejected("UPDATE raftdjango_state SET applied_index = 9", "raftdjango_state")
+        self.assert_rejected("DELETE FROM raftdjango_outcome", "raftdjango_outcome")
+        self.assert_rejected("DROP TABLE raftdjango_key", "raftdjango_key")
+        self.assert_rejected("DELETE FROM temp.raftdjango_journal")
 
-    def test_temporary_tables_are_refused(self) -> None:
-        self.assert_refused("CREATE TEMP TABLE mine (id INTEGER PRIMARY KEY)", "Temporary tables")
+    def test_temporary_tables_are_rejected(self) -> None:
+        self.assert_rejected("CREATE TEMP TABLE mine (id INTEGER PRIMARY KEY)", "Temporary tables")
 
-    def test_virtual_tables_are_refused(self) -> None:
-        self.assert_refused("CREATE VIRTUAL TABLE sizes USING dbstat", "dbstat")
-        self.assert_refused("CREATE VIRTUAL TABLE boxes USING rtree (id, a, b)", '"rtree"')
+    def test_unsupported_virtual_tables_are_rejected(self) -> None:
+        self.assert_rejected("CREATE VIRTUAL TABLE sizes USING dbstat", "dbstat")
+        self.assert_rejected("CREATE VIRTUAL TABLE boxes USING rtree (id, a, b)", '"rtree"')
 
-    def test_rowids_that_are_no_keys(self) -> None:
+    def test_updating_a_rowid_that_is_not_the_primary_key_is_rejected(self) -> None:
         raw("CREATE TABLE named (name TEXT PRIMARY KEY)")
         raw('CREATE TABLE numbered (id INTEGER PRIMARY KEY, "ROWID" INTEGER)')
         try:
             raw("INSERT INTO named VALUES ('a')")
             raw("INSERT INTO numbered VALUES (1, 1)")
             for name in ("rowid", "oid", "_rowid_"):
-                self.assert_refused(f"UPDATE named SET {name} = 9", "rowid of the table .named.")
+                self.assert_rejected(f"UPDATE named SET {name} = 9", "rowid of the table .named.")
             raw('UPDATE numbered SET "ROWID" = 2, oid = 3')
             assert elsewhere(lambda: raw("SELECT * FROM numbered")) == [(3, 2)]
         finally:
             raw("DROP TABLE named")
             raw("DROP TABLE numbered")
 
-    def test_a_read_that_writes_is_not_executed(self) -> None:
-        """Whatever the classifier takes it for."""
+    def test_write_misclassified_as_a_read_is_rejected(self) -> None:
+        """The guard does not rely on the classifier."""
         unknown = "SELECT 1 /* and */"
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(
@@ -227,29 +227,29 @@ class TestNotReplicableTables(TransactionTestCase):
     """Tables that a file may have had before it was replicated."""
 
     def make(self, *statements: str) -> None:
-        """Past replication, as the applier's own connection could."""
+        """Execute the statements on the applier's connection, which bypasses replication."""
         from raftdjango.testing.cluster import InProcessCluster
 
         driver = InProcessCluster.of(str(connection.settings_dict["NAME"])).connection
         for statement in statements:
             driver.execute(statement)
 
-    def refused(self, sql: str, match: str) -> None:
+    def assert_rejected(self, sql: str, match: str) -> None:
         with pytest.raises(NotReplicable, match=match):
             raw(sql)
         with pytest.raises(NotReplicable, match=match), transaction.atomic():
             raw(sql)
 
-    def test_a_write_to_a_table_without_a_primary_key_is_refused(self) -> None:
+    def test_write_to_a_table_without_a_primary_key_is_rejected(self) -> None:
         self.make("CREATE TABLE keyless (value)")
         try:
-            self.refused("INSERT INTO keyless VALUES (1)", '"keyless" has no primary key')
+            self.assert_rejected("INSERT INTO keyless VALUES (1)", '"keyless" has no primary key')
         finally:
             self.make("DROP TABLE keyless")
 
-    def test_none_is_made_without_a_primary_key(self) -> None:
+    def test_creating_a_table_without_a_primary_key_is_rejected(self) -> None:
         for sql in ("CREATE TABLE keyless (a, b)", "CREATE TABLE keyless AS SELECT 1 AS a"):
-            self.refused(sql, '"keyless" has no primary key.*Add a primary key')
+            self.assert_rejected(sql, '"keyless" has no primary key.*Add a primary key')
         with transaction.atomic():
             with pytest.raises(NotReplicable):
                 raw("CREATE TABLE keyless (a)")
@@ -264,14 +264,14 @@ class TestNotReplicableTables(TransactionTestCase):
             raw("DROP TABLE IF EXISTS pairs")
             raw("DROP TABLE keyed")
 
-    def test_null_in_a_primary_key(self) -> None:
+    def test_null_in_a_primary_key_is_rejected(self) -> None:
         self.make("CREATE TABLE keyed (a TEXT, b TEXT, PRIMARY KEY (a, b))")
         try:
-            self.refused("INSERT INTO keyed VALUES ('x', NULL)", "NULL in its primary key")
+            self.assert_rejected("INSERT INTO keyed VALUES ('x', NULL)", "NULL in its primary key")
         finally:
             self.make("DROP TABLE keyed")
 
-    def test_a_write_to_a_view_is_refused(self) -> None:
+    def test_write_to_a_view_is_rejected(self) -> None:
         self.make("CREATE VIEW seen AS SELECT * FROM backend_account")
         try:
             with pytest.raises(DatabaseError):

@@ -41,14 +41,14 @@ OF_THE_FILE = (
 
 
 @pytest.fixture(autouse=True)
-def told_anew() -> Iterator[None]:
+def _reset_warnings() -> Iterator[None]:
     pragmas._warn_once.cache_clear()
     yield
     connection.close()
 
 
-def assert_all_is_well() -> None:
-    """The file is as it was, and writes are captured."""
+def assert_still_replicated() -> None:
+    """Assert that the file's settings are unchanged and that writes are captured."""
     assert raw("PRAGMA journal_mode") == [("wal",)]
     assert raw("PRAGMA locking_mode") == [("normal",)]
     assert raw("PRAGMA temp_store") == [(2,)]
@@ -60,7 +60,9 @@ def assert_all_is_well() -> None:
 
 @committed
 @pytest.mark.parametrize("by", ["cursor", "driver", "script"])
-def test_a_receiver_sets_up_each_connection(by: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_connection_created_receiver_can_set_common_pragmas(
+    by: str, caplog: pytest.LogCaptureFixture
+) -> None:
     def receiver(connection, **_: object) -> None:
         if by == "script":
             connection.connection.executescript(";".join(f"PRAGMA {each}" for each in CUSTOMARY))
@@ -72,7 +74,7 @@ def test_a_receiver_sets_up_each_connection(by: str, caplog: pytest.LogCaptureFi
     connection.close()
     connection_created.connect(receiver)
     try:
-        assert_all_is_well()
+        assert_still_replicated()
         assert raw("PRAGMA cache_size") == [(2000,)]
         assert raw("PRAGMA synchronous") == [(1,)]
     finally:
@@ -81,27 +83,29 @@ def test_a_receiver_sets_up_each_connection(by: str, caplog: pytest.LogCaptureFi
 
 
 @committed
-def test_what_the_node_decides_is_passed_over(caplog: pytest.LogCaptureFixture) -> None:
+def test_pragmas_controlled_by_the_node_are_ignored_with_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with caplog.at_level(logging.WARNING, "raftdjango"):
         for _ in range(2):
             for pragma in OF_THE_FILE:
                 assert not raw(f"PRAGMA {pragma}")
                 with transaction.atomic():
                     raw(f"PRAGMA {pragma}")
-    told = [record.getMessage() for record in caplog.records]
-    assert len(told) == len(OF_THE_FILE), "once each"
-    assert any("optimize" in message and "ANALYZE" in message for message in told)
-    assert_all_is_well()
+    messages = [record.getMessage() for record in caplog.records]
+    assert len(messages) == len(OF_THE_FILE), "once each"
+    assert any("optimize" in message and "ANALYZE" in message for message in messages)
+    assert_still_replicated()
 
 
 @committed
-def test_init_command_is_under_guard_too(caplog: pytest.LogCaptureFixture) -> None:
+def test_init_command_is_guarded(caplog: pytest.LogCaptureFixture) -> None:
     connection.close()
     options = connection.settings_dict["OPTIONS"]
     before = options.get("init_command", "")
     options["init_command"] = f"{before}; PRAGMA journal_mode=DELETE; PRAGMA cache_size=777;"
     try:
-        assert_all_is_well()
+        assert_still_replicated()
         assert raw("PRAGMA cache_size") == [(777,)]
         assert [account.name for account in Account.objects.iterator()] == ["ada"]
         connection.close()

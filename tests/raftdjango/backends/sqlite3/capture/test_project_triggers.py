@@ -1,4 +1,4 @@
-"""Triggers of the project's own: what they do is done once, and is the same on every node."""
+"""A project's triggers take effect once, with the same result on every node."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ AUDIT = (
 
 
 def rows_elsewhere(sql: str) -> list[tuple[object, ...]]:
-    """As every node has them."""
+    """Return the query's committed rows, read on another connection."""
     return elsewhere(lambda: raw(sql))  # type: ignore[no-any-return]
 
 
 @contextmanager
 def unverified() -> Iterator[None]:
-    """Rows of test cases stay as SQLite has written them."""
+    """Turn off verify mode, so that a TestCase keeps its rows as SQLite wrote them."""
     options = connection.settings_dict["TEST"]
     before, options["VERIFY"] = options["VERIFY"], False
     try:
@@ -41,7 +41,7 @@ def unverified() -> Iterator[None]:
 
 
 class ProjectTriggers(TransactionTestCase):
-    """Makes what a test needs, and leaves the schema as it was."""
+    """Creates `schema` before each test, and drops all new schema objects afterwards."""
 
     schema: tuple[str, ...] = ()
 
@@ -63,7 +63,7 @@ class ProjectTriggers(TransactionTestCase):
 class TestAudit(ProjectTriggers):
     schema = AUDIT
 
-    def test_each_row_once(self) -> None:
+    def test_audit_trigger_fires_once_per_row(self) -> None:
         with entries() as made:
             Account.objects.create(name="ada")
         assert [type(each) for each in made[0].operations] == [Insert, Insert]
@@ -94,7 +94,7 @@ class TestUpdatedAt(ProjectTriggers):
         (found,) = rows_elsewhere("SELECT name FROM backend_account")
         return str(found[0])
 
-    def test_once_for_each_update(self) -> None:
+    def test_trigger_fires_once_for_each_update(self) -> None:
         Account.objects.filter(pk=self.account.pk).update(balance=1)
         assert self.name() == "ada!"
         Account.objects.update(balance=2)
@@ -112,7 +112,7 @@ class TestUpdatedAt(ProjectTriggers):
             self.account.save()
         assert self.name() == "ada!!"
 
-    def test_rows_that_are_replaced(self) -> None:
+    def test_replace_works_on_a_table_with_a_trigger(self) -> None:
         raw("REPLACE INTO backend_account (id, name, balance) VALUES (%s, 'ada', 7)", [far_key()])
         assert rows_elsewhere("SELECT name, balance FROM backend_account") == [("ada", 7)]
         Account.objects.update(balance=8)
@@ -132,7 +132,7 @@ class TestChecks(ProjectTriggers):
         " BEGIN SELECT RAISE(ABORT, 'booked out'); END",
     )
 
-    def test_a_checking_trigger_refuses_rows_on_this_machine(self) -> None:
+    def test_checking_trigger_rejects_rows_locally(self) -> None:
         account = Account.objects.create(name="ada")
         Booking.objects.create(account=account)
         Booking.objects.create(account=account)
@@ -143,8 +143,8 @@ class TestChecks(ProjectTriggers):
                 Booking.objects.create(account=account)
         assert Booking.objects.count() == 2
 
-    def test_a_checking_trigger_fires_at_its_place_in_the_log(self) -> None:
-        """The trigger sees rows that the worker could not see yet."""
+    def test_checking_trigger_holds_for_concurrent_writers(self) -> None:
+        """The trigger sees rows that the application process could not see yet."""
         account = Account.objects.create(name="ada")
 
         def book(_: int) -> bool:
@@ -158,7 +158,7 @@ class TestChecks(ProjectTriggers):
         assert elsewhere(Booking.objects.count) == 2
 
 
-class TestConsequences(ProjectTriggers):
+class TestCascades(ProjectTriggers):
     schema = (
         "CREATE TABLE parent (id INTEGER PRIMARY KEY)",
         "CREATE TABLE child (id INTEGER PRIMARY KEY, parent REFERENCES parent ON DELETE CASCADE)",
@@ -187,7 +187,7 @@ class TestViews(ProjectTriggers):
         " INSERT INTO backend_account (id, name, balance) VALUES (NEW.id, NEW.name, 1000); END",
     )
 
-    def test_can_be_written(self) -> None:
+    def test_view_is_writable_through_its_instead_of_trigger(self) -> None:
         raw("INSERT INTO rich (id, name) VALUES (%s, 'ada')", [far_key()])
         assert rows_elsewhere("SELECT name, balance FROM rich") == [("ada", 1000)]
         with pytest.raises(DatabaseError, match="cannot modify rich"):
@@ -211,7 +211,7 @@ class TestSchemaChanges(ProjectTriggers):
             Account.objects.create(name="bob")
         assert rows_elsewhere("SELECT name FROM audit") == [("bob",)]
 
-    def test_flush_has_none_of_them_fire(self) -> None:
+    def test_flush_fires_no_triggers(self) -> None:
         raw(
             "CREATE TRIGGER left AFTER DELETE ON backend_account BEGIN"
             " INSERT INTO audit (name) VALUES ('left'); END"
@@ -224,7 +224,7 @@ class TestSchemaChanges(ProjectTriggers):
 class TestOtherMachines(ProjectTriggers):
     schema = AUDIT
 
-    def test_keys_of_their_rows_are_unique(self) -> None:
+    def test_concurrent_writers_give_audit_rows_unique_keys(self) -> None:
         def create(number: int) -> None:
             for count in range(5):
                 Account.objects.create(name=f"{number} {count}")
@@ -235,14 +235,14 @@ class TestOtherMachines(ProjectTriggers):
         assert rows_elsewhere("SELECT count(DISTINCT name), count(*) FROM audit") == [(100, 100)]
 
 
-class TestOneRowForAll(ProjectTriggers):
+class TestSharedCounter(ProjectTriggers):
     schema = (
         "CREATE TABLE counted (day TEXT PRIMARY KEY, count INTEGER)",
         "CREATE TRIGGER counts AFTER INSERT ON backend_account BEGIN"
         " INSERT INTO counted VALUES ('today', 1) ON CONFLICT (day) DO UPDATE SET count = count + 1; END",
     )
 
-    def test_writers_at_once(self) -> None:
+    def test_concurrent_writers_lose_no_counter_update(self) -> None:
         def create(number: int) -> None:
             for count in range(10):
                 Account.objects.create(name=f"{number} {count}")
@@ -255,7 +255,7 @@ class TestOneRowForAll(ProjectTriggers):
 
 
 class TestInsideOfTestCases(TestCase):
-    """Where worker and applier are the same connection."""
+    """In a TestCase, the application and the applier share one connection."""
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -271,8 +271,8 @@ class TestInsideOfTestCases(TestCase):
         assert raw("SELECT name FROM audit") == [("ada",), ("bob",)]
 
 
-class TestRowsThatStay(TestInsideOfTestCases):
-    """The same where nothing is captured."""
+class TestWithoutVerifyMode(TestInsideOfTestCases):
+    """The same tests without verify mode, in which nothing is captured."""
 
     @classmethod
     def setUpClass(cls) -> None:
@@ -280,28 +280,28 @@ class TestRowsThatStay(TestInsideOfTestCases):
         super().setUpClass()
 
 
-class TestRefused(ProjectTriggers):
+class TestRejectedTriggers(ProjectTriggers):
     schema = ("CREATE VIRTUAL TABLE found USING fts5 (name)",)
 
-    def refused(self, body: str, match: str) -> None:
+    def assert_rejected(self, body: str, match: str) -> None:
         sql = f"CREATE TRIGGER mine AFTER INSERT ON backend_account BEGIN {body}; END"
         with pytest.raises(NotReplicable, match=f'"mine".*{match}'):
             raw(sql)
         assert not rows_elsewhere("SELECT 1 FROM sqlite_master WHERE name = 'mine'")
 
-    def test_chance_and_time_in_an_index(self) -> None:
+    def test_nondeterministic_value_in_a_full_text_write_is_rejected(self) -> None:
         for value in ("random()", "datetime('now')", "CURRENT_TIMESTAMP", "REGEXP('a', NEW.name)"):
-            self.refused(
+            self.assert_rejected(
                 f"INSERT INTO found (name) VALUES ({value})", "Store the value in a column"
             )
 
-    def test_an_index_and_other_rows(self) -> None:
-        self.refused(
+    def test_trigger_writing_full_text_and_ordinary_tables_is_rejected(self) -> None:
+        self.assert_rejected(
             "INSERT INTO found (name) VALUES (NEW.name); UPDATE OR IGNORE backend_tag SET slug = 'x'",
             'virtual table "found".*"backend_tag".*Split it into two triggers',
         )
 
-    def test_an_index_instead_of_a_view(self) -> None:
+    def test_instead_of_trigger_writing_a_full_text_table_is_rejected(self) -> None:
         raw("CREATE VIEW names AS SELECT name FROM backend_account")
         with pytest.raises(NotReplicable, match=r'"mine".*underlying table'):
             raw(
@@ -309,19 +309,21 @@ class TestRefused(ProjectTriggers):
                 " INSERT INTO found VALUES (NEW.name); END"
             )
 
-    def test_what_depends_on_the_connection(self) -> None:
-        self.refused("UPDATE backend_tag SET slug = last_insert_rowid()", "last_insert_rowid")
+    def test_trigger_using_connection_state_is_rejected(self) -> None:
+        self.assert_rejected(
+            "UPDATE backend_tag SET slug = last_insert_rowid()", "last_insert_rowid"
+        )
 
-    def test_rows_that_are_replaced(self) -> None:
-        self.refused("INSERT OR REPLACE INTO backend_tag VALUES ('x')", "DO UPDATE")
+    def test_trigger_with_or_replace_is_rejected(self) -> None:
+        self.assert_rejected("INSERT OR REPLACE INTO backend_tag VALUES ('x')", "DO UPDATE")
 
-    def test_tables_of_the_product(self) -> None:
+    def test_temporary_triggers_and_triggers_on_system_tables_are_rejected(self) -> None:
         with pytest.raises(NotReplicable, match="raftdjango_state"):
             raw("CREATE TRIGGER mine AFTER UPDATE ON raftdjango_state BEGIN SELECT 1; END")
         with pytest.raises(NotReplicable):
             raw("CREATE TEMP TRIGGER mine AFTER INSERT ON backend_account BEGIN SELECT 1; END")
 
-    def test_an_index_made_after_its_trigger(self) -> None:
+    def test_trigger_created_before_its_full_text_table_fails_the_write(self) -> None:
         raw(
             "CREATE TRIGGER early AFTER INSERT ON backend_account BEGIN"
             " INSERT INTO later (name) VALUES (NEW.name); END"
@@ -382,7 +384,9 @@ CONTENTS = (
 
 
 def some_triggers(rng: random.Random) -> list[str]:
-    """A trigger that stops the others does so on the worker only, so the nodes would index more."""
+    """Choose triggers. RAISE(FAIL) stops other triggers only locally, so it is not combined with
+    writes to `trig_seen`.
+    """
     chosen = rng.sample(TRIGGERS, rng.randrange(1, 10))
     is_stopped = any("RAISE(FAIL" in sql for sql in chosen)
     return [sql for sql in chosen if not (is_stopped and SEEN in sql)]
@@ -474,7 +478,7 @@ class TestAsStockSqlite(ProjectTriggers):
             found = failure(lambda: raw(sql))
             transaction.set_rollback(bool(found)) if in_block else None
         # A write to a view without a trigger fails in both, but with different messages.
-        both_refuse_view = (
+        both_reject_view = (
             "is a view" in found or "Writes to the view" in found
         ) and "is a view" in expected
-        assert found == expected or both_refuse_view, (found, expected, sql, triggers)
+        assert found == expected or both_reject_view, (found, expected, sql, triggers)

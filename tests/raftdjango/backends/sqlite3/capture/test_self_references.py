@@ -35,7 +35,7 @@ def drop() -> None:
 
 @pytest.fixture(autouse=True)
 def no_repetition(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No other connection writes, so that a conflict is one for ever."""
+    """Disable retries: with no other writer, a conflict would only repeat."""
     monkeypatch.setattr("raftdjango.backends.sqlite3.committer.ATTEMPTS_MAX", 1)
 
 
@@ -65,7 +65,7 @@ class TestSelfReference(TransactionTestCase):
             (own,) = elsewhere(lambda: raw("SELECT p FROM own0 WHERE id = 6"))
             assert own == ({15: 6}.get(parent, parent),)  # type: ignore[arg-type]
 
-    def test_a_row_that_replaces_what_it_refers_to(self) -> None:
+    def test_row_can_replace_the_row_it_refers_to(self) -> None:
         make(
             "CREATE TABLE own0 (id INTEGER PRIMARY KEY, u INTEGER UNIQUE,"
             " p INTEGER REFERENCES own0 (id) ON DELETE SET NULL)",
@@ -77,7 +77,7 @@ class TestSelfReference(TransactionTestCase):
 
 class TestNested(TestCase):
     def test_a_self_reference_follows_its_key_inside_a_test_case(self) -> None:
-        """Where SQLite's own actions are on when it is applied."""
+        """In a TestCase, SQLite's own foreign key actions are enabled while the entry is applied."""
         make(
             "CREATE TABLE own0 (id INTEGER PRIMARY KEY,"
             " p INTEGER REFERENCES own0 (id) ON UPDATE CASCADE)",

@@ -21,14 +21,14 @@ from tests.support.backend.models import Account, Booking, Reading, Tag
 
 
 class TestRows(TransactionTestCase):
-    def test_cascade_of_the_orm(self) -> None:
+    def test_orm_cascade_is_captured(self) -> None:
         ada = Account.objects.create(name="ada")
         Booking.objects.create(account=ada)
         with entries() as found:
             ada.delete()
         assert sorted(kinds(*found)) == ["Delete", "Delete"]
 
-    def test_foreign_key_action_of_the_database(self) -> None:
+    def test_database_foreign_key_actions_are_captured(self) -> None:
         self.make(
             "CREATE TABLE parent (id INTEGER PRIMARY KEY)",
             "CREATE TABLE child (id INTEGER PRIMARY KEY,"
@@ -79,8 +79,8 @@ class TestRows(TransactionTestCase):
             )
         assert kinds(*found) == ["Insert"]
 
-    def test_unique_values_that_swap_places(self) -> None:
-        """Legal in this order only."""
+    def test_unique_values_can_be_swapped(self) -> None:
+        """The updates are valid only in this order."""
         for name in ("a", "b"):
             Account.objects.create(name=name)
         with transaction.atomic():
@@ -89,7 +89,7 @@ class TestRows(TransactionTestCase):
             Account.objects.filter(name="c").update(name="b")
         assert sorted(Account.objects.values_list("name", flat=True)) == ["a", "b"]
 
-    def test_changed_primary_key(self) -> None:
+    def test_primary_key_change_is_captured(self) -> None:
         Tag.objects.create(slug="old")
         with entries() as found:
             Tag.objects.filter(slug="old").update(slug=models.functions.Lower(models.Value("NEW")))
@@ -98,7 +98,7 @@ class TestRows(TransactionTestCase):
         assert update.key == ("old",)
         assert update.changes == ((0, "new"),)
 
-    def test_many_to_many(self) -> None:
+    def test_many_to_many_changes_are_captured(self) -> None:
         ada, bob = (Account.objects.create(name=name) for name in ("ada", "bob"))
         tag = Tag.objects.create(slug="x")
         with entries() as found:
@@ -115,7 +115,7 @@ class TestRows(TransactionTestCase):
             assert cursor.rowcount == 2
         assert kinds(*found) == ["Insert", "Insert"]
 
-    def test_returning_rowcount_and_lastrowid(self) -> None:
+    def test_captured_writes_give_returning_rows_rowcount_and_lastrowid(self) -> None:
         with connection.cursor() as cursor:
             cursor.execute("INSERT INTO backend_account VALUES (7, 'ada', 0) RETURNING name")
             assert cursor.fetchall() == [("ada",)]
@@ -135,7 +135,7 @@ class TestRows(TransactionTestCase):
 
 
 class TestValues(TransactionTestCase):
-    def test_every_storage_class_comes_back_as_it_was(self) -> None:
+    def test_every_storage_class_is_preserved(self) -> None:
         values = {
             "number": 1e308,
             "text": "\x00 ünïcode \U0001f600",
@@ -154,7 +154,7 @@ class TestValues(TransactionTestCase):
             assert getattr(reading, name) == value
         assert reading.doubled == 1e308
 
-    def test_values_without_a_declared_type(self) -> None:
+    def test_values_in_an_untyped_column_are_preserved(self) -> None:
         raw("CREATE TABLE loose (id INTEGER PRIMARY KEY, a)")
         values = [None, 0, 2**63 - 1, -(2**63), 1.0, -0.0, float("inf"), "", "1", b"", b"\xff"]
         with transaction.atomic():
@@ -172,7 +172,7 @@ class TestValues(TransactionTestCase):
 
 
 class TestTables(TransactionTestCase):
-    def test_a_table_wider_than_the_journal(self) -> None:
+    def test_table_wider_than_the_journal_is_captured(self) -> None:
         width = WIDTH_MIN * 3
         columns = ", ".join(f"c{n} INTEGER" for n in range(width))
         raw(f"CREATE TABLE wide (id INTEGER PRIMARY KEY, {columns})")
@@ -185,7 +185,7 @@ class TestTables(TransactionTestCase):
         assert rows == [(key, *range(width - 1), -1) for key in (1, 2)]
         raw("DROP TABLE wide")
 
-    def test_more_tables_than_are_kept(self) -> None:
+    def test_capture_works_beyond_the_limit_of_cached_tables(self) -> None:
         count = KEPT_TABLES_MAX + 3
         names = [f"many_{n}" for n in range(count)]
         for name in names:
@@ -205,8 +205,8 @@ class TestTables(TransactionTestCase):
         assert elsewhere(lambda: raw('SELECT * FROM "odd ""name"')) == [("a", "c")]
         raw('DROP TABLE "odd ""name"')
 
-    def test_schema_changed_by_another_connection(self) -> None:
-        """The triggers of this connection are orphans then; none may fire, none may be missing."""
+    def test_capture_follows_a_schema_change_by_another_connection(self) -> None:
+        """The old capture triggers must not fire, and the new table must get its own."""
         raw("CREATE TABLE other (id INTEGER PRIMARY KEY, a)")
         for _ in range(2):
             with transaction.atomic():
@@ -241,7 +241,7 @@ class TestTables(TransactionTestCase):
         ("a", "b", True),
     ],
 )
-def test_a_change_is_what_sqlite_would_store_otherwise(
+def test_value_counts_as_changed_if_sqlite_would_store_it_differently(
     old: Value, new: Value, changed: bool
 ) -> None:
     assert bool(changes_between((1, old), (1, new))) is changed

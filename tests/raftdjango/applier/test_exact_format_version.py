@@ -1,6 +1,4 @@
-"""From level 7 on the applier follows SQLite more exactly. Below it, it acts as earlier releases
-do.
-"""
+"""From format version 7, the applier follows SQLite more exactly than earlier releases did."""
 
 from __future__ import annotations
 
@@ -30,7 +28,7 @@ def exact(request):
 def make(replica, exact):
     def made(*schema):
         node = replica(*schema)
-        # What the applier has cached at a lower level must not stay.
+        # Fill the schema cache, which raising the format version must invalidate.
         node.applier._machine.schema.outgoing("item")
         node.do(RaiseFormatVersion(EXACT_FORMAT_VERSION if exact else EXACT_FORMAT_VERSION - 1))
         return node
@@ -38,16 +36,16 @@ def make(replica, exact):
     return made
 
 
-def test_a_foreign_key_of_a_column_with_a_capital_beyond_ascii(make, exact):
+def test_foreign_key_on_non_ascii_uppercase_column_is_checked_if_exact(make, exact):
     node = make(SCHEMA, 'CREATE TABLE child (id INTEGER PRIMARY KEY, "Ära" REFERENCES item (id))')
     node.apply(Insert(ITEM, (1, "a")), Insert(Table("child", ("id", "Ära"), (0,)), (1, 1)))
-    verdict = node.apply(node.delete(ITEM, 1))
-    assert verdict.kind is (
+    result = node.apply(node.delete(ITEM, 1))
+    assert result.kind is (
         ApplyResultKind.CONSTRAINT_CONFLICT if exact else ApplyResultKind.APPLIED
     )
 
 
-def test_tables_whose_names_differ_in_such_a_letter(make, exact):
+def test_tables_differing_in_non_ascii_case_have_own_keys_if_exact(make, exact):
     names = "Ära", "ära"
     node = make(*[f'CREATE TABLE "{name}" (id INTEGER PRIMARY KEY, v)' for name in names])
     keys = [create(node, Table(name, ("id", "v"), (0,)), "a") for name in names]
@@ -97,7 +95,7 @@ def test_a_trigger_may_replace_rows_of_a_full_text_table(make, exact):
     assert node.select("SELECT body FROM found") == [("b" if exact else "a",)]
 
 
-def test_a_tables_own_conflict_clause_stays_overridden(make):
+def test_tables_own_conflict_clause_is_overridden(make):
     node = make(SCHEMA.replace("TEXT", "TEXT UNIQUE ON CONFLICT REPLACE"))
     node.apply(Insert(ITEM, (1, "a")))
     assert node.apply(Insert(ITEM, (2, "a"))).kind is ApplyResultKind.CONSTRAINT_CONFLICT

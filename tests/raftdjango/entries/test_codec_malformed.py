@@ -1,4 +1,4 @@
-"""The codec refuses unknown or invalid parts of an entry, and never skips them."""
+"""The codec rejects unknown or invalid parts of an entry, and never skips them."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def _message(*, kind=1, **fields):
         ({"kind": 77}, "kind 77 is unknown.*Upgrade this node"),
     ],
 )
-def test_what_makes_no_sense_is_malformed(fields, error):
+def test_invalid_operation_is_malformed(fields, error):
     with pytest.raises(MalformedCommand, match=error):
         decode_command(_message(**fields).SerializeToString())
 
@@ -93,7 +93,7 @@ def test_what_makes_no_sense_is_malformed(fields, error):
         ({"name": "t", "columns": ["a", "A"], "key": [0]}, "duplicate column names"),
     ],
 )
-def test_a_table_must_make_sense(table, error):
+def test_invalid_table_is_malformed(table, error):
     message = pb.Command(proposal_id=b"1")
     message.write_set.tables.add(**table)
     with pytest.raises(MalformedCommand, match=error):
@@ -118,14 +118,14 @@ QUERY = {"sql": "SELECT 1 FROM t", "columns": 1, "parameters": b"\x90", "digest"
         ({"parameters": b""}, "not a MessagePack"),
     ],
 )
-def test_reads_must_make_sense(fields, error):
+def test_invalid_query_is_malformed(fields, error):
     message = pb.Command(proposal_id=b"1")
     message.write_set.reads.queries.add(**{"tables": ["t"], **QUERY, **fields})
     with pytest.raises(MalformedCommand, match=error):
         decode_command(message.SerializeToString())
 
 
-def test_reads_are_of_a_log_index():
+def test_out_of_range_log_index_of_reads_is_malformed():
     message = pb.Command(proposal_id=b"1")
     message.write_set.reads.log_index = 2**63
     with pytest.raises(MalformedCommand, match=r"log index .* out of range"):
@@ -142,7 +142,7 @@ def _varint(number: int) -> list[int]:
 
 
 @pytest.mark.parametrize("large", [False, True])
-def test_a_field_of_a_newer_version_is_refused_and_not_skipped(large, monkeypatch):
+def test_field_of_a_newer_version_is_rejected(large, monkeypatch):
     monkeypatch.setattr(codec, "LARGE_BYTES", 0 if large else LARGE_BYTES)
     codec._decode_cached.cache_clear()
     with pytest.raises(MalformedCommand, match=r"field 99.*newer release\. Upgrade this node"):
@@ -157,12 +157,12 @@ def test_a_field_of_a_newer_version_is_refused_and_not_skipped(large, monkeypatc
         decode_apply_result(_unknown_field(pb.ApplyResult(kind=1)))
 
 
-def test_a_body_of_a_newer_version_is_refused():
+def test_body_of_a_newer_version_is_rejected():
     with pytest.raises(MalformedCommand, match="body is missing or is unknown"):
         decode_command(pb.Command(proposal_id=b"1").SerializeToString())
 
 
-def test_a_verdict_of_a_newer_version_is_refused():
+def test_apply_result_of_a_newer_version_is_rejected():
     with pytest.raises(MalformedCommand, match="kind 55 is unknown"):
         decode_apply_result(pb.ApplyResult(kind=55).SerializeToString())
 
@@ -172,21 +172,21 @@ def insert_of(text: str) -> bytes:
     return encode_command(Command(b"id", 7, WriteSet(3, (Insert(table, (1, text)),))))
 
 
-def test_what_was_decoded_a_moment_ago_is_not_decoded_again():
+def test_recently_decoded_command_is_cached():
     data = insert_of("x")
     decoded = decode_command(data)
     assert decode_command(bytes(bytearray(data))) is decoded
     assert decode_command(insert_of("y")) != decoded
-    hash(decoded)  # nothing in it can be changed by code that shares it
+    hash(decoded)  # The cached command is shared, so it must be immutable.
 
 
-def test_large_commands_are_not_remembered():
+def test_large_commands_are_not_cached():
     data = insert_of("x" * CACHED_BYTES_MAX)
     assert decode_command(data) is not decode_command(data)
 
 
 @pytest.mark.parametrize("proposal_id", [b"", b"x" * 65])
-def test_a_proposal_has_an_id(proposal_id):
+def test_empty_or_overlong_proposal_id_is_rejected(proposal_id):
     with pytest.raises(ValueError, match="proposal id"):
         encode_command(Command(proposal_id, 0, Barrier()))
     message = pb.Command(proposal_id=proposal_id, barrier=pb.Barrier())

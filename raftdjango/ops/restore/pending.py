@@ -225,7 +225,7 @@ class FileUpload:
             try:
                 self._send(member, progress)
             except OSError as error:
-                return str(error)
+                return str(error) or type(error).__name__
             finally:
                 self._bytes_by_member.pop(member.name, None)
             return None

@@ -177,3 +177,13 @@ except KeyboardInterrupt:
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.stdout == "interrupted\n", done.stderr
+
+
+def test_upload_that_fails_without_a_message_is_reported_as_failed(pending, monkeypatch):
+    def member(name, address):
+        raise TimeoutError
+
+    monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: SimpleNamespace(member=member))
+    upload = restore.FileUpload("default", pending.path, b"", 1000)
+    recipients = [restore.Recipient("n2", "", voter=True)]
+    assert upload.send(recipients, mock.Mock()) == {"n2": "TimeoutError"}

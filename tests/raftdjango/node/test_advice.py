@@ -1,4 +1,4 @@
-"""The next step of each problem is carried out where the problem arises, and ends in health.
+"""Following the next step of each problem leads to a healthy cluster.
 
 A case causes the problem, yields the machine that has it and words of the advice, and then does what
 the advice says. A problem that needs real files, sockets or processes, or a cluster of another
@@ -61,8 +61,8 @@ ELSEWHERE = (
 """The other modules with a test that `carries_out` advice."""
 NOT_SHOWN = {
     Kind.LEFT_BEHIND: "it only keeps pages from being served",
-    Kind.SUSPECT: "it only keeps copies from being given",
-    Kind.EVICTED: "the raftnode ends at once: see test_removal.py",
+    Kind.SUSPECT: "it only keeps snapshots from being served",
+    Kind.EVICTED: "the raftnode exits at once: see test_removal.py",
     Kind.UNKNOWN: "it only stands for the codes of newer releases",
 }
 READ_THE_LOG = "If the problem persists, check the raftnode's log on that machine."
@@ -290,7 +290,7 @@ def the_majority_is_down(cluster, patch):
 @case(Kind.NOT_FORMED, Kind.PEER_FAULT)
 def the_first_machines_have_different_nodes(cluster, patch):
     wipe(cluster, *cluster.names)
-    cluster.pass_time(1)  # A message that is still on its way would tell of the former cluster.
+    cluster.pass_time(1)  # A message still in transit would reveal the former cluster.
     set_nodes(cluster, "n3", cluster.urls | {"n4": "http://n4"})
     cluster.start()
     yield "n2", "Use the same NODES on every node"
@@ -326,7 +326,7 @@ def a_copy_of_a_disk_is_started(cluster, patch):
 
 @case(Kind.OLD_WORKER)
 def a_worker_of_an_old_release_asks_for_the_lock(cluster, patch):
-    """`tests/system/cluster/test_upgrades.py` has real old workers, and the advice for old machines."""
+    """`tests/system/cluster/test_upgrades.py` tests this with processes of real old releases."""
     with mock.patch("raftdjango.client.socket.__version__", ""), pytest.raises(OperationalError):
         lock(old := cluster.client("n2"), b"old")
     yield "n2", "Restart all application processes"
@@ -350,7 +350,7 @@ def two_followers_do_not_hear_each_other(cluster, patch):
 
 
 def has(cluster, name, kind):
-    """The status has a kind's name only if that is the reason why the node is not ready."""
+    """Return a true value if the node has this problem, even if its status shows another."""
     machine = cluster[name]
     if kind in {Kind.PEER_FAULT, Kind.UNREACHED}:
         return cluster.status(name)["peer_faults" if kind is Kind.PEER_FAULT else "unreached"]
@@ -374,7 +374,7 @@ def test_the_advice_ends_in_a_healthy_cluster(failing, cluster, monkeypatch, kin
     cluster.assert_equal()
 
 
-def test_the_only_node_names_a_backup_if_the_log_cannot_make_its_database_anew():
+def test_single_node_advises_adopt_if_log_cannot_rebuild_its_database():
     with Cluster(1) as cluster:
         make_table(cluster.form().client("n1"))
         cluster.kill()
@@ -419,7 +419,7 @@ def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
 
 @carries_out(Kind.BEING_ADDED)
 def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
-    """`tests/system/shards/test_cluster.py` does this with real nodes, whose refusal this one imitates."""
+    """The rejection is simulated. `tests/system/shards/test_cluster.py` uses real nodes."""
 
     def refuse(link, url, items):
         link.peer.record_failure("stream", UNKNOWN_GROUP, "No such group.", is_rejection=True)
@@ -452,7 +452,7 @@ def test_a_certificate_that_expires_soon_is_renewed(tmp_path, monkeypatch):
         await_health(node.status)
 
 
-def test_the_graver_problem_comes_first(cluster):
+def test_more_severe_problem_is_listed_first(cluster):
     cluster.kill("n2")
     write(cluster, cluster.client("n1"), 1)
     with not_applying(cluster, "n2"):
@@ -478,7 +478,7 @@ def test_each_problem_has_a_case():
 
 
 @pytest.mark.parametrize("steps", ["", "health", "problem", "health problem"])
-def test_a_test_that_skips_a_step_does_not_count(monkeypatch, steps):
+def test_carries_out_fails_a_test_that_skips_a_step(monkeypatch, steps):
     monkeypatch.setattr("tests.support.advice.TESTS", {})
     problems = [
         {"code": "certificate", "text": "n1: its certificate has expired.", "next_step": ""}

@@ -1,4 +1,4 @@
-"""Three nodes: writes through any of them, and the loss of each."""
+"""Tests of a three-node cluster: writes through any node, and the loss of any node."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_writers_go_on_without_an_error_when_the_leader_is_lost(cluster):
         assert [key for key, _ in cluster.rows(name)] == acknowledged
 
 
-def test_a_cut_leader_is_replaced_and_loses_nothing_when_it_comes_back(cluster):
+def test_partitioned_leader_is_replaced_and_catches_up(cluster):
     cut = cluster.leader()
     client = cluster.client(cut)
     write(cluster, client, 1)
@@ -52,8 +52,8 @@ def test_a_cut_leader_is_replaced_and_loses_nothing_when_it_comes_back(cluster):
     assert [key for key, _ in cluster.rows(cut)] == [1, 2, 3]
 
 
-def test_a_write_begun_on_a_cut_leader_ends_once_it_is_back(cluster):
-    """Its entry reached no other node: the place goes to another entry."""
+def test_write_on_partitioned_leader_completes_after_partition_heals(cluster):
+    """The write's entry reached no other node, so another entry takes its log index."""
     cut = cluster.leader()
     client = cluster.client(cut)
     proposal = command(insert(cluster.version, 1, "patient"), client=client)
@@ -68,7 +68,7 @@ def test_a_write_begun_on_a_cut_leader_ends_once_it_is_back(cluster):
     assert [key for key, _ in cluster.rows(cut)] == [1, 2]
 
 
-def test_without_a_majority_what_never_left_is_unavailable(cluster):
+def test_unsent_write_is_unavailable_without_a_majority(cluster):
     alone = cluster.followers()[0]
     client = cluster.client(alone)
     client.refresh(timeout_s=NODE_TIMEOUT_S)
@@ -81,7 +81,7 @@ def test_without_a_majority_what_never_left_is_unavailable(cluster):
         client.propose(*proposal, timeout_s=0.5)
 
 
-def test_without_a_majority_what_was_appended_is_uncertain_and_resolves(cluster):
+def test_appended_write_is_uncertain_without_majority_and_resolves_later(cluster):
     leader = cluster.leader()
     client = cluster.client(leader)
     client.refresh(timeout_s=NODE_TIMEOUT_S)
@@ -105,7 +105,7 @@ def test_without_a_majority_what_was_appended_is_uncertain_and_resolves(cluster)
         client.resolve(of_another, timeout_s=NODE_TIMEOUT_S)
 
 
-def test_resolving_waits_for_what_may_still_be_proposed(cluster):
+def test_resolve_is_undecided_while_proposal_can_still_commit(cluster):
     client = cluster.client("n1")
     proposal = command(insert(cluster.version, 1, "?"), client=client)
     uncertain = CommitToken(GROUP, proposal[0], decode_command(proposal[1]).expires_at_ms)
@@ -160,7 +160,7 @@ def test_a_clean_stop_hands_leadership_over_without_an_election_timeout(cluster)
     assert [key for key, _ in cluster.rows(cluster.leader())] == acknowledged
 
 
-def test_a_command_beyond_the_bound_is_too_large_at_every_gate():
+def test_oversized_command_is_rejected_by_client_and_node():
     with Cluster(3, transaction_bytes_max=1000) as cluster:
         cluster.form()
         for name in cluster.names:
@@ -168,12 +168,12 @@ def test_a_command_beyond_the_bound_is_too_large_at_every_gate():
             proposal = command(insert(0, 1, "x" * 2000), client=client)
             with pytest.raises(TransactionTooLarge, match=r"2[0-9]{3} bytes"):
                 client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
-            client.transaction_bytes_max = 10_000  # as a worker with other settings has it
+            client.transaction_bytes_max = 10_000  # Imitate an application with other settings.
             with pytest.raises(TransactionTooLarge):
                 client.propose(*proposal, timeout_s=NODE_TIMEOUT_S)
 
 
-def test_status_tells_what_is_known_and_null_where_nothing_is(cluster):
+def test_status_has_known_values_and_null_for_unknown_ones(cluster):
     leader = cluster.leader()
     follower = cluster.followers()[0]
     seen = cluster.client(leader).status(timeout_s=NODE_TIMEOUT_S)
@@ -215,7 +215,7 @@ def test_a_follower_shows_what_the_leader_knows_of_all(cluster):
     assert member(status, leader)["last_contact_ms"] < 700, "heard first-hand all the time"
 
 
-def test_facts_are_told_by_the_leader_alone_and_seldom(cluster):
+def test_only_the_leader_sends_member_info_once_a_second(cluster):
     cluster.network.sent.clear()
     cluster.pass_time(10)
     assert 18 <= cluster.network.sent["MemberInfo"] <= 22, "once a second, to two others"
@@ -259,7 +259,7 @@ def test_everything_survives_a_crash_of_all(cluster):
         assert [key for key, _ in cluster.rows(name)] == acknowledged
 
 
-def test_a_follower_whose_workers_write_gets_the_commit_at_once(
+def test_follower_that_forwards_writes_gets_commit_immediately(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hurried = []

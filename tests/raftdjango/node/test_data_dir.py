@@ -1,4 +1,4 @@
-"""A data directory that does not fit its node or database is refused before it does harm."""
+"""A data directory that does not match its node or database is rejected before it is used."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_path_too_long_for_a_socket_names_the_setting(tmp_path):
         check_socket_path(Path("/") / ("x" * layout.SOCKET_PATH_BYTES_MAX))
 
 
-def test_a_file_with_foreign_tables_is_refused_and_unchanged(tmp_path):
+def test_file_with_foreign_tables_is_rejected_and_unchanged(tmp_path):
     path = tmp_path / "theirs.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE precious (id INTEGER PRIMARY KEY)")
@@ -36,7 +36,7 @@ def test_a_file_with_foreign_tables_is_refused_and_unchanged(tmp_path):
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_missing_or_empty_file_is_fine_and_a_missing_folder_is_not(tmp_path):
+def test_missing_or_empty_file_is_accepted_but_missing_directory_is_not(tmp_path):
     check_file(tmp_path / "new.db")
     (tmp_path / "empty.db").touch()
     check_file(tmp_path / "empty.db")
@@ -44,7 +44,7 @@ def test_a_missing_or_empty_file_is_fine_and_a_missing_folder_is_not(tmp_path):
         check_file(tmp_path / "nowhere" / "new.db")
 
 
-def test_a_file_that_is_no_database_is_refused(tmp_path):
+def test_file_that_is_not_a_database_is_rejected(tmp_path):
     (tmp_path / "text.db").write_text("This is no database, but long enough to be looked at." * 20)
     with pytest.raises(StartupError, match="cannot be read"):
         check_file(tmp_path / "text.db")
@@ -79,7 +79,7 @@ IDENTITY = Identity("g", "n1", b"i" * 16, CLUSTER)
         (state(1, 1, CLUSTER, "h"), log_of(1), "belongs to group 'h'"),
     ],
 )
-def test_a_database_that_does_not_fit_is_refused(tmp_path, found, log, words):
+def test_database_that_does_not_match_log_or_identity_is_rejected(tmp_path, found, log, words):
     with pytest.raises(StartupError, match=words):
         check_state(tmp_path / "db", found, IDENTITY, log, tmp_path)
 

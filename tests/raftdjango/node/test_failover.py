@@ -18,7 +18,7 @@ def writing_on(cluster, names):
 
 
 @pytest.mark.parametrize("end", ["kill", "stop"])
-def test_the_leader_ends_and_returns_while_others_write(cluster, end):
+def test_writes_continue_while_leader_exits_and_restarts(cluster, end):
     leader = cluster.leader()
     writers = writing_on(cluster, cluster.followers() * 2)
     getattr(cluster, end)(leader)
@@ -29,7 +29,7 @@ def test_the_leader_ends_and_returns_while_others_write(cluster, end):
     assert_written(cluster, *writers)
 
 
-def test_all_are_killed_at_the_same_moment(cluster):
+def test_writes_survive_killing_all_nodes_at_once(cluster):
     writers = writing_on(cluster, cluster.names)
     cluster.kill()
     cluster.start()
@@ -37,7 +37,7 @@ def test_all_are_killed_at_the_same_moment(cluster):
     assert_written(cluster, *writers)
 
 
-def test_a_worker_s_own_node_is_killed_and_started_again(cluster):
+def test_writes_survive_restart_of_the_local_raftnode(cluster):
     follower = cluster.followers()[0]
     writers = writing_on(cluster, [follower] * 4)
     cluster.kill(follower)
@@ -58,7 +58,7 @@ def test_a_paused_leader_is_replaced_and_comes_back_harmless(cluster):
 
 
 def test_a_killed_leader_is_replaced_before_the_election_timeout(cluster):
-    """The others notice that it takes no connections."""
+    """The followers notice that the leader no longer accepts connections."""
     # The first leader was elected after the timeout. From now on no node waits it out.
     for name in [*cluster.followers(), cluster.leader()]:
         cluster.stop(name)

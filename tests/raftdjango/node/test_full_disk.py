@@ -1,4 +1,4 @@
-"""A node with a full disk says so, and goes on by itself when there is space again."""
+"""A node reports a full disk, and resumes automatically when there is space again."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ ROOM = 10_000 * MIB
 
 
 @pytest.mark.parametrize("what", ["log", "database"])
-def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
-    """The leader's disk is full; the other nodes' workers write all the while."""
+def test_node_resumes_after_full_disk_and_loses_nothing(cluster, what):
+    """The leader's disk is full, while writes continue through another node."""
     name, others = cluster.leader(), cluster.followers()
     own, notes = cluster.client(name), Notes(cluster, name)
     notes.write()
@@ -58,8 +58,8 @@ def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
 
 
 @pytest.mark.parametrize("what", ["log", "database"])
-def test_a_disk_that_is_full_again_at_once(cluster, what):
-    """There seemed to be room, and the group cannot be opened anew for want of it."""
+def test_node_keeps_retrying_if_disk_is_full_again_on_reopening(cluster, what):
+    """There appears to be free space, but reopening the group fails with a full disk."""
     name = cluster.followers()[0]
     machine, own, attempts = cluster[name], cluster.client(name), []
 
@@ -90,7 +90,7 @@ def test_a_disk_that_is_full_again_at_once(cluster, what):
     assert cluster.rows(name)[-1] == (3, "note 3")
 
 
-def test_little_room_is_told_once(cluster):
+def test_low_disk_space_is_logged_once(cluster):
     machine = cluster["n2"]
     machine.free_bytes = 999 * MIB
     says = f"The disk is nearly full: 999 MiB are free in {cluster.data_dir('n2')}."
@@ -112,10 +112,10 @@ def test_a_small_disk_is_nearly_full_below_a_tenth(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(("number", "full"), [(errno.EDQUOT, True), (errno.EIO, False)])
-def test_a_quota_is_told_from_a_disk_that_fails(
+def test_exceeded_quota_is_distinguished_from_io_error(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, number: int, full: bool
 ) -> None:
-    """SQLite calls both an I/O error."""
+    """SQLite reports both as an I/O error."""
 
     def fail(**options: Any) -> None:
         raise OSError(number, "so it is")

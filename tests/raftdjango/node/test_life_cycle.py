@@ -59,15 +59,13 @@ def wipe(cluster, name):
 
 
 def crash_at(cluster, name, harm, step):
-    """Cut the power at the given operation on a file. Return False if it is healed before that."""
+    """Cut the power at file operation number `step`. Return False if the node heals first."""
     machine, steps, before = cluster[name], itertools.count(), cluster.log_of(name)
 
     def is_healed():
-        said = cluster.log_of(name).removeprefix(before)
-        return (
-            "is ready"
-            in said.partition("Copying" if machine.follows else "Downloaded a snapshot")[2]
-        )
+        logged = cluster.log_of(name).removeprefix(before)
+        download = "Downloading a snapshot from" if machine.follows else "Downloaded a snapshot"
+        return "is ready" in logged.partition(download)[2]
 
     def count(path):
         if next(steps) == step:
@@ -117,7 +115,7 @@ def test_a_crash_at_any_step_loses_nothing(name, harm):
         assert "Traceback" not in cluster.log_of(name)
 
 
-def test_a_log_that_is_found_damaged_while_a_copy_is_installed_is_healed_too():
+def test_log_corruption_found_during_snapshot_install_is_healed():
     with formed(3) as cluster:
         arrives = hold_copy(cluster)
         damage.flip_a_bit_in_the_header(log_folder(cluster, "n2"))
@@ -129,7 +127,7 @@ def test_a_log_that_is_found_damaged_while_a_copy_is_installed_is_healed_too():
         cluster.assert_equal()
 
 
-def test_a_member_is_not_opened_without_its_worker_socket(monkeypatch):
+def test_member_recovers_after_application_socket_fails_to_start(monkeypatch):
     def fail(socket):
         socket.is_stopped = False
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -143,7 +141,7 @@ def test_a_member_is_not_opened_without_its_worker_socket(monkeypatch):
         write(cluster, cluster.client("n2"), 1)
 
 
-def test_a_part_that_fails_ends_the_raftnode(monkeypatch):
+def test_failing_component_exits_the_raftnode(monkeypatch):
     async def fail(part):
         raise RuntimeError("can't start new thread")
 
@@ -153,7 +151,7 @@ def test_a_part_that_fails_ends_the_raftnode(monkeypatch):
         assert "cannot continue: can't start new thread" in cluster.await_end("n2")
 
 
-def test_a_member_that_is_always_started_with_join_knows_that_it_has_a_copy():
+def test_member_started_with_join_reports_from_copy_after_healing():
     with formed(2) as cluster:
         join(cluster, "n3")
         assert not cluster.status("n3")["from_copy"]
@@ -162,7 +160,7 @@ def test_a_member_that_is_always_started_with_join_knows_that_it_has_a_copy():
         await_copy(cluster, "n3")
 
 
-def test_a_replica_applies_what_came_with_its_copy_although_the_source_is_out_of_service():
+def test_replica_applies_entries_received_with_snapshot_while_source_is_unavailable():
     has_copy, installs = [], Event()
 
     def wait(path):

@@ -1,6 +1,7 @@
-"""Whole raftnodes keep their promises under faults; `python -m tests.support.simulated_nodes` runs more seeds.
+"""Simulations of whole raftnodes under random faults.
 
-Each run is a process of its own, since a simulated process that is killed leaves files and tasks behind.
+Each run uses a separate process, because a killed simulated process leaves files and tasks behind.
+To try more seeds, run `python -m tests.support.simulated_nodes`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ SEEDS = 8
 
 
 def simulate(seeds: int, first: int = 0, *options: str, **environment: str) -> str:
-    """What the run tells; it fails as the run does."""
+    """Run the simulator, assert that it succeeds, and return its output."""
     done = subprocess.run(
         [
             sys.executable,
@@ -41,7 +42,7 @@ def simulate(seeds: int, first: int = 0, *options: str, **environment: str) -> s
     return done.stdout
 
 
-def test_promises_are_kept_whatever_fails():
+def test_guarantees_hold_under_random_faults():
     assert "writes acknowledged" in simulate(SEEDS)
 
 
@@ -55,7 +56,7 @@ def test_promises_are_kept_whatever_fails():
         pytest.param(2000205, id="a copy was asked for again, and was older than the log"),
     ],
 )
-def test_seeds_that_have_failed(seed):
+def test_previously_failing_seeds_pass(seed):
     simulate(1, seed)
 
 
@@ -93,15 +94,15 @@ def test_no_raftnode_reads_the_real_clock():
 
 
 def test_a_seed_can_be_repeated():
-    # To the last event, whatever order sets of strings would have.
+    # The runs must be identical, regardless of the iteration order of sets of strings.
     first, again = (simulate(1, 2, PYTHONHASHSEED=hashes) for hashes in "12")
     assert first.splitlines()[1:] == again.splitlines()[1:]
 
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.name)
-def test_a_mistake_can_be_made_in_the_code_as_it_is(mistake):
+def test_each_mutation_applies_to_the_current_code(mistake):
     assert edited(mistake)
 
 
-def test_a_mistake_is_noticed():
+def test_simulation_detects_a_mutation():
     assert noticed(MISTAKES[0], 0, 5)

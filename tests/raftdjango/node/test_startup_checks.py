@@ -24,14 +24,14 @@ def notes():
         yield notes
 
 
-def test_it_is_refused_with_all_ways_on(notes):
+def test_older_database_file_is_rejected_and_advised_fixes_work(notes):
     cluster = notes.cluster
     cluster.lose_database("n1")
     shutil.copy(cluster.directory / "backup", cluster.database("n1"))
     with pytest.raises(StartupError, match=r"older copy.*raftctl restore FILE") as refused:
         cluster.start()
     marker = str(refused.value).rpartition("remove ")[2].removesuffix(".")
-    # Without the file the log makes it anew, whatever was noted.
+    # If the file is missing, it is rebuilt from the log regardless of the watermark.
     cluster.database("n1").unlink()
     cluster.start()
     notes.assert_everywhere()
@@ -42,7 +42,7 @@ def test_it_is_refused_with_all_ways_on(notes):
     notes.assert_everywhere()
 
 
-def test_a_crash_behind_it_is_no_matter(notes):
+def test_restart_after_crash_is_not_mistaken_for_older_file(notes):
     notes.cluster.start()
     notes.write(3)
     notes.cluster.kill()

@@ -26,7 +26,7 @@ from tests.support.simulated_nodes.clockwork import sleep
 
 
 async def endless(notes: list[str]) -> None:
-    """Run until cancelled, and then take a second to tidy up."""
+    """Run until cancelled, and then take a second to clean up."""
     notes.append("begun")
     try:
         await asyncio.Future()
@@ -97,7 +97,7 @@ def test_a_thread_may_outlast_the_event_loop():
     assert not called
 
 
-def test_every_calls_at_once_and_then_at_multiples_of_the_period_until_cancelled(loop):
+def test_run_periodically_calls_immediately_and_at_each_period(loop):
     loop.now_s, times = 100.5, []
     task = loop.create_task(run_periodically(2.0, lambda: times.append(loop.time())))
     sleep(6)
@@ -106,7 +106,7 @@ def test_every_calls_at_once_and_then_at_multiples_of_the_period_until_cancelled
     assert times == [100.5, 102, 104, 106]
 
 
-def test_every_goes_on_after_an_error(loop):
+def test_run_periodically_continues_after_an_error(loop):
     loop.create_task(run_periodically(1.0, lambda: 1 / 0))
     for _ in range(3):
         with pytest.raises(ZeroDivisionError):
@@ -118,7 +118,7 @@ def test_a_timer_that_fires_a_little_early_does_not_fire_twice(loop):
     assert next_tick(loop, 2.0) == 104
 
 
-def test_until_returns_whether_the_condition_came_in_time(loop):
+def test_wait_until_returns_whether_condition_was_met_in_time(loop):
     loop.now_s = 100.0
     assert finish(wait_until(lambda: True, 0))
     assert finish(wait_until(lambda: loop.time() >= 102, 5, pause_s=1))
@@ -146,7 +146,7 @@ def test_wait_for_keeps_a_cancellation_that_comes_with_the_event(loop):
     cancel(waiting)
 
 
-def test_unless_gives_the_result_or_error_of_work_that_ends_first(loop):
+def test_cancel_on_returns_result_or_error_of_work_that_ends_first(loop):
     event = asyncio.Event()
     assert finish(cancel_on(event, asyncio.sleep(1, "result"))) == "result"
     with pytest.raises(ZeroDivisionError):
@@ -155,7 +155,7 @@ def test_unless_gives_the_result_or_error_of_work_that_ends_first(loop):
     assert not asyncio.all_tasks()
 
 
-def test_unless_cancels_the_work_and_waits_for_its_end(loop):
+def test_cancel_on_cancels_the_work_and_waits_for_it(loop):
     event, notes = asyncio.Event(), []
     loop.call_later(5, event.set)
     with pytest.raises(Stopped):
@@ -163,7 +163,7 @@ def test_unless_cancels_the_work_and_waits_for_its_end(loop):
     assert notes == ["begun", "tidied"]
 
 
-def test_unless_begins_nothing_after_the_event(loop):
+def test_cancel_on_starts_nothing_if_event_is_set(loop):
     event, notes = asyncio.Event(), []
     event.set()
     with pytest.raises(Stopped):
@@ -171,7 +171,7 @@ def test_unless_begins_nothing_after_the_event(loop):
     assert not notes
 
 
-def test_cancelling_unless_cancels_its_work(loop):
+def test_cancelling_cancel_on_cancels_its_work(loop):
     notes = []
     task = loop.create_task(cancel_on(asyncio.Event(), endless(notes)))
     sleep(1)

@@ -1,4 +1,4 @@
-"""The worker socket: what a worker may send, and what happens to what it may not."""
+"""Tests of the application socket: framing, limits and the rejection of invalid requests."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RequestFailure = application_pb2.ErrorResponse
 
 
 class Raw:
-    """A connection that says anything."""
+    """A raw connection that can send arbitrary bytes."""
 
     def __init__(self, node) -> None:
         self.node = node
@@ -66,23 +66,23 @@ class Raw:
         return self.socket.recv(1) == b""
 
 
-def refused(answer: application_pb2.Response, reason: int) -> str:
+def error_message(answer: application_pb2.Response, reason: int) -> str:
     assert answer.WhichOneof("body") == "error", answer
     assert answer.error.reason == reason
     return answer.error.message
 
 
-def assert_all_room_is_free(node, monkeypatch) -> None:
-    """A frame beyond the bound is read only while no other has room reserved."""
+def assert_input_budget_is_free(node, monkeypatch) -> None:
+    """Check that no input budget is reserved. Only then is a frame over the budget read."""
     monkeypatch.setattr(server, "APP_INPUT_BYTES_MAX", 1)
     with Raw(node) as raw:
         raw.socket.sendall((1_000_000).to_bytes(4, "big") + b"\xff" * 1_000_000)
-        assert "not a valid application socket request" in refused(
+        assert "not a valid application socket request" in error_message(
             raw.receive(), RequestFailure.MALFORMED
         )
 
 
-def test_a_welcome_tells_node_cluster_and_bound(node):
+def test_welcome_states_node_cluster_and_transaction_size_limit(node):
     with Raw(node) as raw:
         welcome = raw.hello().welcome
         assert welcome.node_id == "n1"
@@ -104,22 +104,22 @@ def test_the_socket_is_for_its_owner_only(node):
         ({"cluster_id": b"x" * 16}, "belongs to cluster 7878"),
     ],
 )
-def test_another_database_is_refused_and_closed(node, changes, words):
+def test_hello_for_another_database_is_rejected(node, changes, words):
     with Raw(node) as raw:
-        assert words in refused(raw.hello(**changes), RequestFailure.WRONG_DATABASE)
+        assert words in error_message(raw.hello(**changes), RequestFailure.WRONG_DATABASE)
         assert raw.is_closed()
 
 
-def test_another_name_of_the_same_file_is_no_mistake(node):
+def test_hello_accepts_symlink_to_the_database(node):
     link = node.directory / "link.db"
     link.symlink_to(node.database)
     with Raw(node) as raw:
         assert raw.hello(database=str(link)).WhichOneof("body") == "welcome"
 
 
-def test_another_version_is_told_to_restart(node):
+def test_other_protocol_version_is_rejected_with_restart_advice(node):
     with Raw(node) as raw:
-        assert "Restart both" in refused(raw.hello(version=2), RequestFailure.MALFORMED)
+        assert "Restart both" in error_message(raw.hello(version=2), RequestFailure.MALFORMED)
 
 
 @pytest.mark.parametrize(
@@ -133,17 +133,17 @@ def test_another_version_is_told_to_restart(node):
     ],
     ids=["no protobuf", "http", "huge", "empty", "no hello"],
 )
-def test_what_is_no_request_is_refused_and_closed(node, data):
+def test_malformed_request_is_rejected_and_connection_closed(node, data):
     with Raw(node) as raw:
         raw.socket.sendall(data)
-        refused(raw.receive(), RequestFailure.MALFORMED)
+        error_message(raw.receive(), RequestFailure.MALFORMED)
         assert raw.is_closed()
     assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("what", ["no command", "no id", "another's id", "no body"])
-def test_bytes_that_are_no_command_never_get_into_the_log(node, what):
-    """No node could apply them and none may skip them: the whole cluster would stand still."""
+def test_malformed_proposal_never_enters_the_log(node, what):
+    """No node could apply or skip such an entry, so the whole cluster would stall."""
     proposal_id, data = command(Barrier(), client=node.client())
     ids = {"no id": b"", "another's id": b"x" * 24}
     commands = {
@@ -156,7 +156,7 @@ def test_bytes_that_are_no_command_never_get_into_the_log(node, what):
         request.propose.proposal_id = ids.get(what, proposal_id)
         request.propose.command = commands.get(what, data)
         raw.send(request)
-        refused(raw.receive(), RequestFailure.MALFORMED)
+        error_message(raw.receive(), RequestFailure.MALFORMED)
         assert raw.is_closed()
     assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
     assert node.status()["ready"]
@@ -213,13 +213,13 @@ def test_commands_that_no_node_could_decode_never_get_into_the_log(node, spoil):
         request.propose.proposal_id = proposal_id
         request.propose.command = message.SerializeToString()
         raw.send(request)
-        refused(raw.receive(), RequestFailure.MALFORMED)
+        error_message(raw.receive(), RequestFailure.MALFORMED)
         assert raw.is_closed()
     assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
     assert node.status()["ready"]
 
 
-def test_requests_in_pieces_and_in_one_packet_are_understood(node):
+def test_requests_are_parsed_across_packet_boundaries(node):
     with Raw(node) as raw:
         raw.hello()
         data = b""
@@ -245,7 +245,7 @@ def test_a_large_command_goes_through(node):
     assert node.rows() == [(1, text)]
 
 
-def test_large_frames_beyond_the_bound_wait_for_each_other(node, monkeypatch):
+def test_large_frames_are_all_served_when_they_exceed_the_input_budget(node, monkeypatch):
     monkeypatch.setattr(server, "APP_INPUT_BYTES_MAX", 1_000_000)
     client = node.client()
     version = make_table(client)
@@ -258,10 +258,10 @@ def test_large_frames_beyond_the_bound_wait_for_each_other(node, monkeypatch):
     with ThreadPoolExecutor(6) as threads:
         list(threads.map(write, range(1, 7)))
     assert len(node.rows()) == 6
-    assert_all_room_is_free(node, monkeypatch)
+    assert_input_budget_is_free(node, monkeypatch)
 
 
-def test_a_large_frame_broken_off_gives_its_room_back(node, monkeypatch):
+def test_aborted_large_frame_releases_its_input_budget(node, monkeypatch):
     monkeypatch.setattr(server, "APP_INPUT_BYTES_MAX", 10_000_000)
     client = node.client()
     proposal = command(insert(make_table(client), 1, "x" * 300_000), client=client)
@@ -275,18 +275,18 @@ def test_a_large_frame_broken_off_gives_its_room_back(node, monkeypatch):
                 node.client().refresh(timeout_s=NODE_TIMEOUT_S, by_entry=True)
             assert node.rows() == []
         assert waiting.result().apply_result.kind is ApplyResultKind.APPLIED
-    assert_all_room_is_free(node, monkeypatch)
+    assert_input_budget_is_free(node, monkeypatch)
 
 
-def test_too_many_connections_are_refused_as_busy(node, monkeypatch):
+def test_connection_over_the_limit_is_rejected_as_busy(node, monkeypatch):
     with Raw(node) as first:
         first.hello()
         monkeypatch.setattr(server, "APP_CONNECTIONS_MAX", 1)
         with Raw(node) as second:
-            refused(second.receive(), RequestFailure.BUSY)
+            error_message(second.receive(), RequestFailure.BUSY)
 
 
-def test_a_worker_that_goes_away_leaves_its_proposal_behind(node):
+def test_proposal_is_committed_after_its_client_disconnects(node):
     client = node.client()
     version = make_table(client)
     proposal_id, data = command(insert(version, 1, "orphan"), client=client)
@@ -306,8 +306,8 @@ def _status_request(sequence: int) -> bytes:
     return len(data).to_bytes(4, "big") + data
 
 
-def test_a_worker_that_takes_no_answers_is_not_listened_to(node, monkeypatch):
-    """Else its answers would pile up in the node."""
+def test_node_stops_reading_from_client_that_reads_no_responses(node, monkeypatch):
+    """Otherwise the responses would pile up in the node's memory."""
     answered_bytes, send = Counter(), server.Connection.respond
 
     def count_and_send(connection, answer) -> None:
@@ -339,16 +339,16 @@ def test_a_worker_that_takes_no_answers_is_not_listened_to(node, monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_large_request_that_cannot_be_taken_is_not_left_waiting(node, monkeypatch):
+def test_connection_is_closed_if_large_frame_cannot_be_parsed(node, monkeypatch):
     with monkeypatch.context() as patch, Raw(node) as raw:
         patch.setattr(server, "parse_large_frame", Mock(side_effect=MemoryError))
         raw.hello()
         raw.socket.sendall((300_000).to_bytes(4, "big") + b"x" * 300_000)
         assert raw.is_closed()
-    assert_all_room_is_free(node, monkeypatch)
+    assert_input_budget_is_free(node, monkeypatch)
 
 
-def test_what_follows_a_large_frame_is_taken_after_it(node):
+def test_request_after_a_large_frame_is_answered(node):
     proposal_id, data = command(
         insert(make_table(node.client()), 1, "x" * 100_000), client=node.client()
     )
@@ -366,8 +366,8 @@ def test_what_follows_a_large_frame_is_taken_after_it(node):
 
 
 @pytest.mark.parametrize("turns", range(1, 6))
-def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, turns):
-    """It would go on asking a group that was given up, while its successor serves."""
+def test_connection_opened_during_shutdown_is_closed(tmp_path_factory, turns):
+    """Otherwise the client would keep talking to a closed group after the group has reopened."""
     path = tmp_path_factory.mktemp("c") / "s"
 
     async def connections_left():
@@ -394,7 +394,7 @@ def test_a_worker_that_connects_during_a_stop_does_not_stay(tmp_path_factory, tu
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_burst_of_refused_workers_takes_few_descriptors(tmp_path_factory, monkeypatch, run):
+def test_burst_of_rejected_connections_uses_few_descriptors(tmp_path_factory, monkeypatch, run):
     path, descriptors = tmp_path_factory.mktemp("c") / "s", []
     monkeypatch.setattr(server, "is_reserved", lambda each: not descriptors.append(each))
 

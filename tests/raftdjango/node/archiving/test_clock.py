@@ -21,7 +21,7 @@ class Machine:
         return START_MS + self.uptime_ms
 
     def errors(self, seconds, *others_ahead_ms):
-        """Run beside other members, and return by how much the clock was wrong meanwhile."""
+        """Run with other members, and return the distinct clock errors seen, in milliseconds."""
         found = []
         for _ in range(seconds):
             self.uptime_ms += 1000
@@ -31,7 +31,7 @@ class Machine:
 
 
 @pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS])
-def test_a_clock_that_is_outvoted_never_counts(wrong_ms):
+def test_wrong_clock_is_outvoted_by_other_members(wrong_ms):
     machine = Machine(wrong_ms)
     assert machine.errors(1000, 0, 0) == [0]
     assert machine.clock.ahead_ms() == wrong_ms
@@ -48,7 +48,7 @@ def test_a_lone_clock_is_followed_only_when_its_jump_lasts(wrong_ms):
     assert machine.errors(5) == [0, wrong_ms]
 
 
-def test_reports_that_come_late_are_no_jump_but_a_correction_of_all_clocks_is():
+def test_late_reports_are_ignored_but_correction_of_all_clocks_is_followed():
     machine = Machine()
     assert machine.errors(2, 0, 0) == machine.errors(2, -9000, -9000) == [0]
     machine.ahead_ms = HOURS

@@ -1,4 +1,4 @@
-"""The feed gives every applied entry with its verdict and time, also after a crash."""
+"""The feed returns every applied entry with its apply result and time, even after a crash."""
 
 from __future__ import annotations
 
@@ -96,6 +96,7 @@ def test_each_kind_of_entry_has_its_outcome(node, killed):
     node.apply(*COMMANDS[1:])
     if killed:
         node.restart()
+    # Each outcome is (has an apply result, is applied, rejection reason).
     nothing = (False, False, "")
     assert node.outcomes() == [
         nothing,
@@ -107,7 +108,7 @@ def test_each_kind_of_entry_has_its_outcome(node, killed):
     ]
 
 
-def test_verdicts_outlast_those_in_the_database_but_are_never_guessed(node):
+def test_feed_keeps_pruned_apply_results_or_reports_a_gap(node):
     node.apply(*COMMANDS)
     before = node.outcomes()
     node.apply(*[None] * 256, time_ms=10**6)
@@ -121,7 +122,7 @@ def test_verdicts_outlast_those_in_the_database_but_are_never_guessed(node):
         node.outcomes(262)
 
 
-def test_notes_that_are_ahead_after_a_power_cut_are_made_again(node, tmp_path):
+def test_metadata_ahead_of_database_after_power_loss_is_rebuilt(node, tmp_path):
     node.apply(*COMMANDS[:2])
     with closing(sqlite3.connect(":memory:")) as earlier:
         node.connection.backup(earlier)
@@ -138,7 +139,7 @@ def test_notes_that_are_ahead_after_a_power_cut_are_made_again(node, tmp_path):
 
 
 @pytest.mark.parametrize("why", ["damaged file", "changed note", "copy", "differs"])
-def test_doubtful_notes_are_dropped_and_the_feed_goes_on(node, tmp_path, why):
+def test_untrusted_metadata_is_dropped_and_feed_continues(node, tmp_path, why):
     node.apply(*COMMANDS)
     node.outcomes()
     if why == "damaged file":
@@ -174,7 +175,7 @@ def test_the_log_is_kept_for_the_archive_within_a_bound(node, monkeypatch, caplo
     assert node.feed.unneeded_index(6) == 6
 
 
-def test_removed_notes_leave_no_file(node, tmp_path):
+def test_removing_entry_metadata_leaves_no_file(node, tmp_path):
     node.apply(None)
     node.outcomes()
     assert list(tmp_path.glob("feed*"))
@@ -182,7 +183,7 @@ def test_removed_notes_leave_no_file(node, tmp_path):
     assert not list(tmp_path.glob("feed*"))
 
 
-def test_times_are_those_of_the_commit_by_this_clock():
+def test_entry_time_is_commit_time_on_the_local_clock():
     clock = SimpleNamespace(monotonic=9000, wall=5_009_000)
     times = CommitTimes(lambda: clock.monotonic, lambda: clock.wall)
     times.observe(2, cluster_ms=100, applied_at_ms=1100)
@@ -206,7 +207,7 @@ def test_entries_from_before_an_outage_keep_their_time():
 
 
 @pytest.mark.parametrize("hours", [-3, 3])
-def test_a_workers_clock_does_not_date_the_entries_that_a_node_has_missed(hours):
+def test_proposers_clock_does_not_date_entries_that_node_missed(hours):
     times = CommitTimes(lambda: 0, lambda: 90_000_000)
     times.resume(2, cluster_ms=1000, time_ms=81_000_000)
     times.read_clock(9_001_000)

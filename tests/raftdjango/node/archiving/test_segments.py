@@ -14,7 +14,7 @@ from tests.support.archive.storages import SlowListing
 
 
 class FakeFeed:
-    """From the entry `forks_at` on, it has another history."""
+    """A feed whose history diverges from index `forks_at` on."""
 
     def __init__(self, first_index=1, forks_at=10**9, last_index=0, ahead_ms=0):
         self.first_index, self.last_index, self._forks_at = first_index, last_index, forks_at
@@ -59,7 +59,7 @@ def written(archive):
     }
 
 
-def test_of_two_writers_at_once_one_goes_on(archive):
+def test_only_one_of_two_concurrent_writers_continues(archive):
     one, two = Node(archive, "n1"), Node(archive, "n2")
     one.sees(3).writes()
     one.sees(6), two.sees(6)
@@ -96,7 +96,7 @@ def test_an_emptied_archive_is_filled_again(archive, tmp_path):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_gap_is_told_and_filled_by_a_node_that_can(archive, caplog, restarts):
+def test_gap_is_logged_and_filled_by_node_that_has_the_entries(archive, caplog, restarts):
     (one := Node(archive, "n1")).sees(3).writes()
     two = Node(archive, "n2", first_index=7).sees(9)
     assert two.would_leave_gap
@@ -112,9 +112,9 @@ def test_a_gap_is_told_and_filled_by_a_node_that_can(archive, caplog, restarts):
 def test_another_history_gets_a_timeline_of_its_own(archive, last):
     Node(archive, "n1").sees(9).writes()
     for name in ("n1", "n2"):
-        put_back = Node(archive, name, forks_at=5).sees(last)
-        put_back.check_archive_ahead(has_all_entries=False)
-        put_back.writes()
+        rolled_back = Node(archive, name, forks_at=5).sees(last)
+        rolled_back.check_archive_ahead(has_all_entries=False)
+        rolled_back.writes()
     found = written(archive)
     assert found["aa-1"] == [(1, 9, "n1")]
     assert [each[1] for each in found["aa-2"]] == [last]
@@ -128,7 +128,7 @@ def test_a_node_that_only_lags_stays_in_the_timeline(archive):
     assert two.timeline.name == "aa-1"
 
 
-def test_a_node_that_restarts_stays_in_its_timeline_although_a_copy_has_a_newer_one(archive):
+def test_restarted_node_keeps_its_timeline_although_clone_has_newer_one(archive):
     Node(archive, "n1").sees(9).writes()
     Node(archive, "n1", forks_at=5).sees(12).writes()
     restarted = Node(archive, "n1", last_index=10).sees(10)
@@ -141,7 +141,7 @@ def test_a_node_that_restarts_stays_in_its_timeline_although_a_copy_has_a_newer_
     ids=["noise", "hours", "a year"],
 )
 @pytest.mark.parametrize("writer", ["n1", "n2"])
-def test_times_stand_still_for_a_clock_that_is_behind_them_by_up_to_a_day(
+def test_entry_times_do_not_decrease_unless_clock_is_over_a_day_behind(
     archive, ahead_ms, later, writer
 ):
     Node(archive, "n1", ahead_ms=ahead_ms).sees(3).writes()
@@ -150,7 +150,7 @@ def test_times_stand_still_for_a_clock_that_is_behind_them_by_up_to_a_day(
     assert [each.time_ms for each in archive.timelines()[0].entries(4, 7)] == later
 
 
-def test_times_stand_still_within_a_segment_too(archive):
+def test_entry_times_do_not_decrease_within_a_segment(archive):
     node = Node(archive, "n1").sees(3)
     node.feed.read = lambda after, bytes_max: [
         FeedEntry(index, 1, 10 * index, time_ms, None) for index, time_ms in enumerate((5, 9, 7), 1)
@@ -169,7 +169,7 @@ def test_a_timeline_that_two_histories_have_written_at_once_is_left_by_both(arch
     assert Node(archive, "n1", last_index=9).sees(9).timeline.name == "aa-2"
 
 
-def test_a_new_member_finds_its_timeline_although_a_copy_has_a_newer_one(archive):
+def test_new_member_finds_its_timeline_although_clone_has_newer_one(archive):
     (site := Node(archive, "n1")).sees(9).writes()
     Node(archive, "n1", forks_at=5).sees(12).writes()
     new = Node(archive, "n2", first_index=20).sees(21)
@@ -178,7 +178,7 @@ def test_a_new_member_finds_its_timeline_although_a_copy_has_a_newer_one(archive
     assert written(archive)["aa-1"][-1] == (22, 22, "n2")
 
 
-def test_no_gap_joins_a_node_to_what_may_be_a_copys_timeline(archive):
+def test_node_starts_new_timeline_if_gap_makes_its_timeline_ambiguous(archive):
     Node(archive, "n1").sees(9).writes()
     Node(archive, "n1", forks_at=5).sees(12).writes()
     before = written(archive)
@@ -186,7 +186,7 @@ def test_no_gap_joins_a_node_to_what_may_be_a_copys_timeline(archive):
     assert written(archive) == before | {"aa-3": [(20, 21, "n2")]}
 
 
-def test_a_copy_with_the_writers_name_neither_tidies_nor_fills_its_timeline(archive):
+def test_clone_with_writers_name_does_not_change_the_timeline(archive):
     Node(archive, "n1").sees(3).writes()
     Node(archive, "n1", first_index=7).sees(9).writes()
     before = written(archive)

@@ -33,7 +33,7 @@ def entry(index: int, data: bytes = b"x") -> Entry:
 
 
 class Applier:
-    """Records batches; fails, waits and declines when told to."""
+    """A fake applier that records batches, and fails, blocks or declines on request."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
@@ -95,13 +95,13 @@ class Applying:
         self.runner.put(tuple(entry(index, data) for index in indexes))
 
     def occupy(self, index: int = 1) -> None:
-        """Have the thread begin to apply; it goes on when the gate is opened."""
+        """Start a batch on the thread. The batch blocks until the gate is opened."""
         self.put(index, data=LARGE)
         self.loop.run()
         wait_until(lambda: self.applier.batches, "the thread's batch")
 
     def hear(self, index: int) -> None:
-        """Run the loop until it was told of this index."""
+        """Run the loop until this index has been reported."""
         wait_until(lambda: self.loop.run() or self.reported[-1:] == [index], f"index {index}")
 
     def end(self) -> bool:
@@ -121,7 +121,7 @@ def applying(monkeypatch) -> Iterator[Applying]:
 # -- on the event loop ---------------------------------------------------------------------------
 
 
-def test_what_is_put_is_applied_and_told_at_once(applying):
+def test_small_batches_are_applied_inline_and_reported_immediately(applying):
     applying.put(1)
     applying.put(2, 3)
     assert applying.applier.here == [[1], [2, 3]]
@@ -145,7 +145,7 @@ def test_a_locked_database_goes_to_the_thread_and_nothing_is_lost_or_doubled(app
     assert applying.reported == [1, 2, 3, 4]
 
 
-def test_a_fault_here_stops_for_good(applying):
+def test_inline_fault_stops_the_runner_permanently(applying):
     applying.applier.faults = [EnvironmentFault("disk full")]
     applying.applier.gate.set()
     applying.put(1)
@@ -162,8 +162,8 @@ def test_a_fault_here_stops_for_good(applying):
 
 @pytest.mark.parametrize("data", [b"x", LARGE], ids=["here", "on the thread"])
 @pytest.mark.filterwarnings("ignore")
-def test_what_cannot_be_told_stops_it_for_good(applying, data):
-    """A worker that was not told would wait for ever, without an error."""
+def test_error_in_on_applied_stops_the_runner_permanently(applying, data):
+    """Otherwise an application process would wait forever for its result, without an error."""
 
     def broken(batch) -> None:
         raise OSError("no room for the identity")
@@ -198,7 +198,7 @@ def test_nothing_is_applied_after_a_stop(applying):
         (2, LARGE, 0),
     ],
 )
-def test_what_is_much_goes_to_the_thread(applying, count, data, here):
+def test_large_batch_is_applied_on_the_thread(applying, count, data, here):
     applying.applier.gate.set()
     applying.put(*range(1, count + 1), data=data)
     applying.hear(count)
@@ -206,7 +206,7 @@ def test_what_is_much_goes_to_the_thread(applying, count, data, here):
     assert applying.reported == list(range(1, count + 1))
 
 
-def test_nothing_overtakes_the_thread(applying):
+def test_inline_batch_never_overtakes_the_thread(applying):
     applying.occupy()
     applying.put(2)
     applying.loop.run()
@@ -219,7 +219,7 @@ def test_nothing_overtakes_the_thread(applying):
     assert applying.applier.here == []
     applying.put(4)
     applying.loop.run()
-    assert applying.applier.here == [[4]], "all is told: the loop applies again"
+    assert applying.applier.here == [[4]], "all is reported, so the loop applies again"
     assert applying.reported == [1, 2, 3, 4]
 
 
@@ -242,10 +242,10 @@ def test_slow_work_goes_to_the_thread_and_comes_back_when_it_is_fast(applying):
         return applying.applier.here == [[1], [index]]
 
     wait_until(is_back, "the loop's next batch")
-    assert next(indexes) > 10, "it has to prove itself first"
+    assert next(indexes) > 10, "several fast batches are required first"
 
 
-def test_the_thread_gets_a_turn_for_the_checkpoint(applying):
+def test_thread_applies_periodically_for_the_checkpoint(applying):
     applying.applier.gate.set()
     last = 2 * APPLY_INLINE_IN_A_ROW
     for index in range(1, last + 1):
@@ -254,14 +254,14 @@ def test_the_thread_gets_a_turn_for_the_checkpoint(applying):
     assert applying.reported == list(range(1, last + 1))
     on_thread = [index for batch in applying.applier.batches for index in batch]
     assert len(on_thread) == 4
-    assert on_thread[1] == on_thread[0] + 1, "what begins SQLite's log anew, too"
+    assert on_thread[1] == on_thread[0] + 1, "so is the batch that restarts the WAL"
     assert on_thread[2] == on_thread[0] + APPLY_INLINE_IN_A_ROW
 
 
 # -- on the thread ---------------------------------------------------------------------------------
 
 
-def test_everything_committed_is_applied_in_order_and_told_once(applying):
+def test_entries_are_applied_in_order_and_reported_once(applying):
     applying.occupy()
     for index in range(2, 101, 2):
         applying.put(index, index + 1)
@@ -284,7 +284,7 @@ def test_batches_are_bounded_by_count_and_bytes(applying):
     assert sizes[-2:] == [2, 1]
 
 
-def test_a_verdict_that_comes_while_others_are_told_is_told_too(applying):
+def test_batch_that_finishes_during_reporting_is_reported(applying):
     applying.applier.gate.set()
     applying.occupy()
     wait_until(lambda: applying.loop.posted, "the first")
@@ -307,7 +307,7 @@ def test_a_verdict_that_comes_while_others_are_told_is_told_too(applying):
 
 
 class Late(list):
-    """Looks empty to the loop once, and gets a batch right after that look."""
+    """A queue that appears empty once, and receives a batch right after that check."""
 
     def __init__(self, applying: Applying) -> None:
         super().__init__()
@@ -342,7 +342,7 @@ def test_a_locked_database_is_tried_again_from_where_it_stopped(applying):
     assert applying.faults == []
 
 
-def test_a_fault_stops_for_good_after_telling_what_was_done(applying):
+def test_fault_on_thread_reports_applied_entries_and_stops_the_runner(applying):
     fault = EnvironmentFault("disk full")
     fault.applied = [Applied(1, None, None, 7)]
     applying.applier.faults = [fault]
@@ -358,7 +358,7 @@ def test_a_fault_stops_for_good_after_telling_what_was_done(applying):
     assert applying.applier.batches == [[1, 2]], "the entry was not skipped"
 
 
-def test_a_stop_ends_after_the_batch_under_way(applying):
+def test_stop_finishes_only_the_current_batch(applying):
     applying.occupy()
     applying.put(*range(2, 10))
     applying.runner.stop()
@@ -366,7 +366,7 @@ def test_a_stop_ends_after_the_batch_under_way(applying):
     assert applying.applier.batches == [[1]]
 
 
-def test_a_closed_loop_is_no_error(applying):
+def test_runner_tolerates_a_closed_event_loop(applying):
     applying.loop.closed = True
     applying.applier.gate.set()
     applying.put(1, data=LARGE)

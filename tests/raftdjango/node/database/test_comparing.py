@@ -1,4 +1,4 @@
-"""Which node a comparison finds wrong, and what that node refuses until it is repaired."""
+"""Tests of how comparisons detect a diverged node, and what is blocked until it is repaired."""
 
 from __future__ import annotations
 
@@ -48,23 +48,25 @@ SAME, OTHER = {"a": "1", "b": "2"}, {"a": "1", "b": "3"}
         (SAME, [SAME, OTHER], True, []),
         ({"a": "1"}, [SAME, SAME], False, ["b"]),
         ({**SAME, "more": "4"}, [SAME, SAME], False, ["more"]),
-        # No majority tells, but for what is known of this node.
+        # Without a majority, the node counts as diverged only if it is already suspect.
         (SAME, [OTHER], False, []),
         (SAME, [OTHER], True, ["b"]),
     ],
 )
-def test_the_odd_one(mine: Any, said: Any, suspect: bool, odd: list[str]) -> None:
+def test_diverging_tables_are_determined_by_majority_or_suspicion(
+    mine: Any, said: Any, suspect: bool, odd: list[str]
+) -> None:
     assert diverging_tables(mine, said, suspect=suspect) == odd
 
 
 class Compared:
-    """The comparisons of n1, and what they have had done. The test plays its applier and peers."""
+    """The comparer of n1, with a record of its actions. The test acts as its applier and peers."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self.directory, self.settings = directory, settings
         self.proposed: list[Any] = []
         self.left: list[str] = []
-        """Why the node has left service, each time."""
+        """The reason for each time that the node left service."""
         self.now_ms = 1000
         with closing(open_database(directory / "db")) as connection:
             connection.execute("CREATE TABLE shop_item (name)")
@@ -97,7 +99,7 @@ class Compared:
         finish(self.state.tasks.close())
         self._open()
 
-    def write_by_hand(self) -> None:
+    def write_externally(self) -> None:
         self.applier.on_foreign_write()
         sleep(0)
 
@@ -119,16 +121,16 @@ class Compared:
     def remove_peers(self) -> None:
         self.state.roster.set_members([MemberRow("n1", "http://n1", b"1")])
 
-    def told(self, index: int) -> CallEnvelope:
-        """Return what a peer gets that asks for the digests as of an entry."""
+    def served_digests(self, index: int) -> CallEnvelope:
+        """Return the response to a peer's request for the digests at a log index."""
         return finish(self.comparer.handlers()[GetDigests](GetDigests(index), None))
 
-    def refusal(self) -> str:
-        """Return why another node gets no copy of this one's database."""
+    def snapshot_block(self) -> str:
+        """Return the reason why this node serves no snapshots, or "" if it serves them."""
         return self.state.problems.blocking(Blocks.SNAPSHOTS)
 
     @property
-    def takes_copy(self) -> bool:
+    def needs_snapshot(self) -> bool:
         return self.state.snapshot_needed is not None
 
 
@@ -156,7 +158,7 @@ def test_a_peer_is_awaited_while_it_may_be_working(
         assert finish(fetch_digests(SimpleNamespace(call=call), 5, DigestDeadline(size))) == digests
 
 
-def test_progress_is_told_and_the_work_ends_with_the_group(node: Any) -> None:
+def test_comparison_reports_progress_and_stops_with_the_group(node: Any) -> None:
     n = node()
     with (
         mock.patch.object(comparing, "IntegrityCheck") as kind,
@@ -164,7 +166,7 @@ def test_progress_is_told_and_the_work_ends_with_the_group(node: Any) -> None:
     ):
         kind.return_value.progress = 3, 10
         n.applier.on_compare(5)
-        assert n.told(5) == CallEnvelope(offset=3, size=10)
+        assert n.served_digests(5) == CallEnvelope(offset=3, size=10)
         for_replica = n.comparer.serve_confirmed_digests(GetDigests(5), None)
         assert finish(for_replica) == CallEnvelope(offset=3, size=10)
         kind.return_value.stop.assert_not_called()
@@ -184,13 +186,13 @@ def test_a_comparison_that_failed_is_not_waited_for(node: Any) -> None:
     with mock.patch.object(integrity_check, "open_snapshot", return_value=closed):
         n.compare(4)
     with pytest.raises(Declined, match="comparison failed"):
-        n.told(4)
+        n.served_digests(4)
 
 
-def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
+def test_suspect_or_diverged_node_serves_no_snapshot(node: Any) -> None:
     n = node()
-    assert not n.refusal()
-    n.write_by_hand()
+    assert not n.snapshot_block()
+    n.write_externally()
     assert len(n.proposed) == 1
     with pytest.raises(Declined, match="being compared"):
         finish(SnapshotServer(n.state, None).read(GetChunk(b"name", 0), None))
@@ -198,98 +200,98 @@ def test_no_copy_is_given_that_may_be_wrong(node: Any) -> None:
     n.compare(3, "are down")
     sleep(RETRY_S[0] + 1)
     assert len(n.proposed) == 2
-    n.compare(4)  # This one is as of a time before the write.
-    assert "being compared" in n.refusal()
+    n.compare(4)  # This comparison predates the write.
+    assert "being compared" in n.snapshot_block()
     sleep(RETRY_S[0] + 1)
     assert len(n.proposed) == 3
     n.compare(5)
     sleep(RETRY_S[1] + 1)
     assert len(n.proposed) == 3
-    assert not n.refusal()
+    assert not n.snapshot_block()
     assert not n.left
     n.compare(6, "differ")
-    assert "diverged from the other nodes in shop_item. To replace" in n.refusal()
-    assert n.left == [n.refusal()]
-    assert not n.takes_copy
+    assert "diverged from the other nodes in shop_item. To replace" in n.snapshot_block()
+    assert n.left == [n.snapshot_block()]
+    assert not n.needs_snapshot
 
 
-def test_a_write_by_hand_is_not_forgotten_before_all_releases_can_compare(node: Any) -> None:
+def test_external_write_is_remembered_until_format_version_allows_comparison(node: Any) -> None:
     n = node()
     n.state.format_version = RESTORE_FORMAT_VERSION - 1
-    n.write_by_hand()
+    n.write_externally()
     assert not n.proposed
-    assert "being compared" in n.refusal()
+    assert "being compared" in n.snapshot_block()
     n.state.format_version = RESTORE_FORMAT_VERSION
     sleep(RETRY_S[0])
     assert len(n.proposed) == 1
 
 
-def test_an_only_node_is_right(node: Any) -> None:
+def test_single_node_is_never_considered_diverged(node: Any) -> None:
     n = node()
-    n.write_by_hand()
-    assert n.refusal()
+    n.write_externally()
+    assert n.snapshot_block()
     n.remove_peers()
     n.compare(5, "differ")
-    assert not n.refusal()
+    assert not n.snapshot_block()
 
 
-def test_a_restart_forgets_nothing(node: Any) -> None:
+def test_suspicion_and_divergence_survive_a_restart(node: Any) -> None:
     n = node()
-    n.write_by_hand()
+    n.write_externally()
     n.restart()
     assert len(n.proposed) == 2
-    assert "being compared" in n.refusal()
+    assert "being compared" in n.snapshot_block()
     n.compare(6, "differ")
     n.restart()
     assert len(n.left) == 2
-    assert "in shop_item" in n.refusal()
-    # The node that gave the copy may have been wrong as well.
+    assert "in shop_item" in n.snapshot_block()
+    # The node that sent the snapshot may have been wrong as well.
     mark_replaced(n.state.directory)
     n.restart()
     assert len(n.left) == 2
     assert len(n.proposed) == 3
     n.compare(7)
     n.restart()
-    assert not n.refusal()
+    assert not n.snapshot_block()
 
 
-def test_a_node_out_of_service_that_a_restore_has_made_equal_is_back(node: Any) -> None:
+def test_diverged_node_reopens_once_a_comparison_matches(node: Any) -> None:
     n = node()
     n.compare(6, "differ")
     assert not n.state.must_reopen.is_set()
     n.compare(7)
     assert n.state.must_reopen.is_set()
-    assert not n.takes_copy
+    assert not n.needs_snapshot
     n.restart()
-    assert not n.refusal()
+    assert not n.snapshot_block()
 
 
-def test_copies_are_taken_by_itself_until_they_do_not_help(node: Any) -> None:
+def test_automatic_resyncs_pause_at_the_daily_limit(node: Any) -> None:
     n = node(auto_resync=True)
     for _ in range(RESYNCS_MAX):
-        assert not n.takes_copy
+        assert not n.needs_snapshot
         n.compare(6, "differ")
-        n.compare(7, "differ")  # This one has read the same database, so it does not count.
-        assert n.takes_copy
-        assert "is downloading a snapshot" in n.refusal()
-        n.restart()  # Before the copy was here: it takes one anew, which does not count.
-        assert n.takes_copy
+        n.compare(7, "differ")  # This comparison read the same database, so it does not count.
+        assert n.needs_snapshot
+        assert "is downloading a snapshot" in n.snapshot_block()
+        n.restart()  # The interrupted resync starts again, and is not counted twice.
+        assert n.needs_snapshot
         mark_replaced(n.state.directory)
         n.restart()
     n.compare(8, "differ")
-    assert not n.takes_copy
-    assert f"been resynced {RESYNCS_MAX} times" in n.refusal()
+    assert not n.needs_snapshot
+    assert f"been resynced {RESYNCS_MAX} times" in n.snapshot_block()
     assert "raftctl resync" in n.left[-1]
     n.now_ms += DAY_MS
     n.restart()
-    assert n.takes_copy
+    assert n.needs_snapshot
 
 
-def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
+def test_leader_proposes_comparisons_periodically(node: Any) -> None:
     n, minute_ms = node(verify_hours=1), 60_000
 
     def due(after_ms: int) -> int:
-        """Return how many comparisons it proposes in this time, looking once a cluster minute."""
+        """Return how many comparisons are proposed while cluster time advances by `after_ms`."""
         n.proposed.clear()
         for _ in range(after_ms // minute_ms):
             n.now_ms += minute_ms
@@ -301,7 +303,7 @@ def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
     assert due(HOUR_MS) == 0
     n.state.role = Role.LEADER
     assert due(HOUR_MS - minute_ms) <= 1
-    # One that was due while all were stopped.
+    # A comparison that became due while all nodes were stopped is proposed once.
     n.restart()
     n.now_ms += HOUR_MS
     assert due(minute_ms) == 1
@@ -314,23 +316,23 @@ def test_the_leader_has_all_compare_now_and_then(node: Any) -> None:
 
 def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
     n = node()
-    assert n.told(5) == CallEnvelope()
+    assert n.served_digests(5) == CallEnvelope()
     n.compare(4)
-    assert n.told(4) == encode_digests(n.digests)
+    assert n.served_digests(4) == encode_digests(n.digests)
     n.state.applied_index = 6
     with pytest.raises(Declined, match="no comparison result for entry 5"):
-        n.told(5)
+        n.served_digests(5)
 
 
 @pytest.mark.parametrize("kind", [Kind.STOPPED_APPLYING, Kind.DAMAGED], ids=["failed", "damaged"])
-def test_a_node_that_will_not_reach_the_entry_says_so(node: Any, kind: Kind) -> None:
+def test_node_that_cannot_reach_the_entry_declines_digest_request(node: Any, kind: Kind) -> None:
     n = node()
-    assert n.told(9) == CallEnvelope(), "it is only behind: ask again"
+    assert n.served_digests(9) == CallEnvelope(), "it is only behind: ask again"
     n.state.problems[kind] = "the file is damaged"
     with pytest.raises(Declined, match="the file is damaged"):
-        n.told(9)
+        n.served_digests(9)
     with (
         mock.patch.object(Roster, "is_outside_cluster", new=True),
         pytest.raises(Declined, match="waiting to be admitted"),
     ):
-        n.told(9)
+        n.served_digests(9)

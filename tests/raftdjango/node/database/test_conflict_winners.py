@@ -1,4 +1,4 @@
-"""After a conflict, the worker's own node tells it which entry caused the conflict."""
+"""After a conflict, the local node reports which entry caused it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A node with a damaged database leaves service, keeps the file aside, takes a copy and returns.
+"""A node with a corrupt database quarantines the file, downloads a snapshot and resumes.
 
-`tests/system/cluster/test_healing.py` shows that Django's workers follow it to the new file.
+`tests/system/cluster/test_healing.py` shows that application processes switch to the new file.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def cut_in_half(database: Path) -> None:
     damage.truncate(database, database.stat().st_size // 2)
 
 
-def test_a_worker_reports_a_damaged_page(cluster, notes):
+def test_node_heals_after_application_reports_corruption(cluster, notes):
     victim = cluster.followers()[0]
     was = member(cluster.status(victim), victim)["member"]
     damage.overwrite_root(cluster.database(victim), "rare")
@@ -74,7 +74,7 @@ def test_a_worker_reports_a_damaged_page(cluster, notes):
     notes.assert_everywhere()
 
 
-def test_a_comparison_meets_damage_in_an_index_of_the_leader(cluster, notes):
+def test_leader_heals_after_comparison_finds_corrupt_index(cluster, notes):
     victim, client = cluster.leader(), cluster.client(cluster.followers()[0])
     damage.overwrite_root(cluster.database(victim), "by_name")
     client.propose(*command(Compare(), client=client), timeout_s=NODE_TIMEOUT_S)
@@ -83,7 +83,7 @@ def test_a_comparison_meets_damage_in_an_index_of_the_leader(cluster, notes):
     assert not any(cluster.status(name)["differs"] for name in cluster.names)
 
 
-def test_the_applier_meets_a_damaged_page(cluster, notes):
+def test_node_heals_after_applier_finds_corrupt_page(cluster, notes):
     cluster.stop("n2")
     damage.overwrite_root(cluster.database("n2"), "note")
     notes.write()
@@ -93,7 +93,7 @@ def test_the_applier_meets_a_damaged_page(cluster, notes):
     notes.assert_everywhere()
 
 
-def test_a_backup_meets_the_damage(cluster, notes, tmp_path):
+def test_backup_of_corrupt_database_fails_and_node_heals(cluster, notes, tmp_path):
     database, target = cluster.database("n2"), tmp_path / "backup.sqlite3"
     damage.overwrite_root(database, "rare")
     with pytest.raises(OperationAborted, match="database is corrupt"):
@@ -105,7 +105,7 @@ def test_a_backup_meets_the_damage(cluster, notes, tmp_path):
 
 
 @pytest.mark.parametrize("ends", [("", "-wal", "-shm"), ("",), ("-wal",), ("-shm",)], ids=str)
-def test_files_are_deleted_while_the_node_runs(cluster, notes, ends):
+def test_node_heals_after_database_files_are_deleted_while_running(cluster, notes, ends):
     for end in ends:
         damage.beside(cluster.database("n1"), end).unlink()
     assert "was deleted" in await_healing(cluster, "n1")
@@ -114,7 +114,7 @@ def test_files_are_deleted_while_the_node_runs(cluster, notes, ends):
 
 
 @pytest.mark.parametrize("harm", [overwrite_the_header, overwrite_the_schema, cut_in_half])
-def test_the_start_finds_a_damaged_database(cluster, notes, harm):
+def test_node_heals_corrupt_database_found_at_startup(cluster, notes, harm):
     database = cluster.database("n2")
     cluster.stop("n2")
     harm(database)
@@ -131,8 +131,8 @@ def test_the_start_finds_a_damaged_database(cluster, notes, harm):
 @pytest.mark.parametrize(
     "harm", [Path.unlink, lambda path: damage.truncate(path, 0)], ids=["rm", "empty"]
 )
-def test_the_file_is_lost_while_the_node_is_down(cluster, notes, harm):
-    """A worker keeps SQLite's files beside it open, and the new database must not share them."""
+def test_node_recovers_database_lost_while_it_was_down(cluster, notes, harm):
+    """The new database must not use the old `-wal` and `-shm`, which a process still has open."""
     cluster.kill("n2")
     with closing(sqlite3.connect(cluster.database("n2"))) as worker:
         assert worker.execute("SELECT count(*) FROM note").fetchall() == [(3,)]
@@ -144,9 +144,9 @@ def test_the_file_is_lost_while_the_node_is_down(cluster, notes, harm):
     notes.assert_everywhere()
 
 
-def test_a_damaged_wal_leaves_pages_of_two_times(cluster, notes):
-    """SQLite drops the `-wal` from the damage on, although the file has those commits in part."""
-    cluster.stop("n2")  # That empties the `-wal`, which would else hide the page of `rare`.
+def test_node_heals_after_wal_corruption_leaves_inconsistent_pages(cluster, notes):
+    """SQLite ignores the `-wal` after the corrupt frame, but those commits were checkpointed."""
+    cluster.stop("n2")  # This empties the `-wal`, which would otherwise hide the page of `rare`.
     cluster.start("n2")
     notes.write()
     cluster.settle()
@@ -166,8 +166,8 @@ def test_a_damaged_wal_leaves_pages_of_two_times(cluster, notes):
     notes.assert_everywhere()
 
 
-def test_the_sender_of_a_copy_does_not_pass_its_damage_on(cluster, notes):
-    """Two databases are damaged at once, and n3 asks n1 first. Their logs still make a majority."""
+def test_snapshot_sender_does_not_spread_its_corruption(cluster, notes):
+    """Two databases are corrupt, and n3 asks n1 first. The logs still form a majority."""
     damage.overwrite_root(cluster.database("n1"), "rare")
     cluster.stop("n3")
     overwrite_the_header(cluster.database("n3"))
@@ -179,8 +179,8 @@ def test_the_sender_of_a_copy_does_not_pass_its_damage_on(cluster, notes):
     notes.assert_everywhere()
 
 
-def test_the_only_node_writes_a_deleted_file_anew():
-    """It still has the file open."""
+def test_single_node_recreates_deleted_database_file():
+    """The node can do this because it still has the file open."""
     with Cluster(1) as cluster:
         notes = form_with_notes(cluster)
         notes.write()
@@ -190,7 +190,7 @@ def test_the_only_node_writes_a_deleted_file_anew():
         notes.assert_everywhere()
 
 
-def test_the_only_node_keeps_a_damaged_file_and_says_what_to_do():
+def test_single_node_keeps_corrupt_file_and_gives_recovery_advice():
     with Cluster(1) as cluster:
         notes, database = form_with_notes(cluster), cluster.database("n1")
         notes.write(2)

@@ -1,4 +1,4 @@
-"""The parts of healing, each by itself. `test_corruption.py` tests them together."""
+"""Unit tests of the parts of healing. `test_corruption.py` tests them together."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("small_segments")
-def test_no_cut_of_the_log_passes_for_a_torn_write(tmp_path: Path) -> None:
+def test_truncated_log_is_never_mistaken_for_a_torn_write(tmp_path: Path) -> None:
     write_log(tmp_path)
     path, offsets = damage.records(tmp_path / "log")
     content = path.read_bytes()
@@ -56,7 +56,7 @@ def test_no_cut_of_the_log_passes_for_a_torn_write(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("small_segments")
-def test_a_torn_write_and_damaged_marks_are_no_loss(tmp_path: Path) -> None:
+def test_log_opens_despite_torn_write_or_corrupt_watermarks(tmp_path: Path) -> None:
     write_log(tmp_path)
     path, offsets = damage.records(tmp_path / "log")
     damage.write_at(path, offsets[-1], path.read_bytes()[offsets[0] :][:9])
@@ -67,7 +67,7 @@ def test_a_torn_write_and_damaged_marks_are_no_loss(tmp_path: Path) -> None:
         assert log.last_index == 5
 
 
-def test_no_changed_bit_makes_another_identity(tmp_path: Path) -> None:
+def test_bit_flip_never_yields_a_different_identity(tmp_path: Path) -> None:
     identity = open_identity(tmp_path, group="g", node_id="n1")
     path = tmp_path / "identity.json"
     content, noticed = path.read_bytes(), 0
@@ -92,14 +92,14 @@ def database(tmp_path: Path) -> Path:
     return path
 
 
-def test_an_index_that_lacks_a_row_is_damage(database: Path) -> None:
+def test_row_missing_from_index_is_corruption(database: Path) -> None:
     assert check_file(database) is None
     damage.flip_bit(database, database.read_bytes().rindex(b"abcdef"))
     assert "index by_name" in check_file(database)
 
 
-def test_what_equal_databases_have_alike_is_no_damage(database: Path) -> None:
-    """A violated constraint, and an index that other rules of a time zone have filled."""
+def test_violated_constraint_and_stale_index_are_not_corruption(database: Path) -> None:
+    """Identical databases can share both findings. The index used other time zone rules."""
     with closing(open_database(database)) as connection:
         connection.create_function(
             "django_datetime_cast_date", 3, lambda *_: "earlier", deterministic=True
@@ -114,12 +114,12 @@ def test_what_equal_databases_have_alike_is_no_damage(database: Path) -> None:
     assert check_file(database) is None
 
 
-def test_a_schema_that_is_no_text_any_more_is_damage(database: Path) -> None:
+def test_schema_with_invalid_utf8_is_corruption(database: Path) -> None:
     damage.write_at(database, database.read_bytes().index(b"CREATE TABLE"), b"CREATE \xff\xfe")
     assert "malformed database schema" in check_file(database)
 
 
-def test_the_first_and_the_latest_damaged_files_are_kept(tmp_path: Path) -> None:
+def test_quarantine_keeps_first_and_latest_files(tmp_path: Path) -> None:
     (tmp_path / "log").mkdir()
     for text in "abcd":
         for name in ("db", "db-wal", "db-shm", "log/1.wal"):
@@ -156,7 +156,7 @@ def test_a_connection_to_the_old_file_leaves_the_new_one_alone(
         assert check_file(database) is None
 
 
-def test_damage_that_keeps_coming_back_slows_healing_down(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_healing_backs_off(monkeypatch: pytest.MonkeyPatch) -> None:
     pauses: list[float] = []
 
     async def sleep(pause_s: float) -> None:

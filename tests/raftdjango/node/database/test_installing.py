@@ -1,4 +1,4 @@
-"""A downloaded copy takes the database's name if that is unused, and else goes into it."""
+"""A downloaded snapshot is renamed over an unused database, and otherwise copied into it."""
 
 from __future__ import annotations
 
@@ -53,26 +53,26 @@ def is_moved_in(context) -> bool:
 
 
 @pytest.mark.parametrize("damage", ["", "its database is damaged"])
-def test_it_gets_the_name_and_the_mode_of_a_file_that_nobody_uses(context, damage):
+def test_snapshot_replaces_unused_file_and_keeps_its_mode(context, damage):
     context.corruption = damage
     context.database.chmod(0o660)
     assert is_moved_in(context)
     assert context.database.stat().st_mode & 0o777 == 0o660
 
 
-def test_it_gets_the_name_of_a_missing_file_and_stays_private(context):
+def test_snapshot_replaces_missing_file_with_private_mode(context):
     context.database.unlink()
     assert is_moved_in(context)
     assert context.database.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_link_stays_a_link(context):
+def test_install_preserves_symlink(context):
     context.database.symlink_to(context.database.rename(context.directory / "real"))
     assert is_moved_in(context)
     assert context.database.is_symlink()
 
 
-def test_it_goes_into_a_file_that_a_worker_has_open(context):
+def test_snapshot_is_copied_into_file_that_is_open(context):
     with closing(sqlite3.connect(context.database)) as worker:
         assert read(worker) == "old"
         assert not is_moved_in(context)
@@ -80,7 +80,7 @@ def test_it_goes_into_a_file_that_a_worker_has_open(context):
 
 
 @pytest.mark.parametrize("page_size", [1024, 8192])
-def test_it_goes_into_a_file_with_another_page_size(context, page_size):
+def test_snapshot_is_copied_into_file_with_another_page_size(context, page_size):
     with closing(sqlite3.connect(received_snapshot_path(context))) as copy:
         copy.executescript(f"""
             PRAGMA journal_mode = DELETE; PRAGMA page_size = {page_size}; VACUUM;
@@ -92,32 +92,32 @@ def test_it_goes_into_a_file_with_another_page_size(context, page_size):
         assert read(worker) == "new"
 
 
-def test_a_worker_that_connects_just_then_cannot_read_the_former_file(context):
+def test_connection_opened_just_before_install_cannot_read_old_file(context):
     with closing(sqlite3.connect(context.database)) as worker:
         assert is_moved_in(context)
         with pytest.raises(sqlite3.DatabaseError, match="not a database"):
             read(worker)
 
 
-def test_it_goes_into_a_file_that_has_data_of_the_cluster(context):
+def test_snapshot_is_copied_into_file_with_applied_entries(context):
     context.applied_index = 1
     assert not is_moved_in(context)
 
 
-def test_it_goes_into_an_empty_file_since_a_worker_of_that_leaves_no_trace(context):
+def test_snapshot_is_copied_into_empty_file_that_may_be_open(context):
     context.database.write_bytes(b"")
     with closing(sqlite3.connect(context.database)) as worker:
         assert not is_moved_in(context)
         assert read(worker) == "new"
 
 
-def test_it_goes_into_a_file_on_another_file_system(context):
+def test_snapshot_is_copied_into_file_on_another_file_system(context):
     with mock.patch.object(Path, "replace", side_effect=OSError(errno.EXDEV, "Cross-device link")):
         assert not is_moved_in(context)
 
 
 @pytest.mark.parametrize("applied_index", [0, 1])
-def test_a_copy_that_was_deleted_does_not_empty_the_database(context, applied_index):
+def test_deleted_snapshot_does_not_empty_the_database(context, applied_index):
     context.applied_index = applied_index
     received_snapshot_path(context).unlink()
     with pytest.raises(FileNotFoundError):
@@ -126,7 +126,7 @@ def test_a_copy_that_was_deleted_does_not_empty_the_database(context, applied_in
         assert read(connection) == "old"
 
 
-def test_the_free_space_that_is_asked_for_is_that_of_the_manual(context, monkeypatch):
+def test_required_free_space_matches_the_manual(context, monkeypatch):
     def assert_needs(size: int, problem) -> None:
         for free in (size - 1, size):
             disk = SimpleNamespace(free=free, total=1 << 40)

@@ -1,4 +1,4 @@
-"""A child process reads a large database for a comparison, and the node does if the child cannot."""
+"""A child process reads a large database for a comparison. If it fails, the node takes over."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def digests_now(path: Path) -> Digests:
 
 
 def child_that(does: str) -> str:
-    """Return the child's program with another last line."""
+    """Return the child's program with its last line replaced by `does`."""
     assert integrity_check._CHILD.endswith("\nrun_child_check(connection)\n")
     return integrity_check._CHILD.replace("run_child_check(connection)", does)
 
@@ -70,7 +70,7 @@ def test_the_child_reads_the_database_as_it_was(path: Path, writer: Any) -> None
 
 
 @pytest.mark.parametrize("fault", ["is missing", "hangs", "is killed", "talks nonsense"])
-def test_the_node_does_the_work_of_a_child_that(
+def test_node_reads_the_database_itself_if_child_fails(
     fault: str, path: Path, writer: Any, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     if fault == "is missing":
@@ -95,7 +95,7 @@ def test_the_child_checks_an_index_that_needs_djangos_functions(path: Path, writ
     assert examination.stale_indexes == {"reversed"}
 
 
-def test_a_mismatch_in_a_plain_index_is_damage(path: Path, writer: Any) -> None:
+def test_mismatch_in_plain_index_is_corruption(path: Path, writer: Any) -> None:
     writer.executescript("""
         CREATE INDEX plain ON t (name);
         PRAGMA writable_schema = ON;
@@ -106,7 +106,7 @@ def test_a_mismatch_in_a_plain_index_is_damage(path: Path, writer: Any) -> None:
 
 
 @pytest.mark.parametrize("has_child", [True, False])
-def test_work_that_is_stopped_ends(path: Path, monkeypatch: Any, has_child: bool) -> None:
+def test_stop_interrupts_the_check(path: Path, monkeypatch: Any, has_child: bool) -> None:
     monkeypatch.setattr(integrity_check, "CHILD_FROM_BYTES", 0 if has_child else 1 << 40)
     monkeypatch.setattr(integrity_check, "_CHILD", child_that(NEVER_ENDS))
     examination = IntegrityCheck(path)
@@ -156,7 +156,7 @@ def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None
 
 
 def test_no_digests_are_given_once_an_error_has_ended_the_snapshot(path: Path) -> None:
-    """SQLite rolls back after an error of the disk, which the estimate ignores."""
+    """SQLite rolls back after a disk error, and the size estimate ignores that error."""
     with (
         mock.patch.object(
             estimates, "_count_values", lambda connection: connection.rollback() or 0
@@ -167,7 +167,7 @@ def test_no_digests_are_given_once_an_error_has_ended_the_snapshot(path: Path) -
         check_and_digest(connection, lambda done, total: None, set())
 
 
-def test_the_progress_is_near_the_truth(path: Path) -> None:
+def test_progress_increases_and_estimated_total_is_close(path: Path) -> None:
     told: list[tuple[int, int]] = []
     with closing(open_snapshot(path)) as connection:
         check_and_digest(connection, lambda done, total: told.append((done, total)), set())

@@ -1,4 +1,4 @@
-"""A copy goes on where it was, after a restart or a broken stream, while writes go on."""
+"""A snapshot download resumes after a restart or a broken stream, while writes continue."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MIDDLE = 16 * CHUNK_BYTES
 
 @pytest.fixture
 def offsets(monkeypatch):
-    """The offsets of the chunks that are stored, by the digest of their copy."""
+    """The offsets of the stored chunks, by the digest of their snapshot."""
     stored, add = defaultdict(list), transfer.IncomingFile.add
 
     def note(file, data):
@@ -55,7 +55,7 @@ def kill_in_the_middle(cluster, name: str) -> None:
     cluster.kill_when(name, lambda: is_in_the_middle(cluster, name))
 
 
-def beginnings(offsets) -> int:
+def download_starts(offsets) -> int:
     return sum(each.count(0) for each in offsets.values())
 
 
@@ -94,18 +94,18 @@ def add_a_replica(cluster, notes):
 @pytest.mark.parametrize(
     "begin", [lose_the_database, join, join_without_the_flag, replace_a_machine]
 )
-def test_a_member_goes_on_after_a_power_cut(cluster, notes, offsets, begin):
+def test_member_resumes_download_after_power_loss(cluster, notes, offsets, begin):
     kill_in_the_middle(cluster, name := begin(cluster, notes))
     cluster[name].lose_power()
     notes.write(3)
     cluster.start(name)
     await_log(cluster, name, "Downloaded a snapshot")
     notes.assert_everywhere()
-    assert beginnings(offsets) == 1
+    assert download_starts(offsets) == 1
     assert not parts(cluster, name)
 
 
-def test_a_new_incarnation_does_not_go_on_with_a_copy_that_lacks_it(cluster, notes, offsets):
+def test_new_incarnation_does_not_resume_snapshot_that_predates_it(cluster, notes, offsets):
     kill_in_the_middle(cluster, join(cluster, notes))
     (part,) = parts(cluster, "n4")
     begun = part.read_bytes()
@@ -121,7 +121,7 @@ def test_a_new_incarnation_does_not_go_on_with_a_copy_that_lacks_it(cluster, not
 
 
 @pytest.mark.parametrize("source", ["a member", "a replica"])
-def test_a_replica_goes_on_after_a_restart(cluster, notes, offsets, source):
+def test_replica_resumes_download_after_restart(cluster, notes, offsets, source):
     above = cluster.followers()[0]
     if source == "a replica":
         add_chain(cluster, above, above := "r0")
@@ -131,7 +131,7 @@ def test_a_replica_goes_on_after_a_restart(cluster, notes, offsets, source):
     notes.write(3)
     cluster.start("r1").await_ready("r1")
     cluster.assert_equal()
-    assert beginnings(offsets) == 1
+    assert download_starts(offsets) == 1
     assert not parts(cluster, "r1")
 
 
@@ -154,7 +154,7 @@ def test_a_replica_stays_with_its_source_when_the_stream_breaks(
     assert stored == sorted(set(stored))
 
 
-def test_a_replica_begins_anew_if_the_entries_since_its_copy_are_gone(
+def test_replica_restarts_download_if_later_entries_were_compacted(
     cluster, notes, offsets, monkeypatch
 ):
     kill_in_the_middle(cluster, add_a_replica(cluster, notes))
@@ -167,7 +167,7 @@ def test_a_replica_begins_anew_if_the_entries_since_its_copy_are_gone(
     assert not parts(cluster, "r1")
 
 
-def test_a_beginning_that_the_disk_has_changed_is_never_installed(cluster, notes, offsets):
+def test_corrupt_partial_download_is_never_installed(cluster, notes, offsets):
     kill_in_the_middle(cluster, add_a_replica(cluster, notes))
     damage.flip_bit(*parts(cluster, "r1"), MIDDLE // 2)
     cluster.start("r1").await_ready("r1")
@@ -175,7 +175,7 @@ def test_a_beginning_that_the_disk_has_changed_is_never_installed(cluster, notes
     assert "The file was corrupted in transit" in cluster.log_of("r1")
 
 
-def test_a_member_whose_database_opens_deletes_the_beginning(cluster, notes):
+def test_member_deletes_partial_download_when_its_database_opens(cluster, notes):
     ask(cluster, "n3", Resync())
     kill_in_the_middle(cluster, "n3")
     cluster.start("n3")

@@ -103,7 +103,7 @@ def assert_none_has_left_service(cluster):
         assert cluster.status(name)["ready"]
 
 
-def test_machines_are_upgraded_one_at_a_time(cluster, software):
+def test_rolling_upgrade_rebuilds_indexes_and_keeps_nodes_in_service(cluster, software):
     for name in cluster.names:
         software.upgrade(name)
         assert software.findings(name) == []
@@ -146,7 +146,7 @@ def test_a_snapshot_of_other_software_is_rebuilt(cluster, software, is_new):
 
 
 @pytest.mark.parametrize("found_by", ["comparison", "application", "write"])
-def test_results_change_while_the_nodes_run(cluster, software, found_by):
+def test_indexes_are_rebuilt_if_function_results_change_at_run_time(cluster, software, found_by):
     software.functions.update(dict.fromkeys(cluster.names, NEW))
     assert software.findings("n1")
     if found_by == "comparison":
@@ -284,7 +284,7 @@ def test_a_mismatch_that_a_majority_shares_is_repaired_in_place(
 
 
 @pytest.mark.parametrize("running", [["n1", "n2"], ["n1", "n2", "n3"]], ids=["most", "all"])
-def test_a_write_meets_a_mismatch_that_all_members_share(cluster, software, running):
+def test_write_succeeds_after_repair_of_mismatch_shared_by_all_members(cluster, software, running):
     spoil_plain_index(cluster, cluster.names)
     if "n3" not in running:
         cluster.stop("n3")
@@ -297,7 +297,7 @@ def test_a_write_meets_a_mismatch_that_all_members_share(cluster, software, runn
     compare(cluster)
 
 
-def test_a_write_meets_a_mismatch_of_one_node(cluster, software):
+def test_node_heals_if_write_finds_mismatch_only_there(cluster, software):
     spoil_plain_index(cluster, ["n2"])
     run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 2")
     wait_until(lambda: "healed itself from a snapshot" in cluster.log_of("n2"), "n2 to heal")
@@ -333,7 +333,7 @@ def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, mon
 
 
 @carries_out(Kind.SHARED_DAMAGE)
-def test_corruption_that_all_members_share_is_a_warning(cluster, monkeypatch):
+def test_corruption_shared_by_all_members_is_a_warning(cluster, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(integrity_check, "find_corruption", lambda *_, **__: "Page 7: never used")
         change(cluster, "n1", Compare())

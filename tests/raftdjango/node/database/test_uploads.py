@@ -1,4 +1,4 @@
-"""A node receives and keeps an uploaded file until an entry names it."""
+"""A node receives an uploaded file and keeps it for as long as an entry may refer to it."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ def files(tmp_path: Path) -> Iterator[UploadedFiles]:
     files.close()
 
 
-def test_it_comes_in_pieces_and_is_found_when_it_is_whole(files: UploadedFiles) -> None:
+def test_chunked_upload_is_found_only_when_complete(files: UploadedFiles) -> None:
     assert files.receive(part(0, DATA[:4000])) == 4000
     assert files.find(DIGEST) is None
-    # The answer was lost, and the piece comes again.
+    # The response was lost, so the chunk is sent again.
     assert files.receive(part(0, DATA[:4000])) == 4000
     assert files.receive(part(4000, DATA[4000:])) == len(DATA)
     found = files.find(DIGEST)
@@ -42,9 +42,7 @@ def test_it_comes_in_pieces_and_is_found_when_it_is_whole(files: UploadedFiles) 
     assert files.receive(part(0, DATA[:4000])) == len(DATA)
 
 
-def test_a_node_that_was_restarted_gets_it_from_the_beginning(
-    files: UploadedFiles, tmp_path: Path
-) -> None:
+def test_upload_starts_over_after_node_restart(files: UploadedFiles, tmp_path: Path) -> None:
     files.receive(part(0, DATA[:4000]))
     files.close()
     again = UploadedFiles(tmp_path, tmp_path / "db")
@@ -52,40 +50,44 @@ def test_a_node_that_was_restarted_gets_it_from_the_beginning(
     assert again.receive(part(0, DATA)) == len(DATA)
 
 
-def test_a_damaged_one_is_not_kept(files: UploadedFiles, tmp_path: Path) -> None:
+def test_corrupt_upload_is_discarded(files: UploadedFiles, tmp_path: Path) -> None:
     with pytest.raises(Declined, match="corrupted in transit"):
         files.receive(part(0, DATA[::-1]))
     assert not list((tmp_path / "given").iterdir())
     assert files.receive(part(0, DATA)) == len(DATA)
 
 
-def test_one_at_a_time(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_second_sender_is_rejected_during_an_upload(
+    files: UploadedFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
     files.receive(part(0, DATA[:10]))
     other = part(0, DATA, digest=bytes(32), sender=b"n2")
     with pytest.raises(Declined, match="Another file"):
         files.receive(other)
-    # That refusal ended neither.
+    # The rejection did not interrupt the first upload.
     assert files.receive(part(10, DATA[10:20])) == 20
     monkeypatch.setattr(uploaded, "SNAPSHOT_IDLE_S", 0)
     files.sweep(0)
     with pytest.raises(
         Declined, match="corrupted in transit"
-    ):  # Its turn has come, but its digest is made up.
+    ):  # The second upload is now accepted, but its digest is wrong.
         files.receive(other)
 
 
-def test_a_command_that_was_ended_can_be_run_again_at_once(files: UploadedFiles) -> None:
+def test_sender_can_replace_its_interrupted_upload_immediately(files: UploadedFiles) -> None:
     files.receive(part(0, DATA[:10], digest=bytes(32)))
     assert files.receive(part(0, DATA)) == len(DATA)
 
 
-def test_no_room_is_told(files: UploadedFiles, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upload_is_rejected_if_disk_space_is_short(
+    files: UploadedFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(uploaded, "describe_shortage", lambda *asked: "9 MiB are free")
     with pytest.raises(Declined, match=r"^9 MiB are free$"):
         files.receive(part(0, DATA))
 
 
-def test_it_stays_as_long_as_an_entry_may_name_it(files: UploadedFiles) -> None:
+def test_upload_is_kept_until_it_expires(files: UploadedFiles) -> None:
     files.receive(part(0, DATA))
     files.sweep(UNTIL_MS)
     assert files.find(DIGEST)

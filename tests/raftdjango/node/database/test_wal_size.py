@@ -1,4 +1,4 @@
-"""A node gives back the space of a large `-wal` file, although no further write comes."""
+"""A node truncates a large `-wal` file even if no further write arrives."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def await_small(cluster, name: str) -> None:
     wait_until(lambda: wal_bytes(cluster, name) <= LARGE, f"the -wal of {name} to shrink", 30)
 
 
-def test_after_a_restore(cluster, tmp_path):
+def test_wal_shrinks_after_a_restore(cluster, tmp_path):
     with closing(sqlite3.connect(tmp_path / "new")) as new:
         new.execute(f"CREATE TABLE restored AS SELECT zeroblob({LARGE}) AS data")
     data = (tmp_path / "new").read_bytes()
@@ -53,7 +53,7 @@ def test_after_a_restore(cluster, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["n2", "r1"])
-def test_once_a_reader_has_ended_which_holds_up_no_write(cluster, name):
+def test_wal_shrinks_after_reader_ends_and_writes_continue_meanwhile(cluster, name):
     add_chain(cluster, cluster.followers()[0], "r1")
     with closing(sqlite3.connect(cluster.database(name), isolation_level=None)) as reader:
         reader.execute("BEGIN")
@@ -66,7 +66,7 @@ def test_once_a_reader_has_ended_which_holds_up_no_write(cluster, name):
     write(cluster, cluster.client(name), 3)
 
 
-def test_the_event_loop_applies_nothing_meanwhile(cluster, monkeypatch):
+def test_nothing_is_applied_during_wal_truncation(cluster, monkeypatch):
     """Only one thread at a time may use the applier's connection."""
     begun, ends = [], Event()
     monkeypatch.setattr(Applier, "truncate_wal", lambda self: begun.append(self) or ends.wait())
@@ -79,7 +79,7 @@ def test_the_event_loop_applies_nothing_meanwhile(cluster, monkeypatch):
     wait_until(lambda: len(cluster.rows("n1")) == 2, "the write")
 
 
-def test_it_does_not_hide_the_write_of_another_program(monkeypatch):
+def test_wal_truncation_does_not_hide_external_write(monkeypatch):
     monkeypatch.setattr(local, "WAL_KEPT_BYTES", LARGE)
     with formed(2) as cluster:
         with closing(sqlite3.connect(cluster.database("n2"))) as shell, shell:

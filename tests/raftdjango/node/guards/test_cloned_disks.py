@@ -1,4 +1,4 @@
-"""A copy of a member's disk never becomes part of its cluster, and a machine that moves does."""
+"""A cloned disk never joins the original's cluster, but a machine that has moved does."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def readdress(cluster, name, nodes):
     cluster[name].settings = replace(cluster.settings(name), nodes=nodes)
 
 
-def refusal_of(cluster, name):
+def startup_error_of(cluster, name):
     with pytest.raises(StartupError) as refusal:
         cluster.start(name)
     return str(refusal.value)
@@ -50,9 +50,9 @@ def test_staging_from_copied_disks_stops_and_production_only_warns(cluster):
     notes = Notes(cluster, "n1")
     with notes.steadily():
         for name in MEMBERS:
-            why = refusal_of(cluster, copy_of(cluster, name))
-            assert f"a clone of {name}, which is running at http://{name}" in why
-            assert "manage.py raftctl clone" in why
+            message = startup_error_of(cluster, copy_of(cluster, name))
+            assert f"a clone of {name}, which is running at http://{name}" in message
+            assert "manage.py raftctl clone" in message
         warning = "A clone of n2 tried to start at http://staging-n2 and was rejected."
         for name in MEMBERS:
             wait_until(lambda n=name: warning in str(health(cluster, n)["problems"]), "a warning")
@@ -62,19 +62,19 @@ def test_staging_from_copied_disks_stops_and_production_only_warns(cluster):
 
 
 @pytest.mark.parametrize("own_url", ["http://n2", "http://staging-n2"])
-def test_a_copy_stays_one_while_the_original_is_down(cluster, own_url):
+def test_clone_is_still_rejected_after_the_original_stops(cluster, own_url):
     copy = copy_of(cluster, "n2", cluster.urls | {"n2": own_url})
-    first = refusal_of(cluster, copy)
+    first = startup_error_of(cluster, copy)
     cluster.stop("n2")
-    assert refusal_of(cluster, copy) == first
+    assert startup_error_of(cluster, copy) == first
     with pytest.raises(CallFailed, match="is a clone, so it does not contact"):
         ask(cluster, "n1", GetStatus(), through=copy)
 
 
-def test_a_copy_takes_the_original_s_place_as_the_message_says(cluster):
+def test_clone_replaces_the_original_as_the_error_advises(cluster):
     Notes(cluster, "n1").write()
     copy = copy_of(cluster, "n2", cluster.urls | {"n2": "http://staging-n2"})
-    assert "raftctl replace n2" in refusal_of(cluster, copy)
+    assert "raftctl replace n2" in startup_error_of(cluster, copy)
     cluster.stop("n2")
     expect(cluster, "n2", "http://n2")
     cluster.lose_disk(copy)
@@ -83,21 +83,21 @@ def test_a_copy_takes_the_original_s_place_as_the_message_says(cluster):
     cluster.assert_equal()
 
 
-def test_staging_is_refused_by_the_other_members_if_the_original_is_down(cluster):
+def test_staging_is_rejected_by_other_members_if_the_original_is_down(cluster):
     copy = copy_of(cluster, "n2")
     cluster.stop("n2")
-    why = refusal_of(cluster, copy)
-    assert "n1 of the same cluster is running at http://n1" in why
-    assert "manage.py raftctl clone" in why
+    message = startup_error_of(cluster, copy)
+    assert "n1 of the same cluster is running at http://n1" in message
+    assert "manage.py raftctl clone" in message
 
-    assert "keep the current address of n1 in NODES" in why
+    assert "keep the current address of n1 in NODES" in message
     cluster[copy].settings = replace(cluster.settings(copy), nodes=STAGING | {"n1": "http://n1"})
     cluster.start(copy).await_ready(copy)
     cluster.assert_equal()
 
 
 @pytest.mark.parametrize("damage", ["database", "log", "identity"])
-def test_a_damaged_copy_does_not_heal_into_the_original_s_place(cluster, damage):
+def test_corrupt_clone_does_not_replace_the_original_by_healing(cluster, damage):
     copy = copy_of(cluster, "n2")
     if damage == "database":
         cluster.lose_database(copy)
@@ -107,10 +107,10 @@ def test_a_damaged_copy_does_not_heal_into_the_original_s_place(cluster, damage)
             directory.glob("*.wal") if damage == "log" else [directory.parent / "identity.json"]
         ):
             path.unlink()
-    assert "a clone of n2" in refusal_of(cluster, copy)
+    assert "a clone of n2" in startup_error_of(cluster, copy)
 
 
-def test_a_member_asks_the_original_before_it_lets_a_copy_heal(cluster):
+def test_member_probes_the_original_before_admitting_a_healing_clone(cluster):
     leader = cluster.leader()
     name, other = cluster.followers()
     copy = copy_of(cluster, name, cluster.urls | {name: "http://staging"})
@@ -125,7 +125,7 @@ def test_a_member_asks_the_original_before_it_lets_a_copy_heal(cluster):
     assert list(stored_members(cluster)) == list(MEMBERS)
 
 
-def test_members_refuse_a_copy_that_does_not_reach_the_original(cluster):
+def test_members_reject_clone_that_cannot_reach_the_original(cluster):
     notes = Notes(cluster, "n1")
     copy = copy_of(cluster, "n2", cluster.urls | {"n2": "http://staging-n2"})
     cluster.network.cut_between("n2", copy)
@@ -168,9 +168,7 @@ def test_staging_that_began_out_of_reach_never_calls_production(cluster):
 
 
 @pytest.mark.parametrize("lists_n3", [False, True])
-def test_a_machine_that_joins_such_a_staging_site_learns_no_address_of_production(
-    cluster, lists_n3
-):
+def test_machine_that_joins_cloned_site_learns_no_production_address(cluster, lists_n3):
     nodes = STAGING if lists_n3 else {name: STAGING[name] for name in ("n1", "n2")}
     copies = [copy_of(cluster, name, nodes) for name in ("n1", "n2")]
     cluster.network.cut |= {(copy, name) for copy in copies for name in MEMBERS}
@@ -185,7 +183,7 @@ def test_a_machine_that_joins_such_a_staging_site_learns_no_address_of_productio
 
 
 @pytest.mark.parametrize("change", ["NODES lists only itself", "TLS"])
-def test_a_member_that_has_rebooted_is_no_copy(cluster, change):
+def test_rebooted_member_is_not_mistaken_for_a_clone(cluster, change):
     cluster.stop("n1")
     cluster["n1"].put_image(cluster["n1"].take_image())
     (cluster.data_dir("n1") / "whereabouts.json").unlink()  # Release 0.3 wrote none.

@@ -1,4 +1,4 @@
-"""A member with writes that the others have lost says so, and no step of the advice loses them."""
+"""A member reports writes that the cluster has lost, and no advised step destroys them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LOST = [(key, "lost") for key in range(1001, 1011)]
 
 
 def lose_writes(cluster, *, in_a_new_term=False):
-    """Leave n1, which is then down, the only member with ten acknowledged writes."""
+    """Pause n1 as the only member with ten acknowledged writes, by rolling back n2's disk."""
     transfer(cluster, "n2" if in_a_new_term else "n1")
     cluster.settle()
     cluster.kill("n3")
@@ -53,7 +53,7 @@ def await_advice(cluster, words, *names):
 
 @pytest.mark.parametrize("in_a_new_term", [False, True], ids=["old term", "same new term"])
 @pytest.mark.parametrize("writes", [0, 15, 4 * ENOUGH], ids=["fewer", "more", "compacted"])
-def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
+def test_all_nodes_report_lost_writes_and_resync_saves_them(
     cluster, small_logs, in_a_new_term, writes
 ):
     lose_writes(cluster, in_a_new_term=in_a_new_term)
@@ -89,7 +89,7 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
 
 
 def take_kept_rows(cluster, directory=None):
-    """Return the rows of the file that all members name, and end the problem as they advise."""
+    """Return the rows of the lost-writes file, and move it away as the members advise."""
     (kept,) = (directory or cluster["n1"].directory).glob("db.sqlite3.lost-writes-*")
     await_advice(cluster, f"raftctl restore {kept} --missing-rows TABLE", *cluster.names)
     assert kept.stat().st_mode & 0o077 == 0
@@ -103,7 +103,7 @@ def await_advice_ends(cluster):
     wait_until(lambda: not any(first_problem(cluster, name) for name in cluster.names), "health")
 
 
-def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_compared(
+def test_lost_writes_are_not_overwritten_before_resynced_leader_compares_histories(
     cluster, small_logs
 ):
     lose_writes(cluster)
@@ -116,8 +116,8 @@ def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_com
     wait_until(lambda: cluster.leader() == "n3", "n3 to lead")
 
     def is_lost(sender, to, item):
-        is_verdict = isinstance(item, MemberReport) and "n1" in {sender, to}
-        return is_verdict and cluster.now < until
+        is_report = isinstance(item, MemberReport) and "n1" in {sender, to}
+        return is_report and cluster.now < until
 
     until = cluster.now + 10
     cluster.network.lose(is_lost)
@@ -127,7 +127,7 @@ def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_com
 
 
 @pytest.mark.parametrize("writes", [0, 15], ids=["fewer", "more"])
-def test_a_member_that_heals_its_log_keeps_them(cluster, writes):
+def test_member_that_heals_its_log_saves_lost_writes(cluster, writes):
     lose_writes(cluster)
     cluster.kill("n1")
     notes = Notes(cluster, "n2")
@@ -141,7 +141,7 @@ def test_a_member_that_heals_its_log_keeps_them(cluster, writes):
     assert take_kept_rows(cluster) == LOST
 
 
-def test_a_power_cut_that_takes_them_from_the_database_leaves_them_in_the_log(cluster):
+def test_lost_writes_are_saved_from_the_log_after_power_loss(cluster):
     cluster.settle()
     before = cluster["n1"].take_image()
     lose_writes(cluster)
@@ -156,7 +156,7 @@ def test_a_power_cut_that_takes_them_from_the_database_leaves_them_in_the_log(cl
     assert take_kept_rows(cluster) == LOST
 
 
-def test_a_member_that_was_removed_meanwhile_says_that_it_has_them(cluster):
+def test_removed_member_exits_and_reports_lost_writes(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
     change(cluster, "n2", ChangeMember("n1", role=MemberRole.LEAVING))
@@ -167,7 +167,7 @@ def test_a_member_that_was_removed_meanwhile_says_that_it_has_them(cluster):
     assert cluster.rows("n1") == LOST
 
 
-def test_a_former_disk_of_a_member_says_that_it_has_them(cluster):
+def test_old_disk_of_a_member_exits_and_reports_lost_writes(cluster):
     lose_writes(cluster)
     image = cluster["n1"].take_image()
     wipe(cluster, "n1")
@@ -181,7 +181,7 @@ def test_a_former_disk_of_a_member_says_that_it_has_them(cluster):
     assert cluster.rows("n1") == LOST
 
 
-def test_a_former_disk_that_is_further_does_not_displace_the_member(cluster):
+def test_old_disk_with_longer_log_does_not_displace_the_member(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
     image = cluster["n1"].take_image()
@@ -196,7 +196,7 @@ def test_a_former_disk_that_is_further_does_not_displace_the_member(cluster):
     assert cluster["n2"].group().state.roster.rows == members
 
 
-def test_the_file_is_kept_on_the_disk_of_a_linked_database(cluster):
+def test_lost_writes_are_saved_next_to_target_of_symlinked_database(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
     (disk := cluster.directory / "disk").mkdir()
@@ -210,13 +210,13 @@ def test_the_file_is_kept_on_the_disk_of_a_linked_database(cluster):
 
 
 @pytest.mark.parametrize("in_a_new_term", [False, True], ids=["old term", "same new term"])
-def test_a_crash_before_a_copy_is_installed_that_is_just_as_far(cluster, in_a_new_term):
+def test_lost_writes_survive_crash_before_installing_snapshot_of_same_index(cluster, in_a_new_term):
     lose_writes(cluster, in_a_new_term=in_a_new_term)
     cluster.kill("n1")
     notes, n1 = Notes(cluster, "n2"), cluster["n1"]
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
     index = cluster.status("n1")["applied_index"]
-    while cluster.status("n2")["last_index"] < index - 1:  # The last entry lets n1 in again.
+    while cluster.status("n2")["last_index"] < index - 1:  # The last entry readmits n1.
         notes.write()
     with mock.patch("raftdjango.node.members.plans.install", lambda context: n1.die()):
         ask(cluster, "n1", Resync(), through="n2")
@@ -227,7 +227,7 @@ def test_a_crash_before_a_copy_is_installed_that_is_just_as_far(cluster, in_a_ne
     assert take_kept_rows(cluster) == LOST
 
 
-def test_a_member_that_only_stalled_finds_it_out(cluster):
+def test_paused_member_detects_lost_writes_when_it_resumes(cluster):
     lose_writes(cluster)
     Notes(cluster, "n2").write(3)
     cluster["n1"].process.go_on()
@@ -235,7 +235,7 @@ def test_a_member_that_only_stalled_finds_it_out(cluster):
     assert cluster.rows("n1") == LOST
 
 
-def test_without_a_majority_to_judge_neither_is_resynced(cluster):
+def test_resync_is_rejected_until_majority_decides_between_histories(cluster):
     lose_writes(cluster)
     Notes(cluster, "n2").write(3)
     cluster.kill("n1", "n3")
@@ -248,7 +248,7 @@ def test_without_a_majority_to_judge_neither_is_resynced(cluster):
     await_advice(cluster, "n1 is not ready. The node has writes", *cluster.names)
 
 
-def test_a_snapshot_that_loses_nothing_raises_no_alarm(cluster):
+def test_disk_rollback_that_loses_no_writes_raises_no_alarm(cluster):
     notes, image = Notes(cluster, "n1"), cluster["n2"].take_image()
     notes.write(5)
     cluster.kill("n2")
@@ -264,7 +264,7 @@ leaders = st.lists(st.tuples(st.integers(1, 2), st.integers(1, 3), st.integers(1
 
 
 def log_of(terms):
-    """Each leader has a step in the term, a number of entries, and the time at which it began."""
+    """Build a log from one (term increment, entry count, start time) tuple per leader."""
     entries, term = [], 0
     for step, count, began_ms in terms:
         term += step

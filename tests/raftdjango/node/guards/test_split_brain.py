@@ -1,4 +1,4 @@
-"""Of two clusters that meet exactly one stays in service, and both say the same of it."""
+"""In a split brain exactly one cluster stays in service, and both clusters agree which."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from tests.support.simulated_nodes.clockwork import sleep
 X, Y = b"x" * 16, b"y" * 16
 
 
-def facts(cluster_id: bytes, machines: int = 1, **others) -> ClusterInfo:
+def cluster_info(cluster_id: bytes, machines: int = 1, **others) -> ClusterInfo:
     given = {"applied_index": 100, "has_tables": True, "has_leader": True, "rows": 0} | others
     return ClusterInfo(id=cluster_id, names=[f"n{n}" for n in range(machines)], **given)
 
 
-def test_exactly_one_of_any_two_precedes() -> None:
+def test_exactly_one_of_any_two_clusters_takes_precedence() -> None:
     both = False, True
     kinds = product((X, Y, recovered_id(X)), (1, 3), (5, 9), both, both, (0, 7))
     clusters = [
-        facts(
+        cluster_info(
             each, machines, applied_index=index, has_tables=tables, wants_to_join=joins, rows=rows
         )
         for each, machines, index, tables, joins, rows in kinds
@@ -49,19 +49,29 @@ def test_exactly_one_of_any_two_precedes() -> None:
 @pytest.mark.parametrize(
     ("staying", "yielding", "why"),
     [
-        (facts(recovered_id(X), rows=1), facts(X, 3, applied_index=900, rows=9), "recover"),
         (
-            facts(Y, rows=0),
-            facts(X, 3, has_tables=False, rows=0),
+            cluster_info(recovered_id(X), rows=1),
+            cluster_info(X, 3, applied_index=900, rows=9),
+            "recover",
+        ),
+        (
+            cluster_info(Y, rows=0),
+            cluster_info(X, 3, has_tables=False, rows=0),
             "the other cluster has no tables",
         ),
-        (facts(Y, rows=2), facts(X, 3, applied_index=900, rows=1), "more rows"),
-        (facts(Y, rows=2), facts(recovered_id(X), rows=1), "more rows"),
-        (facts(Y, applied_index=101, rows=1), facts(X, 3, rows=1), "more entries"),
-        (facts(Y, rows=1), facts(X, applied_index=900, wants_to_join=True, rows=1), "--join"),
+        (cluster_info(Y, rows=2), cluster_info(X, 3, applied_index=900, rows=1), "more rows"),
+        (cluster_info(Y, rows=2), cluster_info(recovered_id(X), rows=1), "more rows"),
+        (cluster_info(Y, applied_index=101, rows=1), cluster_info(X, 3, rows=1), "more entries"),
+        (
+            cluster_info(Y, rows=1),
+            cluster_info(X, applied_index=900, wants_to_join=True, rows=1),
+            "--join",
+        ),
     ],
 )
-def test_which_stays(staying: ClusterInfo, yielding: ClusterInfo, why: str) -> None:
+def test_precedence_reason_and_advice_for_the_yielding_cluster(
+    staying: ClusterInfo, yielding: ClusterInfo, why: str
+) -> None:
     assert why in precedence_reason(staying, yielding)
     text = describe_conflict(staying, yielding, "default")
     assert ("raftctl backup" in text) == yielding.has_tables
@@ -69,13 +79,15 @@ def test_which_stays(staying: ClusterInfo, yielding: ClusterInfo, why: str) -> N
 
 
 def test_a_node_that_may_be_behind_does_not_say_that_nothing_is_lost() -> None:
-    text = describe_conflict(facts(Y), facts(X, has_tables=False, has_leader=False), "default")
+    text = describe_conflict(
+        cluster_info(Y), cluster_info(X, has_tables=False, has_leader=False), "default"
+    )
     assert "may be behind" in text
     assert "nothing is lost" not in text
 
 
 def test_the_advice_spares_the_other_databases_of_the_machines() -> None:
-    text = describe_conflict(facts(Y, 2), facts(X), "events")
+    text = describe_conflict(cluster_info(Y, 2), cluster_info(X), "events")
     assert "move DATA_DIR/events and" in text
     assert text.count("--database events FILE") == 2
 
@@ -103,7 +115,7 @@ class Node:
         return finish(self._others.handlers()[CompareClusters](CompareClusters(theirs), None))
 
 
-def test_a_sound_cluster_asks_nobody(loop) -> None:
+def test_cluster_that_contains_all_nodes_sends_no_comparison(loop) -> None:
     node = Node(nodes="ab")
     sleep(1)
     assert not node.asked
@@ -111,15 +123,15 @@ def test_a_sound_cluster_asks_nobody(loop) -> None:
 
 def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answers(loop) -> None:
     node = Node()
-    node.answer(facts(Y, 3, has_leader=False, rows=9))
+    node.answer(cluster_info(Y, 3, has_leader=False, rows=9))
     assert not node.problems[Kind.YIELDS]
     assert (
         "has no leader. Before you wipe either cluster, back up"
         in node.problems[Kind.OTHER_CLUSTER]
     )
-    node.answer(facts(Y, 3, rows=9))
+    node.answer(cluster_info(Y, 3, rows=9))
     sleep(CONFLICT_EXPIRY_S - 1)
-    node.answer(facts(Y, 3, has_leader=False, rows=9))
+    node.answer(cluster_info(Y, 3, has_leader=False, rows=9))
     sleep(CONFLICT_EXPIRY_S - 1)
     assert node.problems[Kind.YIELDS], "an election there changes nothing"
     sleep(2)
@@ -127,9 +139,9 @@ def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answ
     assert not node.problems[Kind.OTHER_CLUSTER]
 
 
-def test_a_member_that_does_not_reach_the_other_cluster_is_told(loop) -> None:
+def test_member_learns_of_other_cluster_from_its_peer(loop) -> None:
     first, second = Node("a"), Node("b")
-    first.answer(facts(Y, 3, rows=9))
+    first.answer(cluster_info(Y, 3, rows=9))
     sleep(1)
     told, answered = first.asked["b"]
     answer = second.answer(told)
@@ -140,13 +152,13 @@ def test_a_member_that_does_not_reach_the_other_cluster_is_told(loop) -> None:
 
 
 @pytest.mark.parametrize("had_leader", [False, True])
-def test_a_verdict_is_reversed_at_once_only_if_the_node_was_behind(loop, had_leader: bool) -> None:
+def test_precedence_is_reversed_immediately_only_if_node_was_behind(loop, had_leader: bool) -> None:
     node = Node()
     node.state.has_caught_up = had_leader
-    node.answer(facts(Y, 2, applied_index=101))
+    node.answer(cluster_info(Y, 2, applied_index=101))
     assert node.problems[Kind.YIELDS]
     node.state.has_caught_up, node.state.applied_index = True, 102
-    node.answer(facts(Y, 2, applied_index=101))
+    node.answer(cluster_info(Y, 2, applied_index=101))
     assert bool(node.problems[Kind.YIELDS]) == had_leader
 
 
@@ -160,7 +172,7 @@ def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long(loop) -> 
     assert not node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
 
 
-def test_a_replica_may_go_over_only_to_a_later_recovery(tmp_path) -> None:
+def test_replica_may_switch_only_to_a_later_recovery(tmp_path) -> None:
     once = recovered_id(X)
     twice, other = recovered_id(once), recovered_id(X)
     ids = [X, Y, once, twice, other]
@@ -174,7 +186,7 @@ def test_a_replica_may_go_over_only_to_a_later_recovery(tmp_path) -> None:
 
 def test_a_cluster_that_is_too_old_to_count_its_rows_is_not_judged(loop) -> None:
     node = Node()
-    node.answer(facts(Y, 3, applied_index=900, rows=None))
+    node.answer(cluster_info(Y, 3, applied_index=900, rows=None))
     assert not node.problems[Kind.YIELDS]
 
 
@@ -183,6 +195,6 @@ def test_a_machine_that_answers_with_a_supported_release_is_no_longer_called_old
     old_peers = node.state.transport.old_peers = OldPeers("default")
     old_peers.reject("c", "http://c")
     sleep(1.5)
-    node.asked["c"][1].set_result(facts(Y))
+    node.asked["c"][1].set_result(cluster_info(Y))
     sleep(0.1)
     assert old_peers.faults == {}

@@ -1,4 +1,4 @@
-"""Batches are encoded and decoded without loss, also when they are cut into pieces."""
+"""Batches are encoded and decoded without loss, even when they are split into fragments."""
 
 from __future__ import annotations
 
@@ -47,21 +47,21 @@ ITEMS = [
 
 
 def joined(
-    pieces: Iterable[bytes], assembly: BatchAssembler | None = None
+    fragments: Iterable[bytes], assembly: BatchAssembler | None = None
 ) -> list[PeerItem] | None:
-    """Assemble the pieces, and return the result of adding the last."""
+    """Assemble the fragments, and return the result of adding the last fragment."""
     assembly = assembly or BatchAssembler(1 << 30)
     items = None
-    for piece in pieces:
+    for fragment in fragments:
         assert items is None
-        assert len(piece) <= FRAME_BYTES_MAX
-        items = assembly.add(Batch.FromString(piece).fragment)
+        assert len(fragment) <= FRAME_BYTES_MAX
+        items = assembly.add(Batch.FromString(fragment).fragment)
     return items
 
 
 @pytest.mark.parametrize("with_digest", [False, True])
 @pytest.mark.parametrize("piece_bytes", [1, 7, 1000, batches.FRAGMENT_BYTES])
-def test_both_forms_give_the_same_items(
+def test_whole_and_fragmented_batches_decode_to_same_items(
     with_digest: bool, piece_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "FRAGMENT_BYTES", piece_bytes)
@@ -69,12 +69,12 @@ def test_both_forms_give_the_same_items(
     assert joined(encode_fragments(ITEMS, with_digest=with_digest)) == ITEMS
 
 
-def test_entries_and_commands_of_many_pieces() -> None:
+def test_entries_and_commands_can_span_many_fragments() -> None:
     items = [append(b"a" * 1_200_000, b"b", b"c" * 700_000), Forward(b"id", b"d" * 900_000)]
     assert joined(encode_fragments(items)) == items
 
 
-def test_a_membership_among_the_entries_of_a_large_batch() -> None:
+def test_membership_entry_survives_fragmentation() -> None:
     """A machine that joins a busy cluster receives the entry that adds it in this way."""
     data = encode_membership(Membership(frozenset({"n1"}), learners=frozenset({"n2"})))
     large = append(b"a" * 300_000)
@@ -82,33 +82,36 @@ def test_a_membership_among_the_entries_of_a_large_batch() -> None:
     assert joined(encode_fragments(items)) == items
 
 
-def test_forwards_before_entries_keep_what_is_theirs() -> None:
+def test_forward_before_entries_keeps_its_own_payload() -> None:
     mixed = [Forward(b"id", b"command"), append(b"data")]
     assert joined(encode_fragments(mixed)) == [mixed[1], mixed[0]]
 
 
-def test_pieces_that_come_again_or_leave_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_assembler_tolerates_repeated_and_out_of_order_fragments(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(batches, "FRAGMENT_BYTES", 1000)
-    pieces = [
-        Batch.FromString(piece).fragment for piece in encode_fragments(ITEMS, with_digest=True)
+    fragments = [
+        Batch.FromString(fragment).fragment
+        for fragment in encode_fragments(ITEMS, with_digest=True)
     ]
     others = [
-        Batch.FromString(piece).fragment
-        for piece in encode_fragments([*ITEMS, *ITEMS], with_digest=True)
+        Batch.FromString(fragment).fragment
+        for fragment in encode_fragments([*ITEMS, *ITEMS], with_digest=True)
     ]
     assembly = BatchAssembler(1 << 20)
-    for piece in (pieces[0], pieces[1], others[0], pieces[1]):
-        assert assembly.add(piece) is None
+    for fragment in (fragments[0], fragments[1], others[0], fragments[1]):
+        assert assembly.add(fragment) is None
     assert len(assembly) == 0, "its sender begins again"
-    for piece in (pieces[0], pieces[0], pieces[2], pieces[1], pieces[1]):
-        assert assembly.add(piece) is None
+    for fragment in (fragments[0], fragments[0], fragments[2], fragments[1], fragments[1]):
+        assert assembly.add(fragment) is None
     assert len(assembly) == 2000
-    for piece in pieces[2:-1]:
-        assembly.add(piece)
-    assert assembly.add(pieces[-1]) == ITEMS
+    for fragment in fragments[2:-1]:
+        assembly.add(fragment)
+    assert assembly.add(fragments[-1]) == ITEMS
 
 
-def test_nothing_else_passes_for_a_large_batch() -> None:
+def test_malformed_large_batch_is_rejected() -> None:
     whole = Batch.FromString(next(encode_fragments(ITEMS))).fragment.data
     bad = [whole[:size] for size in (1, HEAD_BYTES, HEAD_BYTES + 5, len(whole) - 1)]
     for lengths in ([], [3], [3, 0, 0], [2**63] * 2):
@@ -131,6 +134,6 @@ def test_nothing_else_passes_for_a_large_batch() -> None:
         Fragment(size=3, digest=b"x" * 16, data=b"123"),
     ],
 )
-def test_pieces_that_fit_nowhere(piece: Fragment) -> None:
+def test_fragment_with_invalid_size_offset_or_digest_is_rejected(piece: Fragment) -> None:
     with pytest.raises(Malformed):
         BatchAssembler(1000).add(piece)

@@ -113,7 +113,7 @@ def test_an_answer_is_encoded_and_decoded_as_0_3_does(call, answer, batch):
 
 
 @pytest.mark.parametrize("items", [[], [HEARTBEAT]])
-def test_a_batch_of_messages_is_no_call(items):
+def test_batch_of_messages_is_not_decoded_as_a_call(items):
     assert decode_call("messages", Batch.FromString(encode_batch(items))) is None
 
 
@@ -126,20 +126,20 @@ async def decline(call, caller):
 
 
 @pytest.mark.parametrize("call", [GetSnapshot(7), GetDigests(9), Resync()], ids=name_of)
-def test_a_refusal_travels_in_the_field_that_0_3_reads(call):
+def test_declined_call_uses_the_error_field_that_0_3_reads(call):
     assert answered(call, decline) == copy(error="not now")
     with pytest.raises(CallFailed, match=r"^not now$"):
         read_result(call, copy(error="not now"))
 
 
-def test_a_refusal_to_join_is_never_sent_as_an_answer():
+def test_declined_join_is_never_sent_as_a_successful_response():
     """Release 0.3 would take any successful response for its admission."""
     with pytest.raises(Declined):
         answered(JoinCluster(JOIN), decline)
 
 
 @pytest.mark.parametrize("call", [Resync(), JoinCluster(JOIN), CompareClusters(FACTS)], ids=name_of)
-def test_an_empty_batch_is_no_answer(call):
+def test_empty_batch_fails_with_no_answer_code(call):
     with pytest.raises(CallFailed) as caught:
         read_result(call, Batch())
     assert caught.value.code == NO_ANSWER

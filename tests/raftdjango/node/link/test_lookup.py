@@ -18,7 +18,7 @@ from tests.support.waiting import await_until
 
 
 class Resolver:
-    """Stands in for the event loop's resolver, and knows every name as the loopback."""
+    """Replaces the event loop's resolver, and resolves every name to the loopback address."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, delay_s: float = 0) -> None:
         self.queries = 0
@@ -35,7 +35,7 @@ class Resolver:
 
 
 async def fail_again(node: Node, times: int) -> None:
-    """Wait until the node has tried this often more to reach n2."""
+    """Wait until the node has failed to reach n2 `times` more times."""
     for _ in range(times):
         node.group.lost.clear()
         node.transport.send("n2", HEARTBEAT)

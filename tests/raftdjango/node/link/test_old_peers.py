@@ -97,7 +97,7 @@ def test_supported_and_newer_releases_are_accepted(release):
 
 
 @pytest.mark.parametrize(("release", "named"), [("", "0.4 or older"), ("0.5.2", "0.5.2")])
-def test_one_constant_moves_the_window(release, named, monkeypatch):
+def test_releases_before_oldest_supported_are_rejected(release, named, monkeypatch):
     monkeypatch.setattr(releases, "OLDEST_SUPPORTED", "0.6")
     with pytest.raises(InvalidSignature, match=f"'n2' runs raftdjango {named}, .* 0.6 or later"):
         request_from(signer_of(release))

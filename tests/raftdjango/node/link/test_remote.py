@@ -34,7 +34,7 @@ def caller(**settings):
 
 @pytest.fixture
 def network(monkeypatch, tmp_path):
-    """Stand in for the network and the clock. The last of the `outcomes` lasts."""
+    """Replace the network and the clock. The last item of `outcomes` is repeated."""
     network = SimpleNamespace(outcomes=[DONE], urls=[], certified_host=None, now=0.0)
 
     def post(client, batch, identity, route):
@@ -102,7 +102,7 @@ class TestAddresses:
 
 
 class TestRetries:
-    def test_a_node_that_has_never_answered_is_given_up_at_once(self, network):
+    def test_call_fails_quickly_if_node_has_never_answered(self, network):
         network.outcomes = [DOWN]
         with caller().member("n2", MOVED) as n2:
             assert failure_of(n2, Resync()).code == UNREACHABLE
@@ -114,7 +114,7 @@ class TestRetries:
             failure = failure_of(n2, Resync())
         assert (failure.code, str(failure)) == ("http_401", "The node uses a different secret.")
 
-    def test_a_node_that_has_answered_may_be_away_for_a_while(self, network):
+    def test_call_is_retried_for_a_while_if_node_has_answered_before(self, network):
         network.outcomes = [DONE, *[DOWN] * 10, DONE, DOWN]
         with caller().member("n2") as n2:
             n2.call_blocking(Resync())
@@ -139,7 +139,7 @@ class TestRetries:
             (Reply(N2, Batch(call=CallEnvelope(error="no"))), "declined"),
         ],
     )
-    def test_a_refusal_is_final(self, network, outcome, code):
+    def test_rejected_call_is_not_retried(self, network, outcome, code):
         network.outcomes = [outcome, DONE]
         with caller().member("n2", MOVED) as n2:
             failure = failure_of(n2, Resync())
@@ -154,7 +154,7 @@ class TestOldReleases:
     @pytest.mark.parametrize(
         "code", ["", "wrong_cluster", "different_nodes", "not_a_member", "other_incarnation"]
     )
-    def test_they_take_the_question_for_an_empty_batch(self, network, code):
+    def test_cluster_info_is_none_for_old_release(self, network, code):
         network.outcomes = [CallFailed(code, "no", N2) if code else Reply(N2, Batch())]
         assert self.facts() is None
 
@@ -192,7 +192,7 @@ class TestWithARealServer:
 
         with_node(scenario)
 
-    def test_a_refusal_to_join_is_signed_and_keeps_its_code(self):
+    def test_declined_join_is_signed_and_keeps_its_code(self):
         async def decline(call, caller):
             raise Declined("its name is taken", "not_let_in")
 

@@ -53,7 +53,7 @@ def bind(host: Roster, node_id: str, incarnation: bytes) -> None:
     host.set_members(rows.values())
 
 
-def refusal(host: Roster, guest: Roster) -> PeerRejected:
+def rejection(host: Roster, guest: Roster) -> PeerRejected:
     with pytest.raises(PeerRejected) as caught:
         host.admit(guest.identity, lambda: guest.nodes)
     return caught.value
@@ -71,16 +71,16 @@ def test_the_digest_is_of_the_sorted_list_and_the_group() -> None:
     assert sorted_nodes(slashed) == sorted_nodes(URLS)
 
 
-def test_new_nodes_with_equal_lists_talk_freely() -> None:
+def test_new_nodes_with_same_nodes_setting_admit_each_other() -> None:
     n1, n2 = node("n1"), node("n2")
     n1.admit(n2.identity)
     assert may_receive(n1, n2, [*BOOTSTRAP_VOTES, *LEADERSHIP, *ANSWERS]) == {True}
 
 
-def test_differing_lists_are_refused_naming_both() -> None:
+def test_different_nodes_settings_are_rejected_with_both_lists() -> None:
     n1, n2 = node("n1"), node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
     for host, guest in ((n1, n2), (n2, n1)):
-        error = refusal(host, guest)
+        error = rejection(host, guest)
         assert error.code == "different_nodes"
         assert "{n1: http://10.0.0.1:7001, n2: http://10.0.0.2:7001, n3: http://10.0.0.3:7001}" in (
             error.detail
@@ -88,14 +88,14 @@ def test_differing_lists_are_refused_naming_both() -> None:
         assert "n4: http://10.0.0.4:7001" in error.detail
 
 
-def test_a_formed_node_and_a_new_one_with_another_list_refuse_each_other() -> None:
+def test_formed_and_new_node_with_different_lists_reject_each_other() -> None:
     n1, n2 = formed("n1"), node("n2", nodes={**URLS, "n4": "http://10.0.0.4:7001"})
-    assert refusal(n1, n2).code == "different_nodes"
-    assert refusal(n2, n1).code == "different_nodes"
-    assert "is asking to join" in refusal(n2, n1).detail, "the cluster may have grown since"
+    assert rejection(n1, n2).code == "different_nodes"
+    assert rejection(n2, n1).code == "different_nodes"
+    assert "is asking to join" in rejection(n2, n1).detail, "the cluster may have grown since"
 
 
-def test_who_is_a_member_is_not_said_by_nodes_once_there_is_an_id(
+def test_nodes_setting_does_not_determine_members_after_formation(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     n1 = formed("n1")
@@ -110,7 +110,7 @@ def test_who_is_a_member_is_not_said_by_nodes_once_there_is_an_id(
 
 
 def test_two_clusters_never_mix() -> None:
-    error = refusal(formed("n1", X), formed("n2", Y))
+    error = rejection(formed("n1", X), formed("n2", Y))
     assert error.code == "wrong_cluster"
     assert X.hex() in error.detail
     assert Y.hex() in error.detail
@@ -123,35 +123,35 @@ def test_a_successor_is_told_to_wait_and_not_to_change_anything() -> None:
     incarnation = new.identity.incarnation
     first = [MemberRow(name, url, b"a" * 16) for name, url in URLS.items()]
     host.set_members(first)
-    assert "raftctl replace n2" in refusal(host, new).detail
+    assert "raftctl replace n2" in rejection(host, new).detail
     for row in (
         MemberRow(member_id("n2", b""), URLS["n2"], role=MemberRole.EXPECTED),
         MemberRow(member_id("n2", incarnation), URLS["n2"], incarnation),
     ):
         host.set_members([*first, row])
-        assert "nothing needs to be done" in refusal(host, new).detail
-    assert "a new, empty DATA_DIR" in refusal(host, stray).detail
+        assert "nothing needs to be done" in rejection(host, new).detail
+    assert "a new, empty DATA_DIR" in rejection(host, stray).detail
 
 
-def test_a_stranger() -> None:
+def test_non_member_is_rejected_with_join_advice() -> None:
     host, guest = formed("n1"), formed("n4", nodes={**URLS, "n4": "u"})
-    assert refusal(host, guest).code == "not_a_member"
-    assert "ask to join automatically" in refusal(host, guest).detail
+    assert rejection(host, guest).code == "not_a_member"
+    assert "ask to join automatically" in rejection(host, guest).detail
     expected = MemberRow("n4@", "u", role=MemberRole.EXPECTED)
     host.set_members([*host.rows.values(), expected])
-    assert refusal(host, guest).code == "not_a_member"
-    assert "will join automatically" in refusal(host, guest).detail
+    assert rejection(host, guest).code == "not_a_member"
+    assert "will join automatically" in rejection(host, guest).detail
 
 
 class TestLateThirdNode:
     """Two nodes have formed the cluster, and the third starts for the first time."""
 
-    def test_it_is_let_in_and_may_answer(self) -> None:
+    def test_late_node_is_admitted_and_may_respond(self) -> None:
         leader, late = formed("n1"), node("n3")
         leader.admit(late.identity, lambda: late.nodes)
         assert may_receive(leader, late, ANSWERS) == {True}
 
-    def test_it_takes_the_leaders_entries_and_votes(self) -> None:
+    def test_late_node_accepts_entries_and_vote_requests(self) -> None:
         leader, late = formed("n1"), node("n3")
         late.admit(leader.identity)
         assert may_receive(late, leader, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {True}
@@ -160,7 +160,7 @@ class TestLateThirdNode:
         leader, late = formed("n1"), node("n3")
         assert may_receive(leader, late, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
 
-    def test_once_told_it_stops_forming_a_cluster(self) -> None:
+    def test_late_node_stops_bootstrapping_once_it_learns_of_the_cluster(self) -> None:
         leader, late, other = formed("n1"), node("n3"), node("n2")
         assert all(late.may_send(message) for message in BOOTSTRAP_VOTES)
         late.admit(leader.identity)
@@ -168,7 +168,7 @@ class TestLateThirdNode:
         assert all(late.may_send(message) for message in ANSWERS)
         assert may_receive(late, other, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
 
-    def test_with_the_id_in_its_log_it_may_lead(self) -> None:
+    def test_late_node_may_lead_once_cluster_id_is_in_its_log(self) -> None:
         leader, late = formed("n1"), node("n3")
         late.admit(leader.identity)
         late.set_logged_cluster(X)
@@ -186,62 +186,62 @@ class TestLateThirdNode:
         late.set_logged_cluster(X)
         assert may_receive(leader, late, BOOTSTRAP_VOTES) == {True}
 
-    def test_it_is_told_once_and_for_good(self, tmp_path: Path) -> None:
+    def test_late_node_remembers_the_cluster_after_restart(self, tmp_path: Path) -> None:
         state_file = tmp_path / "peers.json"
         late = node("n3", state_file=state_file)
         late.admit(formed("n1").identity)
         again = node("n3", state_file=state_file)
         assert not any(again.may_send(message) for message in BOOTSTRAP_VOTES)
-        assert refusal(again, formed("n2", Y)).code == "wrong_cluster"
+        assert rejection(again, formed("n2", Y)).code == "wrong_cluster"
 
 
 class TestWipedNode:
-    """A data directory is lost; its node comes back with another incarnation."""
+    """A node has lost its data directory and returns with a new incarnation."""
 
-    def test_it_is_refused_by_whom_it_was_known_to(self) -> None:
+    def test_wiped_node_is_rejected_by_peer_that_knew_it(self) -> None:
         n1 = node("n1")
         n1.admit(node("n3").identity)
-        error = refusal(n1, node("n3", disk="b"))
+        error = rejection(n1, node("n3", disk="b"))
         assert error.code == "other_incarnation"
         assert "manage.py raftctl replace n3" in error.detail
 
-    def test_it_is_refused_over_restarts(self, tmp_path: Path) -> None:
+    def test_wiped_node_is_rejected_after_peer_restarts(self, tmp_path: Path) -> None:
         state_file = tmp_path / "peers.json"
         node("n1", state_file=state_file).admit(node("n3").identity)
         assert (
-            refusal(node("n1", state_file=state_file), node("n3", disk="b")).code
+            rejection(node("n1", state_file=state_file), node("n3", disk="b")).code
             == "other_incarnation"
         )
 
-    def test_the_log_binds_it_for_nodes_that_never_met_it(self) -> None:
+    def test_wiped_node_is_rejected_by_incarnation_in_the_log(self) -> None:
         n2 = formed("n2")
         bind(n2, "n3", node("n3").identity.incarnation)
-        assert refusal(n2, node("n3", disk="b")).code == "other_incarnation"
+        assert rejection(n2, node("n3", disk="b")).code == "other_incarnation"
         n2.admit(node("n3").identity)
 
-    def test_the_log_is_right_where_memory_differs(self) -> None:
+    def test_incarnation_in_the_log_overrides_remembered_incarnation(self) -> None:
         n2 = formed("n2")
         n2.admit(node("n3", disk="b").identity)
         bind(n2, "n3", node("n3", disk="a").identity.incarnation)
         n2.admit(node("n3", disk="a").identity)
-        assert refusal(n2, node("n3", disk="b")).code == "other_incarnation"
+        assert rejection(n2, node("n3", disk="b")).code == "other_incarnation"
 
-    def test_let_in_again_it_takes_the_former_ones_place(self) -> None:
+    def test_readmitted_node_replaces_its_former_incarnation(self) -> None:
         n2, former, joined = formed("n2"), node("n3"), node("n3", disk="b")
         bind(n2, "n3", former.identity.incarnation)
         leaving = replace(n2.rows["n3"], role=MemberRole.LEAVING)
         new = MemberRow("n3@62", URLS["n3"], joined.identity.incarnation)
         n2.set_members([*n2.rows.values(), leaving, new])
         n2.admit(joined.identity)
-        assert refusal(n2, former).code == "other_incarnation"
+        assert rejection(n2, former).code == "other_incarnation"
 
-    def test_it_learns_that_it_is_not_wanted(self) -> None:
+    def test_wiped_node_is_evicted_with_join_advice(self) -> None:
         wiped = formed("n3", disk="b")
         assert wiped.eviction_reason == ""
         bind(wiped, "n3", node("n3").identity.incarnation)
         assert "raftnode --join" in wiped.eviction_reason
 
-    def test_removed_it_says_so(self) -> None:
+    def test_removed_node_reports_its_removal(self) -> None:
         n3 = formed("n3")
         n3.set_members([row for row in n3.rows.values() if row.node_id != "n3"])
         assert "was removed from the cluster" in n3.eviction_reason
@@ -256,7 +256,7 @@ class TestWipedNode:
         assert may_receive(survivor, n3, [*BOOTSTRAP_VOTES, *LEADERSHIP]) == {False}
 
 
-def test_what_a_leader_proposes() -> None:
+def test_leader_proposes_cluster_id_once_and_binds_incarnations() -> None:
     n1 = node("n1")
     command = n1.form_command()
     assert command is not None

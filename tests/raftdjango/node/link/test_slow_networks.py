@@ -1,4 +1,4 @@
-"""Networks that are slow, or drop packets in part."""
+"""Tests of the transport on networks that are slow or drop packets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.waiting import await_until
 
 
 async def throttled(node: Node, bytes_per_s: int) -> asyncio.Server:
-    """Another address of `node`, behind a slow link."""
+    """Start a proxy to `node` that limits the bandwidth."""
 
     async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError):

@@ -114,7 +114,7 @@ def on_stream(scenario: Callable[[Node, Peer], Awaitable[None]], **settings: Any
     asyncio.run(main())
 
 
-def test_frames_in_any_portions() -> None:
+def test_frames_are_parsed_across_packet_boundaries() -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         batches = [encode_batch([replace(HEARTBEAT, sequence=n)]) for n in range(5)]
         for byte in b"".join(map(peer.frame, batches[:2])):
@@ -127,7 +127,7 @@ def test_frames_in_any_portions() -> None:
     on_stream(scenario)
 
 
-def test_a_large_batch_in_pieces_and_a_small_one_behind() -> None:
+def test_fragmented_batch_and_following_batch_arrive_in_order() -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         peer.write(*encode_fragments([LARGE]), encode_batch([HEARTBEAT]))
         await await_until(lambda: len(node.group.items) == 2, "the items")
@@ -210,7 +210,7 @@ def test_a_wrong_frame_ends_the_stream_and_harms_nothing(
     on_stream(scenario)
 
 
-def test_a_fault_of_this_node_ends_it_too(caplog: pytest.LogCaptureFixture) -> None:
+def test_error_in_local_handler_ends_the_stream(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         def broken(sender: str, item: object) -> None:
             node.group.on_arrival = None
@@ -224,7 +224,7 @@ def test_a_fault_of_this_node_ends_it_too(caplog: pytest.LogCaptureFixture) -> N
     assert "no such thing" in caplog.text
 
 
-def test_a_silent_peer_is_given_up(caplog: pytest.LogCaptureFixture) -> None:
+def test_stream_of_silent_peer_times_out(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         for _ in range(20):
             peer.write(b"")
@@ -235,7 +235,7 @@ def test_a_silent_peer_is_given_up(caplog: pytest.LogCaptureFixture) -> None:
     on_stream(scenario, election_timeout_ms=400)
 
 
-def test_a_stream_is_for_members_who_ask_for_it() -> None:
+def test_stream_requires_upgrade_header_signature_and_membership() -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         other = Peer(node)
         assert (await other.open(Upgrade="h2c")).status == 426
@@ -249,7 +249,7 @@ def test_a_stream_is_for_members_who_ask_for_it() -> None:
     on_stream(scenario)
 
 
-def test_what_a_node_has_of_its_cluster_is_told_when_it_changes() -> None:
+def test_changed_cluster_id_is_sent_on_open_stream() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n1.transport.send("n2", HEARTBEAT)
@@ -304,7 +304,7 @@ def test_large_entries_delay_no_heartbeat() -> None:
     asyncio.run(main())
 
 
-def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_queue_reports_further_items_as_undelivered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(links, "CONTROL_BYTES_MAX", 640)
 
     async def main() -> None:
@@ -323,7 +323,7 @@ def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch)
     asyncio.run(main())
 
 
-def test_a_way_that_is_stopped_just_after_it_opened_opens_no_more() -> None:
+def test_lane_stopped_just_after_opening_does_not_reconnect() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, _):
             lane = n1.transport._links["n2"].entries

@@ -1,4 +1,4 @@
-"""Real transports exchange items over loopback, while peers restart, stall or are refused."""
+"""Real transports exchange items over loopback, while peers restart, stall or are rejected."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_items_travel_both_ways() -> None:
     asyncio.run(main())
 
 
-def test_facts_of_members_travel_like_any_item() -> None:
+def test_member_info_is_delivered() -> None:
     facts = MemberInfo(term=3, last_index=9)
     facts.members.add(id="n1", match_index=9, last_contact_ms=0)
     facts.members.add(id="n2", match_index=8)
@@ -68,7 +68,7 @@ def test_facts_of_members_travel_like_any_item() -> None:
     asyncio.run(main())
 
 
-def test_large_batches_travel_in_pieces() -> None:
+def test_large_batch_is_delivered_intact() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             large = append(bytes(range(256)) * 40_000, b"small")
@@ -79,7 +79,7 @@ def test_large_batches_travel_in_pieces() -> None:
     asyncio.run(main())
 
 
-def test_a_restarted_peer_is_found_again_and_takes_no_old_requests() -> None:
+def test_restarted_peer_is_reconnected_and_receives_new_items() -> None:
     async def main() -> None:
         listen = f"127.0.0.1:{free_ports(1)[0]}"
         async with running(make_node("n1"), make_node("n2", listen=listen)) as (n1, n2):
@@ -122,7 +122,9 @@ def test_a_restarted_peer_is_found_again_and_takes_no_old_requests() -> None:
     asyncio.run(main())
 
 
-def test_an_unreachable_peer_costs_one_line_and_no_memory(caplog: pytest.LogCaptureFixture) -> None:
+def test_unreachable_peer_is_logged_once_and_its_items_are_dropped(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def main() -> None:
         n1 = make_node("n1", heartbeat_ms=5)
         await n1.listen()
@@ -191,7 +193,9 @@ def test_a_call_to_a_stuck_peer_is_given_up_before_the_election_timeout(
     asyncio.run(main())
 
 
-def test_a_peer_with_another_secret_is_told_apart(caplog: pytest.LogCaptureFixture) -> None:
+def test_peer_with_another_secret_gets_nothing_and_is_logged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2", secret="another")) as (n1, n2):
             n1.transport.send("n2", heartbeat())
@@ -203,7 +207,7 @@ def test_a_peer_with_another_secret_is_told_apart(caplog: pytest.LogCaptureFixtu
     assert "SECRET" in caplog.text
 
 
-def test_a_secret_changes_while_nodes_run() -> None:
+def test_fallback_secrets_allow_rotation() -> None:
     async def main() -> None:
         old = make_node("n1", secret="old", secret_fallbacks=("new",))
         new = make_node("n2", secret="new", secret_fallbacks=("old",))
@@ -236,7 +240,7 @@ def test_an_answer_without_the_secret_is_dropped() -> None:
     asyncio.run(main())
 
 
-def test_forming_is_asked_before_anything_reaches_the_node() -> None:
+def test_roster_filters_messages_before_delivery() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n2.roster.set_cluster(b"X" * 16, dict(n2.roster.nodes))
@@ -252,7 +256,9 @@ def test_forming_is_asked_before_anything_reaches_the_node() -> None:
     asyncio.run(main())
 
 
-def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None:
+def test_different_nodes_settings_are_logged_by_both_sides(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     n3_url = nowhere()
 
     def warnings() -> list[str]:
@@ -270,7 +276,7 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
             await await_until(lambda: n1.group.lost, "undelivered items")
             await await_until(lambda: len(warnings()) >= 4, "both nodes to call and be called")
             assert not n2.group.items
-            # While n1 stops, n2 may hear "not reachable" and a late refusal, and logs both anew.
+            # Check before stopping n1, after which n2 may log a late rejection again.
             assert len(warnings()) == 4, (
                 "each side's log names both lists, once as the caller and once as the called"
             )
@@ -283,7 +289,7 @@ def test_differing_lists_over_the_wire(caplog: pytest.LogCaptureFixture) -> None
     assert all(f"n3: {n3_url}" in text and "n1: http" in text for text in warnings())
 
 
-def test_one_secretless_pair_on_loopback() -> None:
+def test_nodes_without_secret_communicate_on_loopback() -> None:
     async def main() -> None:
         async with running(make_node("n1", secret=""), make_node("n2", secret="")) as (n1, n2):
             n1.transport.send("n2", heartbeat())
@@ -292,7 +298,9 @@ def test_one_secretless_pair_on_loopback() -> None:
     asyncio.run(main())
 
 
-def test_a_wiped_node_is_told_even_by_a_refusal(caplog: pytest.LogCaptureFixture) -> None:
+def test_wiped_node_learns_of_the_cluster_from_its_rejection(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n1.roster.set_cluster(b"X" * 16, dict(n1.roster.nodes))
@@ -308,7 +316,7 @@ def test_a_wiped_node_is_told_even_by_a_refusal(caplog: pytest.LogCaptureFixture
     assert "manage.py raftctl replace n2" in caplog.text
 
 
-def test_nothing_of_a_wiped_node_is_believed_in_an_answer_either() -> None:
+def test_responses_from_wiped_node_are_dropped() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             loop = asyncio.get_running_loop()
@@ -327,7 +335,7 @@ def test_nothing_of_a_wiped_node_is_believed_in_an_answer_either() -> None:
 
 
 @pytest.mark.parametrize("copy_comes_first", [False, True])
-def test_of_two_raftnodes_with_one_identity_the_one_at_the_address_is_heard(copy_comes_first):
+def test_original_at_member_address_is_heard_and_clone_is_rejected(copy_comes_first):
     async def main() -> None:
         n1, copy = make_node("n1"), make_node("n2")
         n2 = make_node("n2", listen=f"127.0.0.1:{free_ports(1)[0]}")
@@ -358,7 +366,7 @@ def test_of_two_raftnodes_with_one_identity_the_one_at_the_address_is_heard(copy
     asyncio.run(main())
 
 
-def test_a_copy_gets_no_stream_if_the_original_answers_during_the_handshake() -> None:
+def test_clone_gets_no_stream_if_original_answers_during_handshake() -> None:
     async def main() -> None:
         n1, copy = make_node("n1"), make_node("n2")
         n2 = make_node("n2", listen=f"127.0.0.1:{free_ports(1)[0]}")
@@ -390,7 +398,7 @@ def test_a_copy_gets_no_stream_if_the_original_answers_during_the_handshake() ->
     asyncio.run(main())
 
 
-def test_over_ipv6() -> None:
+def test_items_are_delivered_over_ipv6() -> None:
     async def main() -> None:
         n1, n2 = make_node("n1", listen="[::1]:0"), make_node("n2", listen="[::1]:0")
         await n1.listen()
@@ -408,7 +416,7 @@ def test_over_ipv6() -> None:
     asyncio.run(main())
 
 
-def test_a_vote_of_the_member_that_a_machine_was_before_does_not_count() -> None:
+def test_vote_under_former_member_id_is_dropped() -> None:
     """The machine lost its disk, joined as another member, and has forgotten its votes."""
 
     async def main() -> None:
@@ -423,7 +431,9 @@ def test_a_vote_of_the_member_that_a_machine_was_before_does_not_count() -> None
     asyncio.run(main())
 
 
-def test_many_groups_call_a_peer_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_groups_share_a_limit_on_concurrent_connection_attempts(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     calling: set[tuple[str, str]] = set()
     at_once: dict[tuple[str, str], int] = {}
 

@@ -149,12 +149,12 @@ OTHER_OUTCOMES = [
 
 
 @pytest.mark.parametrize("facts", ADMITTED.values(), ids=ADMITTED)
-def test_admitted(facts):
+def test_eligible_applicant_is_admitted(facts):
     assert decide(facts).outcome is Outcome.ADMIT
 
 
 @pytest.mark.parametrize(("facts", "rule", "text"), REJECTED, ids=[row[1] for row in REJECTED])
-def test_rejected(facts, rule, text):
+def test_ineligible_applicant_is_rejected_by_expected_rule(facts, rule, text):
     decision = decide(facts)
     assert (decision.rule, decision.outcome) == (rule, Outcome.REJECT)
     assert text in decision.message
@@ -163,7 +163,7 @@ def test_rejected(facts, rule, text):
 @pytest.mark.parametrize(
     ("facts", "rule", "outcome"), OTHER_OUTCOMES, ids=[row[1] for row in OTHER_OUTCOMES]
 )
-def test_neither_admitted_nor_rejected(facts, rule, outcome):
+def test_applicant_is_probed_or_told_to_use_log_or_snapshot(facts, rule, outcome):
     decision = decide(facts)
     assert (decision.rule, decision.outcome) == (rule, outcome)
 
@@ -183,5 +183,5 @@ def test_every_rule_has_a_test_case():
         (replace(REJOINING, wants_to_observe=True), MEMBER, MemberRole.VOTER),
     ],
 )
-def test_the_role_of_an_admitted_machine(applicant, namesake, role):
+def test_role_depends_on_request_and_former_member(applicant, namesake, role):
     assert role_for(applicant, namesake) is role

@@ -1,4 +1,4 @@
-"""The first nodes form one cluster, in any order. The usual slips leave one cluster in service."""
+"""The first nodes form one cluster in any order. Common mistakes leave one cluster in service."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def set_nodes(cluster, name, nodes):
 
 
 def run_alone(cluster, name):
-    """Let a machine be a cluster of its own with one note, and then give it its `NODES` back."""
+    """Run a machine as a cluster of its own, write one note, and restore its `NODES`."""
     nodes = cluster.settings(name).nodes
     set_nodes(cluster, name, {name: nodes[name]})
     cluster.start(name).await_ready(name)
@@ -59,7 +59,7 @@ def run_alone(cluster, name):
     set_nodes(cluster, name, nodes)
 
 
-def test_one_node_first_and_the_others_later(machines):
+def test_first_node_waits_for_the_others_to_form_a_cluster(machines):
     machines.start("n1").pass_time(5)
     assert machines.status("n1")["role"] == "pre_candidate"
     assert not cluster_id(machines, "n1")
@@ -67,7 +67,7 @@ def test_one_node_first_and_the_others_later(machines):
 
 
 @pytest.mark.parametrize("joins", [False, True], ids=["as the others", "with --join"])
-def test_a_late_third_node(machines, joins):
+def test_late_third_node_joins_the_existing_cluster(machines, joins):
     machines.start("n1", "n2").leader()
     before = cluster_id(machines, "n1")
     machines["n3"].joins = joins
@@ -79,9 +79,9 @@ def test_a_first_member_may_be_started_with_join(machines):
     await_one_cluster(machines.start())
 
 
-def test_differing_lists(machines):
+def test_different_nodes_settings_prevent_formation(machines):
     set_nodes(machines, "n3", machines.urls | {"n4": "http://n4"})
-    # A node logs one refusal of a peer, and only that peer's own call brings its list.
+    # A node logs only one rejection per peer, and only the peer's own call includes its list.
     machines.network.cut.add(("n1", "n3"))
     await_log(machines.start(), "n1", "n4: http://n4}. Use the same NODES on every node")
     machines.network.mend()
@@ -95,7 +95,7 @@ def test_differing_lists(machines):
     await_one_cluster(machines.start("n3"))
 
 
-def test_the_others_form_a_cluster_once_the_one_that_refuses_them_is_gone(machines):
+def test_cluster_forms_once_the_rejecting_node_is_gone(machines):
     set_nodes(machines, "n3", machines.urls | {"n4": "http://n4"})
     await_reason(machines.start(), "n1", "was rejected by n3")
     machines.stop("n3")
@@ -151,7 +151,9 @@ def test_machines_join_and_leave_although_a_first_member_has_never_run(machines)
 
 @pytest.mark.parametrize("joins", [False, True], ids=["as the others", "with --join"])
 @pytest.mark.parametrize("meanwhile", ["compaction", "a move", "a new member"])
-def test_a_first_member_that_comes_late_takes_a_copy(machines, small_logs, meanwhile, joins):
+def test_late_initial_member_catches_up_after_cluster_has_changed(
+    machines, small_logs, meanwhile, joins
+):
     notes = without_the_third(machines)
     if meanwhile == "compaction":
         notes.write(4 * ENOUGH)
@@ -174,7 +176,7 @@ def test_a_first_member_that_comes_late_takes_a_copy(machines, small_logs, meanw
     notes.assert_everywhere()
 
 
-def test_a_machine_elsewhere_does_not_take_the_place_of_a_member_that_never_ran(machines):
+def test_machine_at_other_address_needs_replace_for_member_that_never_ran(machines):
     without_the_third(machines)
     machines.add("other", node_id="n3")
     await_log(machines.start("other"), "other", "manage.py raftctl replace n3")
@@ -184,17 +186,17 @@ def test_a_machine_elsewhere_does_not_take_the_place_of_a_member_that_never_ran(
     machines.assert_equal()
 
 
-def test_a_changed_list_changes_no_member_once_there_is_an_id(cluster):
+def test_changed_nodes_setting_does_not_change_formed_membership(cluster):
     before = await_one_cluster(cluster)
     cluster.stop("n3")
     set_nodes(cluster, "n3", {"n3": "http://n3", "n9": "http://n9"})
     assert await_one_cluster(cluster.start("n3")) == before
     await_voters(cluster, "n1", "n2", "n3", seen_by="n3")
-    assert "n9: http://n9}. The cluster goes by its members" in cluster.log_of("n3")
+    assert "n9: http://n9}. The cluster's membership takes precedence" in cluster.log_of("n3")
     assert "raftctl" in cluster.log_of("n3")
 
 
-def test_a_wiped_node_at_another_address(cluster):
+def test_wiped_node_at_another_address_is_not_admitted(cluster):
     advice = "manage.py raftctl replace n3"
     cluster.kill("n3")
     cluster.add("other", node_id="n3")
@@ -222,7 +224,7 @@ def test_two_wiped_nodes_form_no_second_cluster(cluster):
     assert [cluster_id(cluster, name) for name in cluster.names] == [before, "", ""]
 
 
-def test_two_clusters_meet(machines):
+def test_empty_cluster_yields_to_smaller_cluster_with_tables(machines):
     cluster = machines
     run_alone(cluster, "n1")
     cluster.start("n2", "n3").leader()
@@ -245,7 +247,7 @@ def test_two_clusters_meet(machines):
     assert cluster.rows("n3") == [(1, "alone")]
 
 
-def test_one_machine_with_the_data_stays_beside_two_that_have_only_migrated(machines):
+def test_cluster_with_rows_takes_precedence_over_one_with_empty_tables(machines):
     run_alone(machines, "n1")
     machines.start("n2", "n3").leader()
     make_table(machines.client("n2"))
@@ -256,16 +258,16 @@ def test_one_machine_with_the_data_stays_beside_two_that_have_only_migrated(mach
         await_reason(machines, name, "because it has more rows")
     run_sql(machines.client("n1"), "DELETE FROM note")
     machines.pass_time(60)
-    assert machines.status("n1")["ready"], "a verdict is not reversed by later writes"
+    assert machines.status("n1")["ready"], "later writes do not reverse the precedence"
     assert not machines.status("n2")["ready"]
 
 
-def test_strays_disturb_no_member(cluster):
+def test_stray_machines_do_not_disturb_members(cluster):
     write(cluster, cluster.client("n1"), 4)
     write(cluster, cluster.client("n1"), 5)
     cluster.add("n4")
     run_alone(cluster, "n4")
-    # This machine has a copy of the member's settings, so it claims an address at which it is not.
+    # This machine has a copy of the member's settings, so it claims the member's address.
     cluster.add("copy", node_id="n2", joins=True)
     cluster["copy"].settings = replace(cluster.settings("copy"), nodes=cluster.settings("n2").nodes)
     cluster.start("copy", wait=False)

@@ -1,4 +1,4 @@
-"""Machines join, are replaced and move, while the others go on."""
+"""Machines join, move and are replaced while the other members keep running."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_a_lost_machine_is_replaced_at_another_address_while_no_write_fails(clus
 
 @pytest.mark.parametrize("replaces", [False, True], ids=["a new name", "a lost machine's name"])
 def test_a_member_that_missed_a_join_votes_for_the_new_machine(cluster, replaces):
-    """The two are all that is left, and a majority."""
+    """Only these two members are left, and they form a majority."""
     cluster.stop("n3")
     join(cluster, "n4")
     await_voters(cluster, "n1", "n2", "n3", "n4")
@@ -122,8 +122,8 @@ def test_a_member_that_missed_a_join_votes_for_the_new_machine(cluster, replaces
     assert voters(cluster, "n3") == sorted(["n1", "n3", "n2" if replaces else "n4"])
 
 
-def test_a_join_that_was_interrupted_goes_on():
-    """The machine was let in, and is started again without the flag."""
+def test_interrupted_join_resumes():
+    """The machine was admitted, and is restarted without `--join`."""
 
     def fail(path):
         if path == cluster.database("n3") and "Downloaded a snapshot" in cluster.log_of("n3"):
@@ -138,7 +138,7 @@ def test_a_join_that_was_interrupted_goes_on():
         await_voters(cluster, "n1", "n2", "n3")
 
 
-def test_a_machine_that_joins_says_so_to_those_who_call_it(cluster):
+def test_joining_machine_declines_calls_with_reason(cluster):
     cluster.add("n4", joins=True)
     cluster.network.cut |= {("n4", name) for name in cluster.names}
     cluster.start("n4")
@@ -146,8 +146,8 @@ def test_a_machine_that_joins_says_so_to_those_who_call_it(cluster):
         ask(cluster, "n4", Resync())
 
 
-def test_a_database_file_is_not_joined_over():
-    """It is that of a machine whose `DATA_DIR` alone was lost, or of another cluster."""
+def test_join_does_not_overwrite_existing_database_file():
+    """The file may belong to another cluster, or to a machine that lost only its `DATA_DIR`."""
     with formed(1) as cluster:
         cluster.stop("n1")
         shutil.rmtree(cluster.data_dir("n1"))
@@ -155,14 +155,14 @@ def test_a_database_file_is_not_joined_over():
             join(cluster, "n1")
 
 
-def test_a_name_that_answers_is_not_taken():
+def test_name_of_running_member_cannot_be_taken():
     with formed(2) as cluster:
         cluster.add("other", node_id="n2", joins=True).start()
         await_log(cluster, "other", "n2 is already a member and is running at")
         assert stored_members(cluster).keys() == {"n1", "n2"}
 
 
-def test_a_machine_moves_to_an_address_that_the_settings_of_the_others_lack(cluster):
+def test_machine_can_move_to_address_missing_from_other_settings(cluster):
     cluster.stop("n3")
     cluster["n3"].move("http://moved")
     cluster.start("n3").await_ready("n3")
@@ -184,7 +184,7 @@ def test_all_machines_move_at_once(cluster):
 
 
 def test_an_empty_machine_joins_by_itself_unless_it_was_removed():
-    """It is started as the first nodes were, without a word of joining."""
+    """The machine is started like the first nodes, without `--join`."""
     with formed(2) as cluster:
         cluster.add("n3").start()
         await_voters(cluster, "n1", "n2", "n3")
@@ -226,7 +226,7 @@ def test_an_observer_notices_an_outage():
         cluster.start("n1").await_ready("n2")
 
 
-def test_an_observer_with_a_damaged_log_returns_as_one_unless_it_was_removed():
+def test_observer_with_corrupt_log_rejoins_as_observer_unless_removed():
     """Only the others know its role, since its database is lost, too."""
 
     def damaged_start():
@@ -249,7 +249,7 @@ def test_an_observer_with_a_damaged_log_returns_as_one_unless_it_was_removed():
         await_reason(cluster, "n2", "n2 was removed")
 
 
-def test_other_versions_are_told_to_both_machines_with_what_they_mean(monkeypatch):
+def test_django_version_mismatch_is_logged_on_both_machines(monkeypatch):
     monkeypatch.setattr(django, "get_version", lambda: "5.9" if running_on() == "n2" else "5.8")
     with formed(1) as cluster:
         join(cluster, "n2")
@@ -258,7 +258,7 @@ def test_other_versions_are_told_to_both_machines_with_what_they_mean(monkeypatc
         assert all("before the next migration" in cluster.log_of(name) for name in cluster.names)
 
 
-def test_a_release_that_does_not_know_the_cluster_s_level_is_not_let_in():
+def test_release_without_clusters_format_version_is_not_admitted():
     def of_an_earlier_release(sender, to, request):
         if request.HasField("join"):
             request.join.format_version = FORMAT_VERSION - 1
@@ -271,8 +271,8 @@ def test_a_release_that_does_not_know_the_cluster_s_level_is_not_let_in():
         assert list(stored_members(cluster)) == ["n1"]
 
 
-def test_a_machine_that_waits_to_be_let_in_says_so_once(cluster):
-    """It hears the leader now and then, which is worth no line each time."""
+def test_machine_awaiting_admission_logs_it_once(cluster):
+    """The machine hears from the leader repeatedly, which must not be logged each time."""
     make_unheard_successor(cluster)
     before = cluster.log_of("n3")
     cluster.start("n3").pass_time(30)
@@ -282,8 +282,8 @@ def test_a_machine_that_waits_to_be_let_in_says_so_once(cluster):
     assert "in term" not in said
 
 
-def test_a_machine_that_waits_to_be_let_in_refuses_a_resync(cluster):
-    """It takes a copy when it is let in, and must not wait for a second one."""
+def test_machine_awaiting_admission_rejects_resync(cluster):
+    """The machine downloads a snapshot on admission, and must not wait for a second snapshot."""
     remove(cluster, "n3")
     wipe(cluster, "n3")
     await_reason(cluster.start("n3"), "n3", "is asking to join it")

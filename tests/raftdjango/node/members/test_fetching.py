@@ -1,4 +1,4 @@
-"""A node whose database the log cannot complete fetches another member's snapshot."""
+"""A node that cannot rebuild its database from the log fetches another member's snapshot."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("small_logs")
-NO_COPY_FROM_N1 = "Could not download a snapshot from n1"
+NO_SNAPSHOT_FROM_N1 = "Could not download a snapshot from n1"
 
 
 @pytest.fixture
@@ -43,7 +43,7 @@ def notes(cluster, monkeypatch):
     return notes
 
 
-def test_a_lost_database_comes_back(cluster, notes):
+def test_lost_database_is_replaced_by_snapshot(cluster, notes):
     cluster.start("n3")
     notes.assert_everywhere()
     assert "Downloaded a snapshot from" in cluster.log_of("n3")
@@ -52,14 +52,14 @@ def test_a_lost_database_comes_back(cluster, notes):
     notes.assert_everywhere()
 
 
-def test_it_may_be_of_a_later_time_than_the_log(cluster, notes):
-    """The others went on without it: its log is older than any copy."""
+def test_snapshot_may_be_newer_than_the_local_log(cluster, notes):
+    """The other nodes kept writing, so n3's log ends before any snapshot."""
     notes.write(3)
     last = cluster.status("n1")["applied_index"]
     cluster.start("n3")
     notes.assert_everywhere()
     assert first_index(cluster, "n3") > last
-    # It counts as before: with it, one of the others may be away.
+    # n3 still counts towards the majority, so another node may fail.
     cluster.kill("n2")
     notes.write(3)
     cluster.start("n2")
@@ -67,8 +67,8 @@ def test_it_may_be_of_a_later_time_than_the_log(cluster, notes):
 
 
 @pytest.mark.parametrize("moment", ["download", "log", "database"])
-def test_killed_in_the_middle_it_comes_back(cluster, notes, moment):
-    """During the download, once the log goes on from the copy, and once the database is there."""
+def test_node_recovers_if_killed_while_fetching_snapshot(cluster, notes, moment):
+    """The kill comes during the download, after the log is reset, or after the install."""
     log = log_folder(cluster, "n3")
     taken, base = log.parent / "copy.taken", (log / "base").read_bytes()
     has_come = {
@@ -80,14 +80,14 @@ def test_killed_in_the_middle_it_comes_back(cluster, notes, moment):
         cluster.start("n3", wait=False)
         cluster.kill_when("n3", has_come[moment])
         if moment == "database":
-            # The power went as well, and took what was not synced.
+            # Simulate a power loss, which discards the unsynced database.
             cluster.lose_database("n3")
         cluster.start("n3").await_ready("n3")
     notes.assert_everywhere()
     assert not list(log.parent.glob("copy.*"))
 
 
-def test_the_sender_is_killed_in_the_middle(cluster, notes):
+def test_node_recovers_if_snapshot_sender_is_killed(cluster, notes):
     def kill_n1(sender, to, answer):
         if sender == "n1" and answer.call.offset:
             cluster.network.mend()
@@ -99,11 +99,11 @@ def test_the_sender_is_killed_in_the_middle(cluster, notes):
         cluster.start("n3").await_end("n1")
         cluster.start("n1").await_ready("n3")
     notes.assert_everywhere()
-    assert f"{NO_COPY_FROM_N1}. The requested snapshot is no longer" in cluster.log_of("n3")
+    assert f"{NO_SNAPSHOT_FROM_N1}. The requested snapshot is no longer" in cluster.log_of("n3")
     assert not list(cluster.directory.rglob("copy.*"))
 
 
-def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
+def test_interrupted_download_resumes_at_its_offset(cluster, notes):
     offsets = []
 
     def break_off(sender, to, answer):
@@ -115,7 +115,7 @@ def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
 
     cluster.network.carry_answer = break_off
     cluster.start("n3")
-    wait_until(lambda: NO_COPY_FROM_N1 in cluster.log_of("n3"), "n3 to give up")
+    wait_until(lambda: NO_SNAPSHOT_FROM_N1 in cluster.log_of("n3"), "n3 to give up")
     cluster.network.cut_between("n2", "n3")
     cluster.network.cut -= {("n1", "n3"), ("n3", "n1")}
     wait_until(lambda: "Downloaded a snapshot" in cluster.log_of("n3"), "the copy")
@@ -124,7 +124,7 @@ def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
     assert offsets.count(0) == 1
 
 
-def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
+def test_snapshot_is_sent_during_its_check_but_installed_only_if_it_passes(
     cluster, notes, monkeypatch
 ):
     checked = Event()
@@ -147,7 +147,7 @@ def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
     assert cluster.status("n3")["copied_bytes"] is None
 
 
-def test_a_replica_leaves_a_source_that_cannot_check_its_copy(cluster, monkeypatch):
+def test_replica_leaves_source_that_cannot_check_its_snapshot(cluster, monkeypatch):
     def check_file(path):
         cluster.pass_time(2)
         raise MemoryError("out of memory")
@@ -159,8 +159,8 @@ def test_a_replica_leaves_a_source_that_cannot_check_its_copy(cluster, monkeypat
     wait_until(lambda: cluster.status("r1")["copied_bytes"] is None, "r1 to show no copy", 20)
 
 
-def test_a_copy_fills_no_disk(cluster, notes):
-    """Neither that of the node that makes it nor that of the one that needs it."""
+def test_snapshot_needs_free_space_on_sender_and_receiver(cluster, notes):
+    """Neither the sender nor the receiver may fill its disk with the snapshot."""
     cluster["n1"].free_bytes, cluster["n3"].free_bytes = 9 << 20, 1000
     cluster.start("n3")
     wait_until(lambda: "not enough space for a snapshot" in cluster.log_of("n3"), "n3 to wait")
@@ -170,11 +170,11 @@ def test_a_copy_fills_no_disk(cluster, notes):
     notes.assert_everywhere()
     log = cluster.log_of("n3")
     error = "The node could not create a snapshot. The disk is nearly full: 9 MiB"
-    assert f"{NO_COPY_FROM_N1}. {error}" in log
+    assert f"{NO_SNAPSHOT_FROM_N1}. {error}" in log
     assert log.count("MiB. The disk is nearly full: 0 MiB are free") == 1
 
 
-def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
+def test_corrupt_download_is_logged_and_next_peer_is_asked(cluster, notes):
     def flip(sender, to, answer):
         if sender == "n1" and (data := answer.call.data):
             answer.call.data = bytes([data[0] ^ 1]) + data[1:]
@@ -183,10 +183,10 @@ def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
     cluster.network.carry_answer = flip
     cluster.start("n3")
     notes.assert_everywhere()
-    assert f"{NO_COPY_FROM_N1}. The file was corrupted in transit" in cluster.log_of("n3")
+    assert f"{NO_SNAPSHOT_FROM_N1}. The file was corrupted in transit" in cluster.log_of("n3")
 
 
-def test_without_a_peer_it_waits_until_it_is_told_to_stop(cluster, notes):
+def test_node_waits_for_a_peer_and_can_be_stopped_meanwhile(cluster, notes):
     cluster.kill()
     cluster.start("n3")
     await_reason(cluster, "n3", "request to n1, n2 failed: not reachable")
@@ -196,7 +196,7 @@ def test_without_a_peer_it_waits_until_it_is_told_to_stop(cluster, notes):
     notes.assert_everywhere()
 
 
-def test_a_node_alone_says_what_helps():
+def test_single_node_with_lost_database_advises_using_a_backup():
     with Cluster(1) as cluster:
         notes = form_with_notes(cluster)
         notes.write(ENOUGH)
@@ -216,7 +216,7 @@ def test_a_node_alone_says_what_helps():
 
 
 def ask(cluster, **request) -> CallEnvelope:
-    """Send a request for a copy from n2 to n1. A refusal raises `OSError`."""
+    """Request a snapshot or a chunk from n1 as n2. Raise `OSError` if n1 declines."""
     call = (
         GetChunk(request["name"], 0)
         if "name" in request
@@ -226,13 +226,13 @@ def ask(cluster, **request) -> CallEnvelope:
         return run_command(cluster["n2"], node.ask, call)
 
 
-def await_copy(cluster, index_min: int) -> CallEnvelope:
+def await_snapshot(cluster, index_min: int) -> CallEnvelope:
     return wait_until(lambda: (part := ask(cluster, index_min=index_min)).name and part, "a copy")
 
 
-def test_a_copy_that_is_not_asked_for_any_more_is_dropped(cluster):
+def test_idle_snapshot_is_dropped(cluster):
     assert ask(cluster) == CallEnvelope()
-    head = await_copy(cluster, 0)
+    head = await_snapshot(cluster, 0)
     assert ask(cluster, name=head.name).data
     with pytest.raises(OSError, match="no longer available"):
         ask(cluster, name=b"another")
@@ -241,13 +241,13 @@ def test_a_copy_that_is_not_asked_for_any_more_is_dropped(cluster):
         ask(cluster, name=head.name)
 
 
-def test_a_copy_is_as_new_as_asked_for(cluster):
-    first = await_copy(cluster, 1)
+def test_served_snapshot_meets_requested_minimum_index(cluster):
+    first = await_snapshot(cluster, 1)
     Notes(cluster, "n1").write()
-    assert await_copy(cluster, 1) == first
+    assert await_snapshot(cluster, 1) == first
     index = cluster.status("n1")["applied_index"]
-    second = await_copy(cluster, index)
+    second = await_snapshot(cluster, index)
     assert second.name != first.name
     with pytest.raises(OSError, match=f"not reached index {index + 1000}"):
-        await_copy(cluster, index + 1000)
-    assert await_copy(cluster, 1).name == second.name
+        await_snapshot(cluster, index + 1000)
+    assert await_snapshot(cluster, 1).name == second.name

@@ -1,4 +1,4 @@
-"""A running member replaces its database by a copy of another's, whatever happens meanwhile."""
+"""A running member replaces its database with a snapshot, despite concurrent events and faults."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def resync(cluster):
 
 
 def hold_copy(cluster):
-    """Have n2 ask for a copy, which is made now and arrives when the returned event is set."""
+    """Resync n2, and block the snapshot's download until the returned event is set."""
     arrives, machine = Event(), cluster["n2"]
     asked = []
 
@@ -44,13 +44,13 @@ def await_copy(cluster, name="n2"):
 
 
 def watch_applied_index(cluster):
-    """Return a list that gets the index which workers on n2 see, before each batch of entries."""
+    """Return a list that records the applied index of n2's database before each batch."""
     seen = []
     cluster["n2"].before_applying = lambda: seen.append(applied_index(cluster.database("n2")))
     return seen
 
 
-def test_the_first_machine_takes_a_copy_from_members_that_its_settings_lack():
+def test_first_machine_resyncs_from_members_missing_from_its_settings():
     with formed(1) as cluster:
         join(cluster, "n2")
         await_voters(cluster, "n1", "n2")
@@ -60,8 +60,8 @@ def test_the_first_machine_takes_a_copy_from_members_that_its_settings_lack():
 
 
 @pytest.mark.parametrize("has_uncommitted_entry", [False, True])
-def test_a_copy_does_not_take_the_database_back_in_time(cluster, has_uncommitted_entry):
-    """The node goes on applying entries while the copy comes. Later ones may never be committed."""
+def test_snapshot_never_lowers_the_applied_index(cluster, has_uncommitted_entry):
+    """The node keeps applying entries during the download. Uncommitted entries must not count."""
     transfer(cluster, "n2")
     seen, arrives = watch_applied_index(cluster), hold_copy(cluster)
     client = cluster.client("n2")
@@ -86,8 +86,8 @@ def test_a_copy_does_not_take_the_database_back_in_time(cluster, has_uncommitted
     assert not list(cluster.data_dir("n2").glob("**/copy.taken*"))
 
 
-def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path):
-    """The restore's file is gone once the node has applied it, so the copy cannot catch up."""
+def test_snapshot_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path):
+    """The restore's file is deleted once it is applied, so the snapshot cannot catch up."""
     with closing(sqlite3.connect(tmp_path / "new")) as new:
         new.execute("CREATE TABLE restored (id INTEGER PRIMARY KEY)")
     data = (tmp_path / "new").read_bytes()
@@ -108,8 +108,8 @@ def test_a_copy_from_before_a_restore_is_dropped_for_a_newer_one(tmp_path):
         assert cluster.log_of("n2").count("Downloaded a snapshot") == 2
 
 
-def test_a_copy_waits_for_an_entry_that_takes_long():
-    """To close a connection that another thread uses crashes the process."""
+def test_snapshot_install_waits_for_long_running_entry():
+    """Closing a connection that another thread is using crashes the process."""
     with formed(2) as cluster:
         arrives, entry_ends = hold_copy(cluster), Event()
         cluster["n2"].before_applying = entry_ends.wait
@@ -142,7 +142,7 @@ def test_a_stop_leaves_the_database_open_for_an_entry_that_takes_long():
 
 
 @pytest.mark.parametrize("gives_way", [False, True])
-def test_a_copy_asks_for_the_write_lock(gives_way):
+def test_snapshot_install_waits_for_sqlite_write_lock(gives_way):
     with formed(2) as cluster, closing(sqlite3.connect(cluster.database("n2"))) as shell:
         shell.execute("BEGIN IMMEDIATE")
         resync(cluster)
@@ -156,7 +156,7 @@ def test_a_copy_asks_for_the_write_lock(gives_way):
 
 
 @pytest.mark.parametrize("place", ["the copy", "the database", "the reopening"])
-def test_a_node_goes_on_by_itself_after_its_disk_was_full_during_a_copy(place):
+def test_node_resumes_after_disk_was_full_during_resync(place):
     failed = []
 
     def fail_once(path):

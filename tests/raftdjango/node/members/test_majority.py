@@ -1,4 +1,4 @@
-"""Nodes compare their databases on a schedule, and one that differs fetches a copy by itself."""
+"""Nodes compare their databases on a schedule, and a diverged node resyncs automatically."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.waiting import wait_until
 
 
 def change(cluster, name: str) -> None:
-    """As a repair with the `sqlite3` shell does."""
+    """Change a row outside the cluster, as with the `sqlite3` shell."""
     with closing(sqlite3.connect(cluster.database(name))) as shell, shell:
         shell.execute("UPDATE note SET text = 'changed' WHERE id = 1")
 
 
-def test_a_node_that_differs_makes_itself_whole():
+def test_diverged_node_resyncs_automatically_up_to_the_limit():
     with Cluster(3, auto_resync=True, verify_hours=5 / 3600) as cluster:
         notes = form_with_notes(cluster)
         notes.write()
@@ -33,17 +33,17 @@ def test_a_node_that_differs_makes_itself_whole():
             notes.assert_everywhere()
             assert cluster.rows("n2")[:1] == original
 
-        # No node notices that, and no entry comes: the next comparison tells.
+        # A change made while the node is stopped is detected only by the next comparison.
         cluster.stop("n2")
         change(cluster, "n2")
         cluster.start("n2")
-        # Killed amid that, it is no healthy node when it is back.
+        # A node that is killed during the resync is not ready when it restarts.
         cluster.kill_when("n2", lambda: "is downloading a snapshot" in cluster.log_of("n2"))
         assert "Downloaded a snapshot" not in cluster.log_of("n2")
         assert not cluster.start("n2").status("n2").get("ready")
         await_copies(1)
 
-        # What changes it again and again is not to be copied after forever.
+        # If the database keeps diverging, automatic resyncs stop at the limit.
         for count in (2, 3):
             change(cluster, "n2")
             notes.write()

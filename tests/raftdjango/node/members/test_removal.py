@@ -1,4 +1,4 @@
-"""A member is removed once the others can spare it. Its raftnode ends, and no other one does."""
+"""A member is removed once the others can spare it. Only the removed member's raftnode exits."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
 
 
-def test_one_that_the_others_need_is_not_removed(cluster):
+def test_removal_waits_until_remaining_members_form_a_majority(cluster):
     cluster.stop("n2")
     cluster.pass_time(2)
     change(cluster, "n1", ChangeMember("n3", role=MemberRole.LEAVING))
@@ -41,8 +41,8 @@ def test_one_that_the_others_need_is_not_removed(cluster):
 
 
 @pytest.mark.parametrize("lost", ["nothing", "database", "database and beginning of the log"])
-def test_a_machine_that_was_removed_while_it_was_away(cluster, lost):
-    """Its raftnode ends and says why, as it would have if it had run."""
+def test_machine_removed_while_down_exits_on_restart(cluster, lost):
+    """The raftnode exits with the same reason as if it had been running during the removal."""
     cluster.stop("n3")
     remove(cluster, "n3")
     cluster.settle()
@@ -58,8 +58,8 @@ def test_a_machine_that_was_removed_while_it_was_away(cluster, lost):
     assert "was removed" in (last_exit_reason(cluster.data_dir("n3")) or "")
 
 
-def test_the_end_of_a_former_member_is_not_its_successor_s(cluster):
-    """Both have one name, and the successor waits already when the former one is removed."""
+def test_removal_of_former_member_does_not_stop_its_successor(cluster):
+    """Both have the same name, and the successor is already waiting when the removal happens."""
     told = []
 
     def tell_of_the_removal(sender, to, item):
@@ -78,7 +78,7 @@ def test_the_end_of_a_former_member_is_not_its_successor_s(cluster):
     await_voters(cluster, "n1", "n2", "n3")
 
 
-def test_a_node_that_has_a_leader_does_not_end_when_a_peer_refuses_it():
+def test_node_with_a_leader_does_not_exit_when_peer_rejects_it():
     """It may be a member that is still catching up."""
     with formed(3, election_timeout_ms=10_000, heartbeat_ms=1000) as cluster:
         transfer(cluster, "n1")
@@ -90,7 +90,7 @@ def test_a_node_that_has_a_leader_does_not_end_when_a_peer_refuses_it():
         assert "was removed" in cluster.await_end("n3")
 
 
-def test_a_node_does_not_end_when_a_peer_that_is_behind_refuses_it(cluster):
+def test_node_does_not_exit_when_outdated_peer_rejects_it(cluster):
     """The disk of the former n3 knows nothing of n4, and returns while n4 has no leader."""
     cluster.stop("n3")
     join(cluster, "n4")
@@ -107,7 +107,7 @@ def test_a_node_does_not_end_when_a_peer_that_is_behind_refuses_it(cluster):
     assert cluster["n4"].is_up
 
 
-def test_a_node_does_not_end_when_a_peer_refuses_it_before_there_is_a_cluster():
+def test_node_does_not_exit_when_peer_rejects_it_before_formation():
     with Cluster(4) as cluster:
         cluster.start("n1", "n2").pass_time(2)
         wipe(cluster, "n2")

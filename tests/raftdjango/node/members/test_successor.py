@@ -1,4 +1,4 @@
-"""A node with a damaged log never speaks as the member that it was, and returns as a new one."""
+"""A node with a corrupt log never acts as its former member, and rejoins as a new member."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def await_three_voters(cluster, group: str = GROUP) -> None:
 
 
 @pytest.mark.parametrize("harm", damage.OF_THE_LOG)
-def test_a_leader_with_a_damaged_log_returns_as_a_new_member(cluster, notes, harm):
+def test_leader_with_corrupt_log_rejoins_as_new_member(cluster, notes, harm):
     victim = cluster.leader()
     log, was = log_folder(cluster, victim), member(cluster.status(victim), victim)["member"]
     with notes.through(victim).steadily():
@@ -90,7 +90,7 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
     notes.assert_everywhere()
 
 
-def test_the_leader_knows_of_entries_that_an_older_folder_lacks(cluster, notes):
+def test_member_with_rolled_back_directory_is_detected_by_leader_and_heals(cluster, notes):
     victim, other = cluster.followers()
     cluster.stop(victim)
     older = shutil.copytree(cluster[victim].directory, cluster.directory / "older")
@@ -106,7 +106,7 @@ def test_the_leader_knows_of_entries_that_an_older_folder_lacks(cluster, notes):
     notes.assert_everywhere()
 
 
-def test_the_leader_meets_damage_when_it_reads_old_entries(monkeypatch):
+def test_leader_heals_after_reading_corrupt_old_entry(monkeypatch):
     monkeypatch.setattr(startup, "Config", partial(Config, cache_bytes_max=2 * NOTE_BYTES))
     with Cluster(3) as cluster:
         notes = form_with_notes(cluster)
@@ -134,8 +134,8 @@ def test_the_leader_meets_damage_when_it_reads_old_entries(monkeypatch):
         "../../db.sqlite3.damaged-1",
     ],
 )
-def test_killed_while_it_heals(cluster, notes, moment):
-    """It is killed as soon as it has written this file."""
+def test_healing_completes_after_kill_at_any_step(cluster, notes, moment):
+    """The node is killed as soon as it has written the file `moment`."""
     log = log_folder(cluster, "n3")
     path = log.parent / moment
 
@@ -156,7 +156,7 @@ def test_killed_while_it_heals(cluster, notes, moment):
     assert len(list(log.parent.glob("log.damaged*"))) <= 2
 
 
-def test_two_damaged_logs_wait_until_the_operator_decides(cluster, notes):
+def test_two_corrupt_logs_require_manual_recovery(cluster, notes):
     cluster.kill("n2", "n3")
     for name in ("n2", "n3"):
         damage.flip_a_bit_in_the_middle(log_folder(cluster, name))
@@ -192,7 +192,7 @@ def test_each_of_several_databases_heals_while_the_other_runs(monkeypatch):
             assert cluster.log_of(name).count("healed itself from a snapshot") == 1
 
 
-def test_the_only_node_keeps_its_log_and_says_what_to_do():
+def test_single_node_keeps_corrupt_log_and_advises_recover():
     with Cluster(1) as cluster:
         notes = form_with_notes(cluster)
         notes.write(2)

@@ -1,4 +1,4 @@
-"""Which of a node's problems is reported, and what each keeps the node from doing."""
+"""Tests of which problem a node reports first, and what each problem blocks."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ def having(*kinds: Kind) -> Problems:
     return problems
 
 
-def test_the_gravest_problem_is_reported_whichever_came_first():
-    gravest_first = [Kind.DISK_FULL, Kind.DAMAGED, Kind.DIFFERS, Kind.NO_LEADER, Kind.BEHIND]
-    problems = having(*reversed(gravest_first))
-    for kind in gravest_first:
+def test_most_severe_problem_is_reported_regardless_of_order():
+    most_severe_first = [Kind.DISK_FULL, Kind.DAMAGED, Kind.DIFFERS, Kind.NO_LEADER, Kind.BEHIND]
+    problems = having(*reversed(most_severe_first))
+    for kind in most_severe_first:
         assert problems.first(Blocks.READINESS) == problems.record(kind, kind.name)
         problems[kind] = ""
     assert problems.first(Blocks.READINESS) is None
     assert problems.blocking(Blocks.READINESS) == ""
 
 
-def test_a_graver_problem_hides_only_what_it_blocks_itself():
+def test_more_severe_problem_hides_others_only_for_what_it_blocks():
     problems = having(Kind.DISK_FULL, Kind.SUSPECT)
     assert problems.blocking(Blocks.SNAPSHOTS) == "SUSPECT"
     assert problems.blocking(Blocks.SNAPSHOTS | Blocks.APPLYING) == "DISK_FULL"
@@ -60,7 +60,7 @@ def test_warnings_are_the_problems_that_block_nothing():
     assert [each.kind for each in problems.warnings()] == [Kind.DISK_LOW, Kind.UNREACHED]
 
 
-def test_a_watch_is_asked_each_time_and_takes_its_place_in_the_order():
+def test_watch_is_evaluated_each_time_and_ranked_by_kind():
     problems, texts = having(Kind.BEHIND), ["no leader"]
     problems.watch(Kind.NO_LEADER, lambda: texts[-1])
     assert problems[Kind.NO_LEADER] == problems.blocking(Blocks.READINESS) == "no leader"
@@ -68,7 +68,7 @@ def test_a_watch_is_asked_each_time_and_takes_its_place_in_the_order():
     assert (problems[Kind.NO_LEADER], problems.blocking(Blocks.READINESS)) == ("", "BEHIND")
 
 
-def test_a_thread_that_asks_about_copies_runs_no_watch_of_the_write_path():
+def test_snapshot_and_archive_checks_run_no_write_path_watch():
     problems = Problems("n1", "default")
     for kind in (Kind.NO_LEADER, Kind.BEHIND, Kind.DISK_HANGS, Kind.STUCK_ENTRY):
         problems.watch(kind, lambda: pytest.fail("only the event loop may ask this"))

@@ -1,4 +1,4 @@
-"""The log drops its beginning once no member needs it, and nothing else."""
+"""The log is compacted only up to the entries that no member still needs."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def await_held_up(cluster, by: list[str]) -> None:
     )
 
 
-def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
+def test_all_nodes_compact_and_keep_membership_and_apply_results(cluster):
     notes = Notes(cluster, "n1")
     notes.write(2 * ENOUGH)
     cluster.settle()
@@ -58,11 +58,11 @@ def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
     formed = cluster.status("n1")["cluster_id"]
     cluster.kill()
     cluster.start().leader()
-    # It may have been compacted further since, never less.
+    # The log may have been compacted further in the meantime.
     assert all(first_index(cluster, name) >= before[name] for name in cluster.names)
     assert cluster.status("n1")["cluster_id"] == formed
     assert len(cluster.status("n1")["members"]) == 3
-    # Its entry is gone; its verdict is not.
+    # The proposal's entry was compacted, but its apply result is still known.
     first = notes.client.propose(*notes.proposals[0], timeout_s=NODE_TIMEOUT_S)
     assert first.apply_result.kind is ApplyResultKind.APPLIED
     notes.write(ENOUGH)
@@ -70,7 +70,7 @@ def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
     notes.assert_everywhere()
 
 
-def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
+def test_absent_member_catches_up_from_retained_log(cluster):
     away = cluster.followers()[0]
     notes = Notes(cluster, cluster.leader())
     notes.write(ENOUGH)
@@ -82,7 +82,7 @@ def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
     await_held_up(cluster, [away])
     present = cluster.running
     assert all(1 < first_index(cluster, name) < lacks for name in present)
-    # The next leader has kept it, too, and does not know yet how far the one that is away came.
+    # The next leader keeps the entries too, although it does not know the absent member's index.
     cluster.kill()
     cluster.start(*present).leader()
     notes.write(ENOUGH)
@@ -95,8 +95,8 @@ def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
     assert "Downloaded a snapshot" not in cluster.log_of(away)
 
 
-def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
-    """Much of the log is kept for it, but not without end."""
+def test_long_absent_member_downloads_a_snapshot(cluster):
+    """The log is kept for an absent member only up to a size limit."""
     notes = Notes(cluster, "n1")
     cluster.kill("n3")
     notes.write(2 * ENOUGH)
@@ -107,7 +107,7 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
     assert "old entries are kept so that n3 can catch up" in shown["log"]
     notes.write(2 * ENOUGH)
     await_compaction(cluster)
-    # A connection that stays open sees the copy.
+    # A connection that stays open sees the snapshot's data.
     with closing(sqlite3.connect(cluster.database("n3"))) as reading:
         assert reading.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
         with notes.steadily():
@@ -117,14 +117,14 @@ def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
         notes.assert_everywhere()
         assert reading.execute("SELECT count(*) FROM note").fetchall() == [(notes.written,)]
     assert "Requesting a snapshot from another node" in cluster.log_of("n3")
-    # It counts as before.
+    # n3 still counts towards the majority.
     cluster.kill("n1")
     notes.through("n3").write(3)
     cluster.start("n1")
     notes.assert_everywhere()
 
 
-def test_a_machine_that_joins_a_large_and_busy_database_needs_one_copy(cluster, monkeypatch):
+def test_joining_large_busy_database_needs_only_one_snapshot(cluster, monkeypatch):
     def install(context):
         notes_are_written.wait()
         return installing.install(context)
@@ -148,8 +148,8 @@ def test_a_machine_that_joins_a_large_and_busy_database_needs_one_copy(cluster, 
 
 @pytest.mark.parametrize("file", ["base.unfinished", "base"])
 @pytest.mark.parametrize("is_leader", [True, False])
-def test_killed_while_it_compacts(cluster, file, is_leader):
-    """Before the new beginning of the log is in place, and as soon as it is."""
+def test_kill_during_compaction_loses_nothing(cluster, file, is_leader):
+    """The node is killed just before, or just after, the log's new base file is in place."""
     victim = cluster.leader() if is_leader else cluster.followers()[0]
     notes = Notes(cluster, victim)
     killing = cluster.begin(cluster.kill_when, victim, (log_folder(cluster, victim) / file).exists)
@@ -165,7 +165,7 @@ def test_killed_while_it_compacts(cluster, file, is_leader):
     notes.assert_everywhere()
 
 
-def test_not_before_all_members_can_take_copies(monkeypatch):
+def test_compaction_waits_for_format_version_with_snapshots(monkeypatch):
     monkeypatch.setattr(info_exchange, "FORMAT_VERSION", 1)
     with Cluster(3) as cluster:
         cluster.start().leader()
@@ -183,21 +183,21 @@ def test_not_before_all_members_can_take_copies(monkeypatch):
     ("match_index", "silent_ms", "led_ms", "known_s", "database_mib", "needed"),
     [
         (70, 0, 90_000, 99, 0, 70),
-        (10, 0, 90_000, 99, 0, 10),  # It is there.
-        (10, 59_000, 90_000, 99, 0, 10),  # It was there a moment ago.
+        (10, 0, 90_000, 99, 0, 10),  # It is online.
+        (10, 59_000, 90_000, 99, 0, 10),  # It was online recently.
         (10, 61_000, 90_000, 99, 0, 90),
-        (40, 61_000, 90_000, 99, 0, 40),  # It does not lack much.
+        (40, 61_000, 90_000, 99, 0, 40),  # It is not far behind.
         (0, None, 59_000, 99, 0, 0),  # A new leader has not heard of it yet.
         (0, None, 61_000, 99, 0, 90),
         (0, None, 90_000, 59, 0, 0),  # It has just joined.
-        (10, 299_000, 900_000, 999, 1024, 10),  # It may be installing a copy.
+        (10, 299_000, 900_000, 999, 1024, 10),  # It may be installing a snapshot.
         (10, 301_000, 900_000, 999, 1024, 90),
     ],
 )
-def test_what_a_member_lacks_is_kept_unless_it_is_away(
+def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
     match_index, silent_ms, led_ms, known_s, database_mib, needed
 ):
-    """Of entries of which 128 are as much as is kept."""
+    """The entries are sized so that 128 of them fill `LOG_KEPT_BYTES`."""
     size = compaction.LOG_KEPT_BYTES // 128
     store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
     state: Any = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
@@ -242,7 +242,7 @@ def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_
 
 
 def test_a_node_alone_compacts_its_log():
-    """Also where the database is reached by a link."""
+    """The database is a symlink here, to cover that case too."""
     with Cluster(1) as cluster:
         (cluster.directory / "disk").mkdir()
         cluster.database("n1").symlink_to(cluster.directory / "disk" / "n1.db")

@@ -1,4 +1,4 @@
-"""Followers write and pass the write lock on while the leader has heard of no acknowledgement."""
+"""Followers commit and pass on the write lock even if the leader gets no acknowledgements."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_followers_do_not_wait_for_the_leaders_commit():
         assert next_holder.result().index == outcome.log_index
         assert [len(cluster.rows(name)) for name in followers] == [2, 2]
 
-        # The leader lacks two writes that have returned, so it must serve no fresh read.
+        # The leader is missing two acknowledged writes, so it must serve no consistent read.
         assert (cluster.status(leader)["commit_index"], cluster.rows(leader)) == (committed, [])
         with pytest.raises(ClusterUnavailable):
             cluster.client(leader).refresh(timeout_s=0.2)

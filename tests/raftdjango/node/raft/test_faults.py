@@ -30,7 +30,7 @@ def cluster():
         yield cluster
 
 
-def test_a_database_that_fails_stops_applying_and_says_so(cluster):
+def test_database_fault_stops_the_applier_until_restart(cluster):
     client = cluster.client("n1")
     cluster["n1"].before_applying = mock.Mock(side_effect=EnvironmentFault("disk I/O error"))
     with pytest.raises(CommitUncertain, match="disk I/O error"):
@@ -40,7 +40,7 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
     status = cluster.status("n1")
     assert not status["ready"]
     assert "disk I/O error" in status["not_ready_reason"]
-    # The cause is mended. Only a restart goes on, and with the very entry that failed.
+    # After the cause is fixed, only a restart resumes, starting with the entry that failed.
     cluster["n1"].before_applying = None
     cluster.pass_time(10)
     assert cluster.rows("n1") == []
@@ -50,7 +50,7 @@ def test_a_database_that_fails_stops_applying_and_says_so(cluster):
 
 
 @carries_out(Kind.SQLITE_LOCKED)
-def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(node, monkeypatch, caplog):
+def test_sqlite_lock_holder_is_reported_and_applying_resumes_on_release(node, monkeypatch, caplog):
     monkeypatch.setattr(local, "LOCK_WAIT_S", 0.1)
     client = node.client()
     proposal = command(insert(make_table(client), 1, "x"), client=client, expires_in_ms=600_000)
@@ -69,7 +69,7 @@ def test_who_keeps_the_write_lock_is_named_and_then_all_goes_on(node, monkeypatc
     await_health(node.status)
 
 
-def test_a_stop_waits_for_what_is_under_way(cluster):
+def test_stop_waits_for_pending_proposals(cluster):
     may_apply = Event()
     cluster["n1"].before_applying = may_apply.wait
     writing = cluster.begin(write, cluster, cluster.client("n1"), 1)
@@ -95,7 +95,7 @@ def test_two_groups_live_in_one_process():
 
 
 def test_a_start_that_fails_leaves_nothing_behind(node):
-    """The second group cannot be opened: the first one's files are given back."""
+    """If the second group cannot be opened, the first group's files are released."""
     bad = node.directory / "bad.db"
     with closing(sqlite3.connect(bad)) as connection:
         connection.execute("CREATE TABLE theirs (id INTEGER PRIMARY KEY)")
@@ -105,7 +105,7 @@ def test_a_start_that_fails_leaves_nothing_behind(node):
     node.start()
 
 
-def test_a_node_whose_place_another_machine_has_is_no_longer_that_member():
+def test_replaced_node_reports_its_replacement():
     """Its votes no longer count, so it must not come back under its old name."""
     with Cluster(3) as cluster:
         cluster.form().stop("n1")
@@ -119,7 +119,7 @@ def test_a_node_whose_place_another_machine_has_is_no_longer_that_member():
 
 
 @pytest.mark.parametrize("failed", [False, True])
-def test_a_node_that_ends_before_it_was_ready_does_not_say_ready(failed):
+def test_node_that_exits_early_does_not_announce_readiness(failed):
     with Cluster(2) as cluster:
         cluster.start("n1").pass_time(1)
         if failed:

@@ -13,7 +13,7 @@ from raftdjango.node.raft.group_commit import GroupCommit
 
 
 class Leader:
-    """Core, loop and owner of a `GroupCommit`, with time that passes when a test says so."""
+    """A fake core, loop and owner for a `GroupCommit`, with a clock that the test controls."""
 
     def __init__(self):
         self.role, self.commit_index, self.last_index = Role.LEADER, 0, 0
@@ -70,7 +70,7 @@ def leader():
 
 @pytest.fixture
 def busy(leader):
-    """Eight writers have come in one round: one was committed, seven have left together."""
+    """A leader after eight writes: one is committed, and seven were released as a batch."""
     leader.propose(8)
     leader.commit()
     assert leader.batches == [1, 7]
@@ -93,7 +93,7 @@ def test_proposals_wait_for_the_commit_of_the_last_batch(leader):
     assert not leader.timers
 
 
-def test_few_writers_wait_for_nothing_else(leader):
+def test_few_writers_wait_only_for_the_previous_commit(leader):
     leader.propose(group_commit.WRITERS_MIN - 1)
     leader.commit()
     leader.commit()
@@ -145,14 +145,14 @@ def test_proposals_do_not_wait_for_a_commit_that_is_late(leader, writers):
     assert leader.batches == [1, writers - 1]
 
 
-def test_a_large_proposal_leaves_at_once_with_those_before_it(busy):
+def test_large_proposal_flushes_the_batch_immediately(busy):
     busy.propose()
     busy.propose(size=group_commit.BYTES_MAX)
     busy.propose()
     assert busy.batches == [2]
 
 
-def test_a_former_leader_keeps_nothing(busy):
+def test_former_leader_holds_back_no_proposals(busy):
     busy.propose(2)
     busy.role = Role.FOLLOWER
     busy.touch()
@@ -162,7 +162,7 @@ def test_a_former_leader_keeps_nothing(busy):
     assert (busy.last_index, busy.touched) == (11, False), "passed on without a step"
 
 
-def test_a_proposal_that_fails_keeps_back_no_other(leader, caplog):
+def test_failing_proposal_does_not_block_the_others(leader, caplog):
     leader.propose()
     leader.group.add(lambda: 1 / 0, 100)
     leader.propose()

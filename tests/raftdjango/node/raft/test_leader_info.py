@@ -45,7 +45,7 @@ FOLLOWER = replace(
 )
 
 
-def test_leader_tells_the_others(loop) -> None:
+def test_leader_sends_member_info_to_all_followers(loop) -> None:
     state, raft = member_state("n1", ("n1", "n2", "n3")), mock.Mock()
     state.role, state.format_version, state.core.status.return_value = (
         Role.LEADER,
@@ -61,36 +61,36 @@ def test_leader_tells_the_others(loop) -> None:
     assert told == [("n2", expected), ("n3", expected)]
 
 
-def test_leader_believes_itself_at_once() -> None:
+def test_leader_uses_its_own_current_member_info() -> None:
     assert current_leader_info(Peers(), LEADER) == (build_member_info(LEADER), 0)
 
 
 @pytest.fixture
 def peers(loop) -> Peers:
-    """What a follower knows that has just heard the leader."""
+    """The state of a follower that has just received the leader's member info."""
     peers = Peers()
     peers.record("n1", build_member_info(LEADER))
     return peers
 
 
-def test_word_of_the_present_leader_ages(peers) -> None:
+def test_info_from_current_leader_is_returned_with_its_age(peers) -> None:
     sleep(0.3)
     assert current_leader_info(peers, FOLLOWER) == (build_member_info(LEADER), 300)
 
 
-def test_word_of_another_leader_or_term_counts_no_more(peers) -> None:
+def test_info_from_another_leader_or_term_is_ignored(peers) -> None:
     for changes in ({"leader": None}, {"leader": "n3"}, {"term": 5}, {"leader": None, "term": 5}):
         assert current_leader_info(peers, replace(FOLLOWER, **changes)) is None
 
 
-def test_late_word_of_a_deposed_leader_replaces_nothing(peers) -> None:
+def test_late_info_from_deposed_leader_is_ignored(peers) -> None:
     sleep(0.1)
     peers.record("n3", build_member_info(replace(LEADER, node_id="n3", leader="n3", term=3)))
     sleep(0.1)
     assert current_leader_info(peers, FOLLOWER) == (build_member_info(LEADER), 200)
 
 
-def test_rows_of_a_follower() -> None:
+def test_followers_member_rows_include_the_leaders_info() -> None:
     rows = {row["id"]: row for row in member_rows(FOLLOWER, {}, build_member_info(LEADER), 300)}
     found = {name: (row["match_index"], row["lag"], row["role"]) for name, row in rows.items()}
     assert found == {
@@ -116,7 +116,7 @@ def test_a_new_leader_knows_nothing_of_a_member_that_it_has_not_heard() -> None:
     assert (rows["n2"]["role"], rows["n2"]["lag"]) == ("follower", 10)
 
 
-def test_rows_of_a_follower_that_was_told_nothing() -> None:
+def test_followers_member_rows_have_unknown_values_without_leader_info() -> None:
     rows = {row["id"]: row for row in member_rows(FOLLOWER, {}, None, 0)}
     assert (rows["n1"]["role"], rows["n1"]["match_index"], rows["n1"]["lag"]) == (
         "leader",

@@ -1,4 +1,4 @@
-"""The log is written on the loop or on its thread: one order, one sync for all that is pending."""
+"""The log is written in order, on the loop or on a thread, and pending writes share a sync."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LARGE = b"x" * (LOG_INLINE_BYTES_MAX + 1)
 
 
 class GatedLog(MemoryLog):
-    """A log whose disk answers a thread when the test opens the gate, and the loop at once."""
+    """A log whose syncs block on a thread until the gate opens, but never block on the loop."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__()
@@ -70,13 +70,13 @@ class Logged:
         self.writer.put(Persist(HardState(1, "a"), (entry,), ticket))
 
     def occupy(self, ticket: int = 1) -> None:
-        """Have the thread begin to write; it goes on when the gate is opened."""
+        """Start a write on the thread. The write blocks until the gate is opened."""
         self.put(ticket, LARGE)
         self.loop.run()
         wait_until(lambda: self.store.syncs == 1, "the thread's sync")
 
     def hear(self, ticket: int) -> None:
-        """Run the loop until it was told of this ticket."""
+        """Run the loop until this ticket has been reported."""
         wait_until(lambda: self.loop.run() or self.tickets[-1:] == [ticket], f"ticket {ticket}")
 
     def end(self) -> bool:
@@ -96,7 +96,7 @@ def logged(monkeypatch) -> Iterator[Logged]:
 # -- on the event loop ---------------------------------------------------------------------------
 
 
-def test_what_is_put_is_durable_and_told_at_once(logged):
+def test_small_write_is_synced_inline_and_reported_immediately(logged):
     logged.put(1)
     assert (logged.store.syncs, logged.store.here, logged.writer.syncs) == (1, 1, 1)
     assert logged.tickets == [1]
@@ -104,7 +104,7 @@ def test_what_is_put_is_durable_and_told_at_once(logged):
     assert (logged.writer.pending_bytes, logged.writer.stalled_s) == (0, 0)
 
 
-def test_a_failed_write_here_is_final(logged):
+def test_failed_inline_write_stops_the_writer(logged):
     logged.store.failure = LogFailed("disk full")
     logged.put(1)
     logged.loop.run()
@@ -121,7 +121,7 @@ def test_a_failed_write_here_is_final(logged):
     assert logged.store.last_index == 1, "nothing more is written, by neither way"
 
 
-def test_nothing_is_written_that_is_put_after_a_stop(logged):
+def test_writes_submitted_after_stop_are_ignored(logged):
     logged.occupy()
     logged.put(2)
     logged.writer.stop()
@@ -143,7 +143,7 @@ def test_nothing_is_written_that_is_put_after_a_stop(logged):
         (2, LARGE, 0),
     ],
 )
-def test_what_is_much_goes_to_the_thread(logged, count, data, here):
+def test_large_write_goes_to_the_thread(logged, count, data, here):
     logged.store.gate.set()
     entries = tuple(Entry(index, 1, EntryKind.COMMAND, 7, data) for index in range(1, count + 1))
     logged.writer.put(Persist(None, entries, 1))
@@ -152,7 +152,7 @@ def test_what_is_much_goes_to_the_thread(logged, count, data, here):
     assert logged.store.last_index == count
 
 
-def test_what_needs_a_new_file_goes_to_the_thread(logged):
+def test_write_that_needs_a_new_file_goes_to_the_thread(logged):
     """Creating a log file takes many times as long as a sync."""
     logged.store.gate.set()
     logged.store.room = 2
@@ -164,7 +164,7 @@ def test_what_needs_a_new_file_goes_to_the_thread(logged):
     assert logged.store.here == 1
 
 
-def test_nothing_overtakes_the_thread(logged):
+def test_inline_write_never_overtakes_the_thread(logged):
     logged.occupy()
     logged.put(2)
     logged.loop.run()
@@ -177,7 +177,7 @@ def test_nothing_overtakes_the_thread(logged):
     assert logged.store.here == 0
     logged.put(4)
     logged.loop.run()
-    assert logged.store.here == 1, "all is told: the loop writes again"
+    assert logged.store.here == 1, "all is reported, so the loop writes again"
     assert logged.tickets == sorted(logged.tickets)
     assert logged.tickets[-1] == logged.store.last_index == 4
 
@@ -201,10 +201,10 @@ def test_a_slow_disk_goes_to_the_thread_and_comes_back_when_it_is_fast(logged):
         return logged.store.here == 2
 
     wait_until(is_back, "the loop's next sync")
-    assert next(tickets) > 10, "it has to prove itself first"
+    assert next(tickets) > 10, "several fast syncs are required first"
 
 
-def test_a_disk_that_is_never_quick_is_the_threads(logged):
+def test_consistently_slow_disk_is_mostly_written_on_the_thread(logged):
     logged.store.gate.set()
     logged.store.took_s = LOG_INLINE_S * 2
     for ticket in range(1, 101):
@@ -213,7 +213,7 @@ def test_a_disk_that_is_never_quick_is_the_threads(logged):
     assert 0 < logged.store.here < 20
 
 
-def test_a_large_batch_that_takes_its_time_is_no_slow_disk(logged):
+def test_slow_large_batch_does_not_mark_the_disk_as_slow(logged):
     logged.store.gate.set()
     logged.store.took_s = 1.0
     logged.put(1, LARGE)
@@ -226,7 +226,7 @@ def test_a_large_batch_that_takes_its_time_is_no_slow_disk(logged):
 # -- on the thread ---------------------------------------------------------------------------------
 
 
-def test_everything_pending_is_one_sync_and_one_ticket(logged):
+def test_pending_writes_share_one_sync(logged):
     logged.occupy()
     for ticket in range(2, 50):
         logged.put(ticket)
@@ -242,11 +242,11 @@ def test_everything_pending_is_one_sync_and_one_ticket(logged):
     assert logged.writer.stalled_s == 0
 
 
-def test_a_ticket_that_comes_while_one_is_told_is_told_too(logged):
+def test_ticket_persisted_during_reporting_is_reported(logged):
     logged.store.gate.set()
     logged.occupy()
     wait_until(lambda: logged.loop.posted, "the first ticket")
-    logged.writer._queued_ticket = 2  # not heard of yet, so that the next goes to the thread, too
+    logged.writer._queued_ticket = 2  # Makes the next write go to the thread, too.
 
     def more(ticket: int) -> None:
         logged.tickets.append(ticket)
@@ -261,7 +261,7 @@ def test_a_ticket_that_comes_while_one_is_told_is_told_too(logged):
     assert logged.tickets == [1, 2]
 
 
-def test_a_failed_write_is_final(logged):
+def test_failed_write_on_the_thread_stops_the_writer(logged):
     logged.store.failure = LogFailed("disk full")
     logged.store.gate.set()
     logged.occupy()
@@ -278,7 +278,7 @@ def test_a_failed_write_is_final(logged):
     assert logged.store.syncs == 1
 
 
-def test_a_stop_writes_what_the_thread_was_given(logged):
+def test_stop_flushes_queued_writes(logged):
     logged.occupy()
     for ticket in (2, 3):
         logged.put(ticket)

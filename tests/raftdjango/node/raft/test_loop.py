@@ -17,7 +17,7 @@ from tests.support.waiting import await_until
 
 
 class Core:
-    """Gives the effects that a test prepared."""
+    """A fake core that returns the effects that a test has prepared."""
 
     def __init__(self) -> None:
         self.effects: list = []
@@ -60,14 +60,14 @@ class Core:
 
 
 class Driver:
-    """A Raft loop whose surroundings are lists."""
+    """A Raft loop whose callbacks record their arguments in lists."""
 
     def __init__(self) -> None:
         self.core = Core()
         self.persists: list = []
         self.sent: list = []
         self.flushed: list = []
-        """What had been sent and put at each flush."""
+        """The numbers of sends and of writes at each flush."""
         self.applies: list = []
         self.compactions: list = []
         self.roles: list = []
@@ -118,7 +118,7 @@ async def test_a_send_waits_for_its_ticket_and_others_do_not(driver):
 
 
 @on_loop
-async def test_what_is_sent_leaves_before_this_node_begins_to_write(driver):
+async def test_messages_are_flushed_before_the_local_write(driver):
     await driver.turn(Persist(None, (entry(1),), 1), Send("a", "append", 0), Send("b", "vote", 1))
     assert driver.flushed == [(1, 0)], "with the send, before the write"
     assert len(driver.persists) == 1
@@ -127,8 +127,8 @@ async def test_what_is_sent_leaves_before_this_node_begins_to_write(driver):
 
 
 @on_loop
-async def test_a_change_of_role_is_told_before_entries_are_applied(driver):
-    """Else a proposal that has lost its place would be sent to the former leader."""
+async def test_role_change_is_reported_before_entries_are_applied(driver):
+    """Otherwise a proposal whose entry was overwritten would be sent to the former leader."""
     driver.raft_loop._apply = lambda entries: driver.applies.append(len(driver.roles))
     await driver.turn(Apply((entry(1),), 0), RoleChanged(Role.FOLLOWER, 2, "b"))
     assert driver.applies == [1]
@@ -187,7 +187,7 @@ async def test_a_later_ticket_covers_earlier_ones_and_not_the_reverse(driver):
 
 
 @on_loop
-async def test_many_inputs_of_one_turn_are_one_batch(driver):
+async def test_inputs_of_one_loop_iteration_form_one_batch(driver):
     for message in range(100):
         driver.raft_loop.receive(message)
     await asyncio.sleep(0)
@@ -196,14 +196,14 @@ async def test_many_inputs_of_one_turn_are_one_batch(driver):
 
 
 @on_loop
-async def test_a_change_of_role_is_told(driver):
+async def test_role_change_is_reported(driver):
     change = RoleChanged(Role.LEADER, 2, "me")
     await driver.turn(change)
     assert driver.roles == [change]
 
 
 @on_loop
-async def test_a_member_that_lacks_entries_is_tried_again_only_on_request_and_once(driver):
+async def test_snapshot_request_is_resumed_once_and_only_on_demand(driver):
     await driver.turn(SendSnapshot("b", "snapshot", 0))
     assert driver.core.heard == driver.sent == []
     driver.raft_loop.resume_after_snapshots()
@@ -219,7 +219,7 @@ async def test_the_timer_fires_when_the_core_wants_it(driver):
 
 
 @on_loop
-async def test_a_broken_promise_of_the_protocol_stops_the_loop(driver):
+async def test_invariant_violation_stops_the_loop(driver):
     driver.core.error = InvariantViolation("two leaders in one term")
     await driver.turn()
     assert isinstance(driver.failures[0], InvariantViolation)
@@ -231,8 +231,8 @@ async def test_a_broken_promise_of_the_protocol_stops_the_loop(driver):
 
 
 @pytest.mark.parametrize("name", ["_persist", "_send", "_flush", "_apply", "_on_role"])
-def test_an_effect_that_is_not_carried_out_stops_the_loop(name):
-    """It would not be given again: this node would stand still and say nothing."""
+def test_failing_effect_stops_the_loop(name):
+    """The core does not repeat an effect, so the node would otherwise stall silently."""
 
     async def made() -> None:
         driver = Driver()
@@ -250,7 +250,7 @@ def test_an_effect_that_is_not_carried_out_stops_the_loop(name):
     asyncio.run(made())
 
 
-def test_what_waited_for_the_disk_and_is_not_carried_out_stops_the_loop():
+def test_failing_deferred_send_stops_the_loop():
     async def made() -> None:
         driver = Driver()
         await driver.turn(Send("a", "vote", 1))

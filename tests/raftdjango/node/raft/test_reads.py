@@ -1,4 +1,4 @@
-"""Fresh reads use the core's read index, and are retried until their deadline."""
+"""Consistent reads use the core's read index, and are retried until their deadline."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 
 class FakeGroup:
-    """A group whose core does as the test says."""
+    """A fake group whose core the test controls."""
 
     def __init__(self) -> None:
         self.node_id = "me"
@@ -36,7 +36,7 @@ class FakeGroup:
         self.last_id = 0
         self.asked: list[int] = []
         self.entries: list[Any] = []
-        """Who waits for an entry."""
+        """The callbacks of the reads that wait for a barrier entry."""
         self.holder = ""
         self.reads = IndexReads(self, self, self, self)
         self.reads.open()
@@ -53,7 +53,7 @@ class FakeGroup:
         return self.last_id
 
     def refresh(self, *, deadline: float, on_refreshed: Any) -> None:
-        """As `BarrierReads`."""
+        """Stand in for `BarrierReads.refresh()`."""
         self.entries.append(on_refreshed)
 
     def ask(self, timeout_s: float = 10.0, **how: Any) -> list[Any]:
@@ -62,7 +62,7 @@ class FakeGroup:
         return got
 
     def ready(self, index: int) -> None:
-        """All that is asked is answered."""
+        """Answer all pending read index requests with `index`."""
         asked, self.asked = self.asked, []
         self.reads.on_outcomes([ReadReady(number, index) for number in asked])
 
@@ -84,7 +84,7 @@ def view() -> FakeGroup:
     return FakeGroup()
 
 
-def test_each_asks_for_itself_and_is_told_how_far_the_database_is(view):
+def test_each_read_requests_read_index_and_returns_applied_index(view):
     first, second = view.ask(), view.ask()
     assert len(view.asked) == 2
     assert (first, second) == ([], [])
@@ -95,7 +95,7 @@ def test_each_asks_for_itself_and_is_told_how_far_the_database_is(view):
 
 
 @pytest.mark.parametrize("reason", ["no leader", "leader lost", "no answer"])
-def test_what_is_refused_is_asked_again_at_the_next_sweep(view, reason):
+def test_rejected_read_is_retried_at_the_next_sweep(view, reason):
     got = view.ask()
     view.refuse(reason)
     assert (got, view.asked) == ([], [])
@@ -135,7 +135,7 @@ def test_a_read_waits_until_the_cluster_has_formed(view):
         ({"holder": "process 7"}, "write lock is held by process 7"),
     ],
 )
-def test_at_the_deadline_it_says_what_is_missing(view, state, why):
+def test_timed_out_read_reports_the_cause(view, state, why):
     got = view.ask(timeout_s=1.0)
     for name, value in state.items():
         setattr(view, name, value)
@@ -149,7 +149,7 @@ def test_at_the_deadline_it_says_what_is_missing(view, state, why):
     assert len(got) == 1, "an outcome that comes later is ignored"
 
 
-def test_at_the_deadline_of_one_that_waits_to_ask_again(view):
+def test_read_awaiting_retry_times_out_at_its_deadline(view):
     got = view.ask(timeout_s=1.0)
     view.lead(None, 2)
     view.refuse("leader lost")
@@ -158,7 +158,7 @@ def test_at_the_deadline_of_one_that_waits_to_ask_again(view):
     assert len(view.reads) == 0
 
 
-def test_a_node_that_stops_refuses_all(view):
+def test_stopping_node_fails_all_reads(view):
     refusal = RequestFailure(FailureReason.STOPPING, "bye")
     asked = view.ask()
     view.lead(None, 2)
@@ -167,7 +167,7 @@ def test_a_node_that_stops_refuses_all(view):
     assert asked == parked == view.ask() == [refusal]
 
 
-def test_too_many_are_busy(view):
+def test_read_over_the_limit_is_rejected_as_busy(view):
     for _ in range(WAITING_READS_MAX):
         view.ask()
     assert view.ask()[0].reason is FailureReason.BUSY
@@ -177,7 +177,7 @@ def test_too_many_are_busy(view):
     assert len(view.reads) == 0
 
 
-def test_a_reader_that_cannot_be_told_does_not_affect_the_others(view, caplog):
+def test_failing_callback_does_not_affect_other_reads(view, caplog):
     view.reads.refresh(deadline=view.time + 1, on_refreshed=lambda end: 1 / 0)
     got = view.ask()
     view.ready(2)
@@ -185,7 +185,7 @@ def test_a_reader_that_cannot_be_told_does_not_affect_the_others(view, caplog):
     assert "Could not deliver the result" in caplog.text
 
 
-def test_who_wants_an_entry_gets_one(view):
+def test_read_by_entry_uses_a_barrier(view):
     view.ask(by_entry=True)
     assert (view.asked, len(view.entries)) == ([], 1)
 
@@ -196,7 +196,7 @@ QUESTION = ReadIndex(term=3, follower="n2", request=5)
 ANSWER = ReadIndexResponse(term=3, leader="n1", request=5, granted=True, index=9)
 
 
-def test_the_messages_travel_in_both_forms_of_batches_by_the_way_of_heartbeats():
+def test_read_index_messages_survive_batching_and_use_control_lane():
     items = [QUESTION, ANSWER]
     assert decode_batch(Batch.FromString(encode_batch(items))) == items
     (piece,) = encode_fragments(items)
@@ -204,7 +204,7 @@ def test_the_messages_travel_in_both_forms_of_batches_by_the_way_of_heartbeats()
     assert all(type(item) in CONTROL for item in items)
 
 
-def test_they_travel_in_the_field_in_which_all_releases_expect_them():
+def test_read_index_messages_use_the_newer_raft_field():
     batch = Batch.FromString(encode_batch([QUESTION, ANSWER]))
     batch.ClearField("newer_raft")
     assert batch == Batch()
@@ -225,24 +225,24 @@ def test_a_refresh_shows_what_was_committed_elsewhere_and_writes_nothing(cluster
     assert cluster.status(cluster.leader())["last_index"] == written.log_index
 
 
-def test_a_leader_that_was_cut_off_says_nothing_before_it_has_heard_of_what_others_wrote(cluster):
-    encode_fragments = cluster.leader()
+def test_partitioned_leader_serves_no_stale_consistent_read(cluster):
+    isolated = cluster.leader()
     client, rest = (
-        cluster.client(encode_fragments),
-        [name for name in cluster.names if name != encode_fragments],
+        cluster.client(isolated),
+        [name for name in cluster.names if name != isolated],
     )
-    cluster.network.isolate(encode_fragments)
+    cluster.network.isolate(isolated)
     cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 1)
     with pytest.raises(ClusterUnavailable, match="could not be brought up to date"):
         client.refresh(timeout_s=0.2)
-    assert cluster.rows(encode_fragments) == []
+    assert cluster.rows(isolated) == []
     cluster.network.mend()
     client.refresh(timeout_s=NODE_TIMEOUT_S)
-    assert cluster.rows(encode_fragments) == [(1, "note 1")]
+    assert cluster.rows(isolated) == [(1, "note 1")]
 
 
-def test_reads_that_wait_are_told_of_in_the_status(cluster):
+def test_status_counts_waiting_reads(cluster):
     alone = cluster.followers()[0]
     for name in [name for name in cluster.names if name != alone]:
         cluster.kill(name)

@@ -1,4 +1,4 @@
-"""Fresh reads share barrier entries, but never one that was proposed before they began."""
+"""Consistent reads share barrier entries, but never use a barrier proposed before they began."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def rounds() -> Rounds:
     return Rounds()
 
 
-def test_those_who_come_during_a_round_share_the_next(rounds):
+def test_reads_that_arrive_during_a_round_share_the_next_barrier(rounds):
     first = rounds.ask()
     second, third = rounds.ask(), rounds.ask()
     assert len(rounds.begun) == 1
@@ -47,7 +47,7 @@ def test_those_who_come_during_a_round_share_the_next(rounds):
     assert rounds.begun == []
 
 
-def test_doubt_about_an_empty_entry_is_plain_unavailability(rounds):
+def test_uncertain_barrier_is_reported_as_unavailable(rounds):
     got = rounds.ask()
     rounds.begun.pop()(RequestFailure(FailureReason.UNCERTAIN, "?"))
     assert got[0].reason is FailureReason.UNAVAILABLE

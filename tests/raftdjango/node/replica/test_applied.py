@@ -1,4 +1,4 @@
-"""What a source gives to replicas is complete, or else it says that the entries are gone."""
+"""A source serves complete entries to its replicas, or reports a gap."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.node.states import member_state
 MEBIBYTE = bytes(1024 * 1024)
 
 
-def test_a_member_that_a_copy_took_past_a_rejected_entry_still_marks_it() -> None:
+def test_rejected_entry_is_marked_even_if_source_skipped_it_by_snapshot() -> None:
     log, bodies = MemoryLog(), [Barrier(), Barrier(), Reject(2, "it never ends")]
     commands = [encode_command(Command(bytes([n]) * 24, 9, body)) for n, body in enumerate(bodies)]
     log.append(None, [Entry(n, 1, EntryKind.COMMAND, 1, c) for n, c in enumerate(commands, 1)])
@@ -29,7 +29,7 @@ def test_a_member_that_a_copy_took_past_a_rejected_entry_still_marks_it() -> Non
     assert [each.rejection for each in entries.read(1)] == ["it never ends", ""]
 
 
-def test_a_replica_keeps_more_for_one_that_lags_but_not_without_end() -> None:
+def test_tail_grows_for_lagging_replica_up_to_a_limit() -> None:
     tail = Tail()
 
     def add(mebibytes: int, needed_after: int) -> None:

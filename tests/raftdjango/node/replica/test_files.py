@@ -58,7 +58,7 @@ def kept_keys(cluster) -> list[int]:
 
 
 def swap_disk(cluster, image) -> None:
-    """Start n1 with the files in `image`, which gets those that n1 has now."""
+    """Restart n1 with the files in `image`, and move its current files to `image`."""
     cluster.kill("n1")
     directory, aside = cluster["n1"].directory, image.with_name("aside")
     shutil.copytree(directory, aside)
@@ -69,7 +69,7 @@ def swap_disk(cluster, image) -> None:
     cluster.start("n1")
 
 
-def test_the_folders_of_members_and_replicas_are_not_confused(cluster):
+def test_members_and_replicas_cannot_use_each_others_files(cluster):
     def refusal(machine) -> str:
         with pytest.raises(StartupError) as refused:
             cluster.start(machine.name)
@@ -91,7 +91,7 @@ def test_the_folders_of_members_and_replicas_are_not_confused(cluster):
     assert "the DATA_DIR of a replica" in refusal(member)
 
 
-def test_a_fresh_read_waits_for_the_first_copy(cluster):
+def test_consistent_read_waits_for_the_first_snapshot(cluster):
     cluster.network.isolate(cluster.add_replica("r2", follow="r1", start=False).name)
     reading = cluster.begin(cluster.start("r2").client("r2").refresh, timeout_s=NODE_TIMEOUT_S)
     cluster.pass_time(1)
@@ -101,7 +101,7 @@ def test_a_fresh_read_waits_for_the_first_copy(cluster):
     assert cluster.rows("r2") == FIRST
 
 
-def test_a_lost_or_damaged_database_is_copied_anew(cluster):
+def test_lost_or_corrupt_database_is_downloaded_again(cluster):
     cluster.database("r1").unlink()
     await_copy(cluster, "database file was deleted or replaced")
     cluster.kill("r1")
@@ -111,7 +111,7 @@ def test_a_lost_or_damaged_database_is_copied_anew(cluster):
     await_copy(cluster, "The database is corrupt")
 
 
-def test_another_verdict_shows_that_the_database_was_changed(cluster):
+def test_different_apply_result_triggers_resync(cluster):
     cluster.stop("r1")
     with closing(sqlite3.connect(cluster.database("r1"))) as shell, shell:
         shell.execute("INSERT INTO note VALUES (2, 'by hand')")
@@ -120,7 +120,7 @@ def test_another_verdict_shows_that_the_database_was_changed(cluster):
     await_copy(cluster, f"Entry {index} produced a different result")
 
 
-def test_a_replica_of_an_earlier_level_stops_until_it_is_upgraded(cluster, monkeypatch):
+def test_replica_with_older_format_version_stops_until_upgraded(cluster, monkeypatch):
     cluster.kill("r1")
     write(cluster, cluster.client("n1"), 2)
     monkeypatch.setattr(follower, "FORMAT_VERSION", FORMAT_VERSION - 1)
@@ -135,7 +135,7 @@ def test_a_replica_of_an_earlier_level_stops_until_it_is_upgraded(cluster, monke
     assert copies(cluster) == [1]
 
 
-def test_without_a_source_it_reads_and_then_ignores_another_cluster(cluster, tmp_path):
+def test_replica_serves_reads_without_source_and_ignores_another_cluster(cluster, tmp_path):
     cluster.kill("n1")
     wait_until(lambda: cluster.status("r1")["read_only"], "r1 to notice the outage")
     status = cluster.status("r1")
@@ -152,7 +152,7 @@ def test_without_a_source_it_reads_and_then_ignores_another_cluster(cluster, tmp
 
 
 @pytest.mark.parametrize("writes", [0, 30], ids=["behind the replica", "past the replica"])
-def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
+def test_replica_resyncs_after_cluster_was_rolled_back(cluster, tmp_path, writes):
     """The member's whole disk is restored from an earlier image."""
     cluster.stop("n1")
     image = shutil.copytree(cluster["n1"].directory, tmp_path / "image")
@@ -177,7 +177,7 @@ def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
 def test_another_write_at_the_same_index_term_and_time_is_noticed(
     cluster, tmp_path, restarts, elects
 ):
-    """Cluster time stands still while no member runs, so the same times come again."""
+    """Cluster time pauses while no member runs, so the same timestamps can recur."""
 
     def write_at(time_ms: int, key: int) -> list:
         while (left_ms := time_ms - cluster.client("n1").cluster_time_ms()) > 0:
@@ -207,7 +207,7 @@ def test_another_write_at_the_same_index_term_and_time_is_noticed(
     assert kept_keys(cluster) == [1, 2]
 
 
-def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
+def test_replica_switches_permanently_to_recovered_cluster(cluster, tmp_path):
     cluster.stop("n1")
     old = shutil.copytree(cluster["n1"].directory, tmp_path / "old")
     start_new_cluster(cluster.settings("n1"), GROUP, cluster.database("n1"))
@@ -217,7 +217,7 @@ def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
 
     swap_disk(cluster, old)
     await_reason(cluster, "already switched from that cluster")
-    # Nor does a replica follow it that has only known the recovered cluster.
+    # A replica that has only known the recovered cluster does not follow the old cluster either.
     cluster.kill("r1")
     (cluster.settings("r1").group_dir(GROUP) / "former-clusters").unlink()
     cluster.start("r1")
@@ -226,7 +226,7 @@ def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
     swap_disk(cluster, old)
 
 
-def test_a_copy_with_another_sites_settings_calls_no_member_that_it_remembers(cluster):
+def test_clone_with_another_sites_settings_calls_no_remembered_member(cluster):
     """The other site has the same secret and the same names."""
     nodes = {"n1": "http://s1"}
     cluster.add("s1", node_id="n1", nodes=nodes)
@@ -243,7 +243,7 @@ def test_a_copy_with_another_sites_settings_calls_no_member_that_it_remembers(cl
     cluster.kill("s1", "s2")
 
 
-def test_it_finds_a_member_that_only_its_database_names(cluster):
+def test_replica_finds_member_listed_only_in_its_database(cluster):
     cluster.add("n2", joins=True)
     cluster.add("n3", joins=True)
     cluster.start("n2", "n3")

@@ -1,4 +1,4 @@
-"""Replicas serve their workers as members do, while machines die and hang.
+"""Replicas serve application processes as members do, while machines crash and hang.
 
 `r1` follows a member that does not lead, and `r2` follows `r1`.
 """
@@ -71,7 +71,7 @@ def count(cluster, name: str) -> int:
 
 
 def increment(cluster, name: str) -> None:
-    """Add one to the first note under the write lock, as a worker's transaction does."""
+    """Increment the first note under the write lock, as an application's transaction does."""
     client, kind = cluster.client(name), None
     while kind is not ApplyResultKind.APPLIED:
         token = proposal_ids.next()
@@ -98,14 +98,14 @@ def test_replicas_that_start_before_their_cluster_serve_each_of_its_databases():
         cluster.assert_equal()
 
 
-def test_a_write_shows_when_it_returns_however_large_it_is(chain):
+def test_write_of_any_size_is_visible_when_it_returns(chain):
     for key, size in enumerate((1, 3 << 20, 1)):
         write_long_note(chain, "r2", key, size)
         assert chain.rows("r2", "SELECT length(text) FROM note ORDER BY id")[key] == (size,)
     assert copies(chain) == [1, 1]
 
 
-def test_a_row_that_is_locked_on_a_replica_is_taken_on_all_machines(chain):
+def test_row_lock_from_a_replica_holds_on_all_machines(chain):
     holder, token = chain.client("r2"), proposal_ids.next()
     assert lock(holder, token, 1).granted
 
@@ -121,7 +121,7 @@ def test_a_row_that_is_locked_on_a_replica_is_taken_on_all_machines(chain):
     assert taken("r1") == []
 
 
-def test_a_replica_that_cannot_apply_delays_only_its_own_workers(chain):
+def test_replica_that_cannot_apply_delays_only_its_own_clients(chain):
     leader = chain.leader()
     write(chain, chain.client("r2"), 1)
     with not_applying(chain, "r2"):
@@ -150,7 +150,7 @@ def test_a_write_gets_past_a_source_that_lags(chain):
         assert (keys(chain, "r1"), keys(chain, "r2")) == ([], [1, 2])
 
 
-def test_a_replica_takes_no_copy_that_is_older_than_what_it_has_shown(chain):
+def test_replica_rejects_snapshot_older_than_data_it_has_served(chain):
     (late,) = set(chain.followers()) - {chain.top}
     away = [chain.leader(), chain.top, "r1"]
     with not_applying(chain, late):
@@ -164,7 +164,7 @@ def test_a_replica_takes_no_copy_that_is_older_than_what_it_has_shown(chain):
 
 
 def test_writes_are_made_once_while_machines_die(chain):
-    """A write that a worker repeats through another member must not count twice."""
+    """A write that is retried through another member must not be applied twice."""
     chain.network.latency_s = 0.02
     write(chain, chain.client("r2"), 1)
     writers = [Writer(chain, "r1", 1000), Writer(chain, "r2", 2000)]
@@ -240,7 +240,7 @@ def test_a_restore_reaches_all_replicas(chain, tmp_path):
     assert keys(chain, "r2") == [1]
 
 
-def test_a_replica_that_another_program_has_changed_takes_a_copy(chain):
+def test_replica_resyncs_after_external_write(chain):
     write(chain, chain.client("r2"), 1)
     with closing(sqlite3.connect(chain.database("r1"))) as shell, shell:
         shell.execute("UPDATE note SET text = 'tampered'")

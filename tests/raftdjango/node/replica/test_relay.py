@@ -1,4 +1,4 @@
-"""A replica answers its workers only what its own database shows, and keeps no lock idle."""
+"""A replica responds only once it has applied the entry, and never holds an unusable lock."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LOCK = {"proposal_id": b"token", "stall_timeout_ms": 600_000}
 
 
 class Replica(Responder):
-    """A relay with one worker. The test plays that worker, the source and the applier."""
+    """A relay with one session. The test acts as the application, the source and the applier."""
 
     def __init__(self) -> None:
         process = Process(Settings(node_id="r1", data_dir=Path("raft")))
@@ -99,7 +99,7 @@ async def test_an_answer_waits_for_its_entry(replica: Replica, asked: dict, answ
 
 
 @on_loop
-async def test_a_grant_that_cannot_be_used_is_given_back(replica: Replica) -> None:
+async def test_unusable_lock_grant_is_released(replica: Replica) -> None:
     replica.ask(lock=LOCK)
     replica.hear(lock_state={"granted": True, "index": 7})
     assert (await replica.next_response()).lock_state.waiting
@@ -135,7 +135,7 @@ async def test_a_committed_write_is_never_reported_as_not_written(replica: Repli
 
 
 @on_loop
-async def test_only_workers_that_wait_notice_the_loss_of_the_source(replica: Replica) -> None:
+async def test_source_loss_disconnects_only_clients_with_pending_requests(replica: Replica) -> None:
     replica.relay.on_source_lost()
     assert not replica.is_closed
     replica.ask(propose={"proposal_id": b"id"})

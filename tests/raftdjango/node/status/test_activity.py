@@ -1,4 +1,4 @@
-"""A raftnode counts its workers' writes, shares the figures, and keeps an hour of them."""
+"""A raftnode measures writes, shares the figures with its peers, and keeps them for an hour."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.simulated_nodes.clockwork import sleep
 
 
 class Machines:
-    """Two nodes on one clock. The test plays their workers, and the leader's grants."""
+    """Two nodes with one clock. The test acts as their applications and as the lock's grantor."""
 
     def __init__(self, loop) -> None:
         self.loop, self.sent, self.lag = loop, 0, 0
@@ -89,7 +89,7 @@ def test_all_machines_have_the_same_figures(machines: Machines) -> None:
     machines.ask("a")
     machines.run(0.5)
     machines.answer("a", waiting=True)
-    machines.ask("a")  # The worker asks again, and keeps its place.
+    machines.ask("a")  # A repeated request keeps its position in the queue.
     machines.run(0.5)
     machines.answer("a", granted=True)
     machines.ask("a", rows=b"a row")
@@ -106,7 +106,7 @@ def test_all_machines_have_the_same_figures(machines: Machines) -> None:
     assert machines.seen().callers == {"a": meter.Tally(1, 2, 2, 0.5, 1, {"lost_idle": 1})}
 
 
-def test_the_holder_and_the_waiters_of_another_machine(machines: Machines) -> None:
+def test_lock_holder_and_waiters_are_visible_on_other_machines(machines: Machines) -> None:
     machines.ask("holder", holder="process 7")
     machines.answer("holder", granted=True)
     machines.ask("first")
@@ -125,7 +125,7 @@ def test_the_holder_and_the_waiters_of_another_machine(machines: Machines) -> No
     assert machines.seen().callers["holder"].longest_s == 0.75
 
 
-def test_a_silent_machine_holds_nothing_and_keeps_its_past(machines: Machines) -> None:
+def test_silent_machines_lock_holder_expires_but_its_history_remains(machines: Machines) -> None:
     machines.hold("earlier", 1)
     machines.ask("holder")
     machines.answer("holder", granted=True)

@@ -30,7 +30,7 @@ def test_two_members_agree_after_one_exchange(first, second):
     assert both == merge_events(both + both)
 
 
-def test_elections_displace_no_restore_and_the_earliest_of_one_event_stays():
+def test_elections_evict_no_restore_and_earliest_duplicate_is_kept():
     elections = [event("election", term, 10 + term) for term in range(1000)]
     kept = merge_events([event("restore", 1, 5), *elections, event("restore", 1, 3)])
     assert kept == [*reversed(elections[-KIND_EVENTS_MAX:]), event("restore", 1, 3)]

@@ -1,4 +1,4 @@
-"""All nodes tell the same about the cluster, through failures, elections and restarts."""
+"""All nodes report the same cluster health through failures, elections and restarts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def cluster(cluster):
 
 
 def all_say(cluster, beginning, names=None):
-    """Wait until the running nodes give one summary, which begins so. Return their statuses."""
+    """Wait until the nodes agree on a summary that starts with `beginning`. Return the statuses."""
 
     def agreed():
         statuses = [cluster.status(name) for name in names or cluster.running]
@@ -44,7 +44,7 @@ def texts(cluster, name):
     return [event.text for event in read_all_events(cluster.settings(name).group_dir(GROUP))]
 
 
-def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster):
+def test_all_nodes_report_dead_leader_as_down_even_after_restarts(cluster):
     leader, second, third = roles(cluster)
     seen = wait_until(
         lambda: (row := member(cluster.status(second), third))["round_trip_ms"] is not None and row,
@@ -115,7 +115,7 @@ def test_a_member_whose_applier_hangs_is_behind_although_little_is_written(clust
     def fail():
         raise EnvironmentFault("no file /srv/\udcff")
 
-    # A folder's name need not be UTF-8. pytest-xdist cannot pass on a log line with such a name.
+    # A path need not be UTF-8, and pytest-xdist cannot transmit a log line with such a path.
     caplog.set_level(logging.CRITICAL + 1, "raftdjango.node")
     cluster[hung].before_applying = fail
     write(cluster, cluster.client(leader), 2)
@@ -125,7 +125,7 @@ def test_a_member_whose_applier_hangs_is_behind_although_little_is_written(clust
     )
 
 
-def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(cluster):
+def test_partition_between_followers_is_reported_by_all_nodes(cluster):
     _, second, third = roles(cluster)
     cluster.network.cut_between(second, third)
     all_say(cluster, f"Degraded: {second} and {third} cannot reach each other")
@@ -133,7 +133,7 @@ def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(c
     all_say(cluster, "Healthy")
 
 
-def test_a_note_reaches_all_members_and_outlasts_a_restart_of_all(cluster):
+def test_audit_event_reaches_other_members_and_survives_full_restart(cluster):
     directory = cluster.settings("n2").group_dir(GROUP)
     path = submit_event(directory, new_event("backup", "n2", "To <b>\udcff.", asked_by="ada"))
     wait_until(lambda: "To <b>\\udcff." in texts(cluster, "n3"), "the note")
@@ -145,7 +145,7 @@ def test_a_note_reaches_all_members_and_outlasts_a_restart_of_all(cluster):
     assert wait_until(lambda: cluster.status("n1")["last_backup"], "the backup")["node"] == "n2"
 
 
-def test_a_dead_member_stays_down_when_the_leader_s_news_of_it_come_late():
+def test_dead_member_stays_down_despite_late_report_from_leader():
     with formed(3, election_timeout_ms=5000) as cluster:
         leader, dead, watching = roles(cluster)
         cluster.kill(dead)

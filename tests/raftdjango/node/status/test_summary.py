@@ -24,7 +24,7 @@ ENTRY = {"index": 9, "tables": ["shop_item"], "members": dict.fromkeys(("n1", "n
 
 
 def cluster(size=3, *, leader="n1", read_only=False, **changes):
-    """Return n1's status. `changes` are a member's own status, and its row, by its id."""
+    """Return n1's status. `changes` maps member ids to overrides of their status and row."""
     rows = []
     for name in (f"n{number + 1}" for number in range(size)):
         own = {"node": name, **changes.get(name, {})}
@@ -73,7 +73,7 @@ def cluster(size=3, *, leader="n1", read_only=False, **changes):
         (cluster(1, n1={"cluster_id": None}), 0, "Healthy"),  # As in a project's tests.
     ],
 )
-def test_the_sentence(status, survives, beginning):
+def test_summary_state_and_fault_tolerance_match_cluster_status(status, survives, beginning):
     health = status["health"]
     assert health["summary"].startswith(beginning)
     assert health["state"] == beginning.partition(":")[0].lower()

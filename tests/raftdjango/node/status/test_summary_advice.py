@@ -1,4 +1,4 @@
-"""The advice that `summary.py` gives by itself is carried out, and ends in health.
+"""Following the advice that `summary.py` generates leads to a healthy cluster.
 
 A case causes the problem, yields a machine that shows it and the command that it must advise, if
 any, and then does what the advice says. The `yield` returns a function that runs that command.
@@ -198,7 +198,7 @@ def a_member_with_other_writes_is_down(cluster):
 @case(Kind.NO_STATUS)
 def only_one_of_the_first_machines_runs(cluster):
     wipe(cluster, *cluster.names)
-    cluster.pass_time(1)  # A message that is still on its way would tell of the former cluster.
+    cluster.pass_time(1)  # A message still in transit would reveal the former cluster.
     cluster.start("n1")
     yield "n1", ""
     cluster.start("n2", "n3")

@@ -1,4 +1,4 @@
-"""Host names in `NODES`: a node listens where the others call it, or says why it cannot."""
+"""With host names in `NODES`, a node listens on a reachable address or explains why it cannot."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ELSEWHERE = {"app2": ["192.0.2.2"], "app3": ["192.0.2.3"]}
 
 @pytest.fixture
 def hosts(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
-    """What stands in /etc/hosts; nothing else is known."""
+    """A fake /etc/hosts. No other name resolves."""
     hosts: dict[str, list[str]] = {}
 
     def getaddrinfo(host: str, port: int, **kwargs: Any) -> list[tuple[Any, ...]]:
@@ -36,7 +36,7 @@ def hosts(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("others", [ELSEWHERE, {}], ids=["known", "no name server yet"])
-def test_the_installers_line_is_told_before_anything_is_written(
+def test_hostname_that_resolves_to_loopback_fails_before_any_write(
     hosts: dict[str, list[str]], tmp_path: Path, others: dict[str, list[str]]
 ) -> None:
     hosts |= {"app1": ["127.0.1.1"], **others}
@@ -53,7 +53,7 @@ def test_the_installers_line_is_told_before_anything_is_written(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_listen_by_the_same_name_is_no_way_out(hosts: dict[str, list[str]]) -> None:
+def test_listen_with_same_loopback_hostname_is_rejected(hosts: dict[str, list[str]]) -> None:
     hosts |= {"app1": ["127.0.1.1"], **ELSEWHERE}
     with pytest.raises(StartupError, match="app1 resolves to"):
         check_address(Settings(nodes=NAMES, listen="app1:7001"))
@@ -63,25 +63,27 @@ def test_listen_by_the_same_name_is_no_way_out(hosts: dict[str, list[str]]) -> N
     "settings",
     [
         Settings(nodes=NAMES, listen="0.0.0.0:7001"),
-        Settings(nodes=NAMES, listen="127.0.0.1:7001"),  # a proxy stands in front
+        Settings(nodes=NAMES, listen="127.0.0.1:7001"),  # A proxy is in front.
         Settings(nodes={**NAMES, "n1": "https://app1:7001"}),
         Settings(nodes={"n1": NAMES["n1"]}),
         Settings(nodes={"n1": NAMES["n1"], "n2": "http://localhost:7002"}),
-        Settings(nodes={**NAMES, "n1": "http://unknown:7001"}),  # which `bind` says
+        Settings(nodes={**NAMES, "n1": "http://unknown:7001"}),  # `bind` reports this error.
     ],
 )
-def test_what_can_work_is_let_be(hosts: dict[str, list[str]], settings: Settings) -> None:
+def test_workable_address_settings_are_accepted(
+    hosts: dict[str, list[str]], settings: Settings
+) -> None:
     hosts |= {"app1": ["127.0.1.1"], **ELSEWHERE}
     check_address(settings)
 
 
-def test_of_two_lines_the_one_that_others_can_call_is_taken(hosts: dict[str, list[str]]) -> None:
+def test_bind_prefers_non_loopback_address_of_hostname(hosts: dict[str, list[str]]) -> None:
     hosts |= {"app1": ["127.0.1.1", "0.0.0.0"], **ELSEWHERE}
     check_address(Settings(nodes=NAMES))
     with bind("app1", 0, secret="x") as listener:
         assert listener.getsockname()[0] == "0.0.0.0"
 
 
-def test_a_name_that_is_not_known_here(hosts: dict[str, list[str]]) -> None:
+def test_bind_to_unknown_hostname_advises_setting_listen(hosts: dict[str, list[str]]) -> None:
     with pytest.raises(StartupError, match=r"app1:7001: .*not known.*set LISTEN"):
         bind("app1", 7001, secret="x")

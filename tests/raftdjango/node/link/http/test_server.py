@@ -22,7 +22,7 @@ from tests.support.waiting import TIMEOUT_S, await_until
 
 
 class TestRequests:
-    def test_pipelined_ones_are_answered_in_order(self) -> None:
+    def test_pipelined_requests_are_answered_in_order(self) -> None:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             client.writer.write((READY + LIVE + GONE) * 3 + LIVE[:30])
@@ -32,7 +32,7 @@ class TestRequests:
 
         with_node(scenario)
 
-    def test_in_chunks_with_a_trailer(self) -> None:
+    def test_chunked_body_with_trailer_is_accepted(self) -> None:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             body = encode_batch([HEARTBEAT])
@@ -55,7 +55,7 @@ class TestRequests:
 
         with_node(scenario)
 
-    def test_a_body_that_waits_to_be_asked_for(self) -> None:
+    def test_expect_100_continue_is_supported(self) -> None:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             body = encode_batch([HEARTBEAT])
@@ -65,7 +65,7 @@ class TestRequests:
 
         with_node(scenario)
 
-    def test_an_underscore_is_no_hyphen(self) -> None:
+    def test_underscore_in_header_name_is_not_read_as_hyphen(self) -> None:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             body = encode_batch([HEARTBEAT])
@@ -74,7 +74,7 @@ class TestRequests:
 
         with_node(scenario)
 
-    def test_the_last_answer_says_so(self) -> None:
+    def test_last_response_has_connection_close_header(self) -> None:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             closing = LIVE.replace(b"Host: x", b"Host: x\r\nConnection: close")
@@ -92,8 +92,8 @@ class TestRequests:
         with_node(scenario)
 
 
-class TestBounds:
-    def test_a_large_body_and_a_request_right_behind_it(self) -> None:
+class TestLimits:
+    def test_request_after_body_of_maximum_size_is_answered(self) -> None:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             body = bytes(BODY_BYTES_MAX)
@@ -103,7 +103,7 @@ class TestBounds:
 
         with_node(scenario)
 
-    def test_a_refused_client_may_finish_its_sentence(self) -> None:
+    def test_client_can_finish_sending_oversized_body_and_read_413(self) -> None:
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
             body = bytes(BODY_BYTES_MAX + 1)
@@ -114,7 +114,7 @@ class TestBounds:
 
         with_node(scenario)
 
-    def test_a_connection_too_many(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_connection_over_the_limit_gets_503(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(http_server, "CONNECTIONS_MAX", 2)
 
         async def scenario(node: Node) -> None:
@@ -130,9 +130,11 @@ class TestBounds:
         with_node(scenario)
 
 
-class TestPatience:
+class TestTimeouts:
     @pytest.mark.parametrize("begun", [b"", b"GET /"])
-    def test_with_a_request(self, begun: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_connection_is_closed_if_next_request_times_out(
+        self, begun: bytes, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         def status() -> dict[str, bool]:
             # The first request is here by now, so only the wait for the second one is short.
             monkeypatch.setattr(http_server, "IDLE_S", 0.05)
@@ -146,7 +148,7 @@ class TestPatience:
 
         with_node(scenario)
 
-    def test_with_a_body(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_incomplete_body_gets_408(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(http_server, "BODY_S", 0.05)
 
         async def scenario(node: Node) -> None:
@@ -158,7 +160,9 @@ class TestPatience:
 
         with_node(scenario)
 
-    def test_with_a_client_that_does_not_read(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_client_that_does_not_read_is_disconnected(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(http_server, "DRAIN_S", 0.05)
 
         async def scenario(node: Node) -> None:
@@ -172,8 +176,8 @@ class TestPatience:
         with_node(scenario)
 
 
-class TestEnds:
-    def test_what_is_under_way_is_finished_and_the_rest_closed(
+class TestShutdown:
+    def test_stop_finishes_active_requests_and_closes_idle_connections(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(http_server, "STOP_S", TIMEOUT_S)
@@ -216,7 +220,7 @@ class TestEnds:
         with_node(scenario)
 
 
-def test_on_the_loop_that_nodes_use() -> None:
+def test_server_works_on_uvloop() -> None:
     async def scenario(node: Node) -> None:
         client = await Client.to(node)
         body = encode_batch([HEARTBEAT])

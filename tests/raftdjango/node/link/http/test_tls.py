@@ -1,4 +1,4 @@
-"""A node speaks TLS with the files of its settings, and names each fault of a certificate."""
+"""A node serves TLS with the configured files, and reports each certificate fault."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_small_and_large_items_travel_both_ways(run: Any, files: dict[str, str])
 
 
 def named_fault(n1: Node, n2: Node, caplog: Any, url: Callable[[Node], str] = https) -> str:
-    """Return what n1 says of n2, which must be the same in its status and, once, in its log."""
+    """Return the fault that n1 reports for n2, and check that it was logged exactly once."""
 
     async def main() -> str:
         async with calling(n1, n2, url):
@@ -119,12 +119,14 @@ def named_fault(n1: Node, n2: Node, caplog: Any, url: Callable[[Node], str] = ht
 
 
 class TestFaults:
-    def test_forgotten_ca_file(self, files: dict[str, str], caplog: Any) -> None:
+    def test_missing_ca_file_setting_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         fault = named_fault(make_node("n1"), tls_node("n2", **files), caplog)
         assert "unable to get local issuer certificate" in fault
         assert "Set RAFTDJANGO['CA_FILE']" in fault
 
-    def test_ca_file_without_a_certificate(self, files: dict[str, str], caplog: Any) -> None:
+    def test_ca_file_without_a_certificate_is_reported(
+        self, files: dict[str, str], caplog: Any
+    ) -> None:
         n1 = make_node("n1", ca_file=files["key_file"])
         assert "CA_FILE" in named_fault(n1, tls_node("n2", **files), caplog)
 
@@ -136,14 +138,16 @@ class TestFaults:
         ],
         ids=["wrong-name", "expired"],
     )
-    def test_certificate(self, tmp_path: Path, mistake: Any, said: str, caplog: Any) -> None:
+    def test_wrong_name_or_expired_certificate_is_reported(
+        self, tmp_path: Path, mistake: Any, said: str, caplog: Any
+    ) -> None:
         files = issue(tmp_path, **mistake)
         n1 = make_node("n1", ca_file=files["ca_file"])
         fault = named_fault(n1, tls_node("n2", **files), caplog)
         assert said in fault
         assert f"The TLS certificate of node n2 needs attention. {fault}" in caplog.messages
 
-    def test_authority_without_key_usage(self, tmp_path: Path, caplog: Any) -> None:
+    def test_authority_without_key_usage_is_reported(self, tmp_path: Path, caplog: Any) -> None:
         key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout ca.key"
         command = f"openssl req -x509 {key} -subj /CN=ours -out ca.crt"
         subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
@@ -154,16 +158,16 @@ class TestFaults:
         fault = named_fault(n1, tls_node("n2", **files), caplog)
         assert "does not include key usage extension). Create a new certificate authority" in fault
 
-    def test_https_against_http(self, files: dict[str, str], caplog: Any) -> None:
+    def test_https_call_to_http_node_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         n1 = make_node("n1", ca_file=files["ca_file"])
         assert "serves plain HTTP" in named_fault(n1, make_node("n2", **files), caplog)
 
-    def test_http_against_https(self, files: dict[str, str], caplog: Any) -> None:
+    def test_http_call_to_https_node_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         fault = named_fault(make_node("n1"), tls_node("n2", **files), caplog, lambda n2: n2.url)
         assert "accepts only TLS connections. Use https://" in fault
 
     @pytest.mark.parametrize("secret", ["another one", ""])
-    def test_another_secret(self, secret: str, caplog: Any) -> None:
+    def test_secret_mismatch_is_reported(self, secret: str, caplog: Any) -> None:
         n1, n2 = make_node("n1"), make_node("n2", secret=secret)
         assert "same RAFTDJANGO['SECRET']" in named_fault(n1, n2, caplog, lambda n2: n2.url)
 
@@ -279,14 +283,14 @@ class TestStart:
             ("cert_file", "node.key", r"not a matching certificate and key"),
         ],
     )
-    def test_unusable_files(
+    def test_unusable_certificate_or_key_prevents_startup(
         self, settings_of_node: Any, setting: str, file: str, said: str
     ) -> None:
         path = Path(settings_of_node.ca_file).with_name(file)
         with pytest.raises(StartupError, match=said):
             tls.ServerCertificate(replace(settings_of_node, **{setting: path}))
 
-    def test_a_key_with_a_password(self, settings_of_node: Any) -> None:
+    def test_encrypted_key_prevents_startup(self, settings_of_node: Any) -> None:
         path = Path(settings_of_node.key_file)
         path.write_bytes(
             serialization.load_pem_private_key(path.read_bytes(), None).private_bytes(

@@ -32,7 +32,7 @@ def intake_of(core: Core, *, overloaded: bool = False) -> Intake:
     return Intake(core, command_bytes_max=100, overloaded=lambda: overloaded)
 
 
-def test_a_repeated_id_is_answered_with_its_place(core):
+def test_repeated_id_returns_its_log_position(core):
     intake = intake_of(core)
     assert intake.append(b"a", b"1") == (1, 1)
     assert intake.append(b"b", b"2") == (2, 1)
@@ -40,15 +40,15 @@ def test_a_repeated_id_is_answered_with_its_place(core):
     assert core.entries == [b"1", b"2"]
 
 
-def test_a_repeat_of_what_is_applied_is_an_entry_again(core):
-    """Only an entry brings the outcome to a node that met the first before it was asked."""
+def test_applied_proposal_is_appended_again_if_repeated(core):
+    """A node that applied the first entry before the request needs a new entry for the outcome."""
     intake = intake_of(core)
     intake.append(b"a", b"1")
     intake.applied(b"a")
     assert intake.append(b"a", b"1") == (2, 1)
 
 
-def test_another_term_forgets_places(core):
+def test_new_term_forgets_log_positions(core):
     intake = intake_of(core)
     intake.append(b"a", b"1")
     core.term = 2
@@ -73,7 +73,7 @@ def test_remembered_ids_are_bounded(core, monkeypatch):
         (ProposalRefused("transferring"), NotAppended.TRANSFERRING),
     ],
 )
-def test_the_cores_refusals_are_named(core, error, refused):
+def test_core_errors_map_to_not_appended_reasons(core, error, refused):
     core.error = error
     assert intake_of(core).append(b"a", b"1") is refused
 

@@ -24,7 +24,7 @@ def test_the_leader_appends_and_its_applier_settles(view):
     assert view.ends[b"a"].index == 1
 
 
-def test_a_worker_that_cannot_be_told_does_not_affect_the_others(view, caplog):
+def test_failing_callback_does_not_affect_other_proposals(view, caplog):
     def gone(end: object) -> None:
         raise RuntimeError("the handler is closed")
 
@@ -47,7 +47,7 @@ def test_a_follower_forwards_and_its_own_applier_settles(view):
     assert isinstance(view.ends[b"a"], Applied)
 
 
-def test_without_a_leader_it_waits_and_was_never_sent(view):
+def test_proposal_without_leader_times_out_as_unavailable(view):
     view.submit(b"a", timeout_s=5)
     view.pass_time(4.9)
     assert not view.ends
@@ -69,7 +69,7 @@ def test_nothing_is_forwarded_while_the_write_lock_is_held(view):
     assert view.forwarded == [("other", b"b")]
 
 
-def test_what_was_passed_on_before_the_lock_was_held_is_uncertain_and_says_why(view):
+def test_forwarded_proposal_is_uncertain_and_names_sqlite_lock_holder(view):
     view.lead("other", 1)
     view.submit(b"a", timeout_s=5)
     view.holder = "process 7 (a shell)"
@@ -78,14 +78,14 @@ def test_what_was_passed_on_before_the_lock_was_held_is_uncertain_and_says_why(v
     assert "held by process 7 (a shell)" in view.ends[b"a"].message
 
 
-def test_without_a_leader_it_goes_once_there_is_one(view):
+def test_proposal_is_forwarded_once_a_leader_is_known(view):
     view.submit(b"a")
     view.lead("other", 2)
     assert view.forwarded == [("other", b"a")]
 
 
 @pytest.mark.parametrize("leader", ["me", "other"])
-def test_what_was_appended_or_sent_is_uncertain_at_the_deadline(view, leader):
+def test_appended_or_forwarded_proposal_is_uncertain_at_deadline(view, leader):
     view.lead(leader, 1)
     view.submit(b"a", timeout_s=5)
     view.pass_time(5.1)
@@ -129,7 +129,7 @@ def test_later_entries_do_not_keep_a_patient_proposal_waiting(view):
     assert ends[0].reason is FailureReason.UNCERTAIN
 
 
-def test_a_patient_proposal_does_not_wait_for_an_applier_that_is_kept_out(view):
+def test_patient_proposal_does_not_wait_for_locked_applier(view):
     ends, _ = submit_patiently(view)
     view.pass_time(6)
     view.holder = "process 7 (a shell)"
@@ -144,8 +144,8 @@ def test_a_patient_proposal_ends_when_the_applier_fails(view):
     assert ends == [RequestFailure(FailureReason.UNCERTAIN, "the disk is full")]
 
 
-def test_a_refusal_does_not_take_the_doubt_away(view):
-    """An earlier repeat of the same id may still be on its way to a leader."""
+def test_rejected_forward_is_still_uncertain_at_deadline(view):
+    """An earlier attempt with the same id may still be on its way to a leader."""
     view.lead("other", 1)
     view.submit(b"a", timeout_s=5)
     view.proposals.on_rejected(b"a")
@@ -164,7 +164,7 @@ def test_a_busy_leader_is_asked_again(view):
     assert view.appended == [b"a"]
 
 
-def test_a_leader_that_stays_busy_was_never_given_it(view):
+def test_proposal_is_unavailable_if_leader_stays_busy(view):
     view.refusal = NotAppended.BUSY
     view.lead("me", 1)
     view.submit(b"a", timeout_s=2)
@@ -172,7 +172,7 @@ def test_a_leader_that_stays_busy_was_never_given_it(view):
     assert view.ends[b"a"].reason is FailureReason.UNAVAILABLE
 
 
-def test_a_refused_forward_is_sent_again(view):
+def test_rejected_forward_is_sent_again(view):
     view.lead("other", 1)
     view.submit(b"a")
     view.proposals.on_rejected(b"a")
@@ -188,7 +188,7 @@ def test_a_transport_error_sends_again(view):
     assert view.forwarded == [("other", b"a")] * 2
 
 
-def test_what_the_leader_has_not_answered_is_sent_again_when_its_connection_has_ended(view):
+def test_unanswered_forward_is_sent_again_after_disconnect(view):
     view.lead("other", 1)
     view.submit(b"a")
     view.submit(b"b")
@@ -207,7 +207,7 @@ def test_a_forward_without_an_answer_is_sent_again(view):
     assert len(view.forwarded) == 2
 
 
-def test_what_the_present_leader_accepted_is_not_sent_again(view):
+def test_accepted_proposal_is_not_sent_again_to_same_leader(view):
     view.lead("other", 1)
     view.submit(b"a")
     view.proposals.on_accepted(b"a", 1, 7)
@@ -215,14 +215,14 @@ def test_what_the_present_leader_accepted_is_not_sent_again(view):
     assert len(view.forwarded) == 1
 
 
-def test_too_large_is_final(view):
+def test_forward_rejected_as_too_large_is_not_retried(view):
     view.lead("other", 1)
     view.submit(b"a")
     view.proposals.on_rejected(b"a", too_large=True)
     assert view.ends[b"a"].reason is FailureReason.TOO_LARGE
 
 
-def test_too_large_here_is_final(view):
+def test_local_append_rejected_as_too_large_is_not_retried(view):
     view.refusal = NotAppended.TOO_LARGE
     view.lead("me", 1)
     view.submit(b"a")
@@ -232,7 +232,7 @@ def test_too_large_here_is_final(view):
 @pytest.mark.parametrize("leader", ["me", "third"])
 @pytest.mark.parametrize("before", ["me", "other"])
 def test_too_large_for_the_next_leader_is_uncertain(view, before, leader):
-    """With a limit of its own: the one before may have appended it, and spread it."""
+    """The new leader has a lower limit, but the old leader may have replicated the proposal."""
     view.lead(before, 1)
     view.submit(b"a")
     view.refusal = NotAppended.TOO_LARGE
@@ -245,7 +245,7 @@ def test_too_large_for_the_next_leader_is_uncertain(view, before, leader):
     assert "TRANSACTION_BYTES_MAX" in view.ends[b"a"].message
 
 
-def test_a_place_taken_by_another_sends_again(view):
+def test_proposal_is_resent_if_another_entry_takes_its_index(view):
     view.lead("other", 1)
     view.submit(b"a")
     view.proposals.on_accepted(b"a", 1, 1)
@@ -253,14 +253,14 @@ def test_a_place_taken_by_another_sends_again(view):
     assert view.forwarded == [("other", b"a")] * 2
 
 
-def test_a_place_taken_by_a_no_op_sends_again(view):
+def test_proposal_is_resent_if_no_op_takes_its_index(view):
     view.lead("me", 1)
     view.submit(b"a")
     view.apply([None])
     assert view.appended == [b"a"] * 2
 
 
-def test_an_acceptance_for_a_place_already_applied_sends_again(view):
+def test_proposal_is_resent_if_accepted_index_is_already_applied(view):
     view.lead("other", 1)
     view.submit(b"a")
     view.apply([b"another"])
@@ -282,8 +282,8 @@ def test_a_late_acceptance_of_an_older_term_changes_nothing(view):
     assert len(view.forwarded) > sent, "the new leader was not asked again"
 
 
-def test_a_new_leaders_first_entry_tells_what_was_lost(view):
-    """Not before: what survived is applied first, and sending it would append it twice."""
+def test_new_leaders_first_entry_triggers_resend_of_lost_proposals(view):
+    """Resending earlier would append a surviving proposal twice."""
     view.lead("old", 1)
     view.submit(b"survived")
     view.submit(b"lost")
@@ -308,7 +308,7 @@ def test_a_new_leader_is_asked_even_if_nothing_is_applied(view):
 
 
 def test_an_id_that_waits_already_is_not_appended_again(view):
-    """A worker that lost its connection asks again under the same id."""
+    """An application process that lost its connection retries with the same id."""
     view.lead("me", 1)
     told = []
     for _ in range(2):
@@ -327,7 +327,7 @@ def test_asking_again_extends_the_deadline(view):
     assert not view.ends
 
 
-def test_nothing_is_taken_before_the_cluster_has_formed():
+def test_only_internal_proposals_are_appended_before_formation():
     view = FakeGroup()
     view.proposals = pending.Proposals(
         view, append=view.append, forward=view.forward, sqlite_lock_holder=lambda: ""
@@ -341,7 +341,7 @@ def test_nothing_is_taken_before_the_cluster_has_formed():
     assert view.appended == [b"form", b"a"]
 
 
-def test_too_many_are_refused_as_busy(view, monkeypatch):
+def test_proposal_over_the_count_limit_is_rejected_as_busy(view, monkeypatch):
     monkeypatch.setattr(pending, "WAITING_PROPOSALS_MAX", 2)
     for name in (b"a", b"b", b"c"):
         view.submit(name)
@@ -349,7 +349,7 @@ def test_too_many_are_refused_as_busy(view, monkeypatch):
     assert len(view.proposals) == 2
 
 
-def test_too_many_bytes_are_refused_but_one_always_fits(view, monkeypatch):
+def test_byte_limit_rejects_proposals_except_the_first(view, monkeypatch):
     monkeypatch.setattr(pending, "WAITING_BYTES_MAX", 10)
     view.submit(b"a", b"x" * 100)
     view.submit(b"b", b"x")
@@ -361,7 +361,7 @@ def test_too_many_bytes_are_refused_but_one_always_fits(view, monkeypatch):
     assert b"c" not in view.ends
 
 
-def test_a_stopping_node_refuses_what_was_never_sent_and_waits_for_the_rest(view):
+def test_stopping_node_fails_unsent_proposals_and_waits_for_sent_ones(view):
     view.lead("other", 1)
     view.submit(b"sent")
     view.lead(None, 1)
@@ -374,7 +374,7 @@ def test_a_stopping_node_refuses_what_was_never_sent_and_waits_for_the_rest(view
     assert isinstance(view.ends[b"sent"], Applied)
 
 
-def test_a_stopped_applier_leaves_doubt_only_where_there_is_some(view):
+def test_stopped_applier_makes_only_sent_proposals_uncertain(view):
     view.lead("other", 1)
     view.submit(b"sent")
     view.lead(None, 1)
@@ -393,8 +393,8 @@ def test_a_duplicate_in_the_log_settles_nothing_twice(view):
     assert view.ends[b"a"].index == 1
 
 
-def test_placing_one_may_place_and_settle_others(view, monkeypatch):
-    """As the end of an exclusive turn does, in the middle of a sweep and of placing."""
+def test_appending_a_proposal_may_dispatch_and_settle_others(view, monkeypatch):
+    """This happens when the write lock is released during a sweep or an append."""
     append = view.append
     for name in (b"holder", b"one", b"large"):
         view.submit(name)

@@ -1,4 +1,7 @@
-"""Where stuck entries meet copies of the database. See also `tests/system/cluster/test_stuck_entry.py`."""
+"""Tests of stuck entries during reopening and snapshots.
+
+See also `tests/system/cluster/test_stuck_entry.py`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def insert_by_sql(client, key: int, text: str, timeout_s: float = NODE_TIMEOUT_S
 
 
 def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
-    """Here after a full disk. A copy of the database may be the only way past such an entry."""
+    """A full disk causes the reopening here. A snapshot may be the only way past such an entry."""
 
     def execute_until_interrupted(connection, pinning, statement) -> None:
         for _ in connection.execute(ENDLESS):
@@ -56,7 +59,7 @@ def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
     assert cluster.rows("n1") == [(1, "at last")]
 
 
-def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(node):
+def test_snapshot_from_before_rejected_entry_catches_up_without_it(node):
     make_table(client := node.client())
     database, path = node.database, node.directory / "older"
     with closing(sqlite3.connect(database)) as live, closing(sqlite3.connect(path)) as older:

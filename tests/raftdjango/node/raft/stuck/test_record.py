@@ -60,7 +60,7 @@ def start_node(directory, log):
         ([(60, 100, Reject(2, "of another entry"))], (False, None)),
     ],
 )
-def test_the_log_decides(entries, decision):
+def test_committed_entries_decide_the_outcome_of_a_promise(entries, decision):
     log = log_of(*entries)
     found = Decision(log, 1)
     found.read_next_batch(PROMISE, commit_index=1)
@@ -85,7 +85,7 @@ def test_a_restarted_node_promises_only_if_the_operator_knew(tmp_path, restarted
     assert (record_in(tmp_path).promise is not None) is promises
 
 
-def test_a_damaged_record_counts_as_a_lost_log(tmp_path):
+def test_corrupt_record_counts_as_a_lost_log(tmp_path):
     record_in(tmp_path).save_promise(PROMISE)
     path = tmp_path / layout.REJECTIONS
     path.write_bytes(path.read_bytes()[:-5])

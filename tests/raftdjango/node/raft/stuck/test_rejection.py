@@ -45,7 +45,7 @@ def cluster(failing, cluster):
 
 
 def begin_statement(cluster, name: str, sql: str):
-    """Propose a statement beside the test. The call's result is the verdict."""
+    """Propose a statement in the background. The call returns the apply result."""
     client, pins = cluster.client(name), Pins(bytes(16), "2026-01-01 00:00:00.000")
     body = WriteSet(0, (Statement(sql, (), pins),))
     proposal = command(body, client=client, expires_in_ms=600_000)
@@ -126,7 +126,7 @@ def test_an_entry_that_a_member_has_applied_is_not_rejected(cluster, failing):
     assert cluster.rows("n1") == [(1, "kcuts")]
 
 
-def test_a_lost_member_is_left_out_only_if_the_operator_says_so(cluster, failing):
+def test_lost_member_is_ignored_only_if_operator_names_it(cluster, failing):
     cluster.kill("n3")
     failing.update({"n1", "n2"})
     stuck = begin_statement(cluster, "n1", INSERT.format(1))

@@ -1,4 +1,4 @@
-"""A member's part in the tree of replicas copes with all that its status may say."""
+"""A member can report on the replica tree even if its status is incomplete."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Replicas choose their sources well: single cases, and a thousand under random faults.
+"""Tests of how replicas choose sources, including a thousand replicas under random faults.
 
-The members are whole raftnodes. So are the replicas, unless a case takes the light ones of `fleet`.
+Members and replicas are full raftnodes, except for the lightweight replicas of the `fleet` fixture.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def problem(cluster, name: str) -> str:
 
 
 def moves(cluster, *names: str) -> list[int]:
-    """Return how often each of these whole replicas has begun to follow a node."""
+    """Return how often each of these replicas has started to follow a source."""
     return [cluster.log_of(name).count(" is now following ") for name in names]
 
 
@@ -148,7 +148,7 @@ def test_replicas_leave_a_member_that_becomes_the_leader_or_is_cut_off_from_it(c
     assert path(cluster, f"{leader}-leaf") == [*set(cluster.names) - {leader, member}, *rest]
 
 
-def test_a_large_branch_takes_the_place_of_a_small_one(cluster, fleet):
+def test_large_branch_takes_the_slot_of_a_small_one(cluster, fleet):
     top = fleet.add("top", cluster.right)
     cluster.pass_time(10)
     for number in range(SLOTS_MAX):
@@ -161,7 +161,7 @@ def test_a_large_branch_takes_the_place_of_a_small_one(cluster, fleet):
     assert (way(top), fleet.followers()[cluster.left]) == ([cluster.left], SLOTS_MAX)
 
 
-def test_a_replica_moves_up_to_a_place_that_has_become_free(cluster, fleet):
+def test_replica_moves_up_to_a_free_slot(cluster, fleet):
     replicas = [fleet.add(f"r{n}", cluster.left) for n in range(SLOTS_MAX + 1)]
     cluster.pass_time(40)
     (last,) = (replica for replica in replicas if len(way(replica)) == 2)
@@ -215,7 +215,7 @@ def test_replicas_that_can_feed_nobody_crowd_the_followers(cluster, fleet):
     assert fleet.followers().keys() == {cluster.left, cluster.right}
 
 
-def test_a_replica_prefers_a_source_that_spares_it_a_copy(cluster, monkeypatch):
+def test_replica_prefers_source_that_needs_no_snapshot(cluster, monkeypatch):
     add_chain(cluster, cluster.left, "r1")
     applied_index = cluster.status("r1")["applied_index"]
     cluster.kill("r1")
@@ -233,9 +233,9 @@ def test_a_replica_prefers_a_source_that_spares_it_a_copy(cluster, monkeypatch):
 
 
 def branches_lose_their_members(cluster, fleet) -> list[Replica]:
-    """In pairs of branches, each top was told to follow the other's leaf.
+    """Kill all members under pairs of branches whose tops may follow each other's leaves.
 
-    The leaves report at different moments, so those of some pair have not heard of the loss yet.
+    The leaves report at different moments, so in some pair they do not know of the loss yet.
     """
     pairs = range(5)
     tops = [fleet.add(f"a{n}", cluster.left, f"d{n}") for n in pairs]
@@ -254,7 +254,7 @@ def branches_lose_their_members(cluster, fleet) -> list[Replica]:
     return fleet.replicas
 
 
-def test_branches_that_are_cut_off_form_no_cycle_and_know_it(cluster, fleet):
+def test_partitioned_branches_form_no_cycle_and_report_a_problem(cluster, fleet):
     replicas = branches_lose_their_members(cluster, fleet)
     assert all(replica.choice.problem for replica in replicas)
     cluster.start()
@@ -262,13 +262,13 @@ def test_branches_that_are_cut_off_form_no_cycle_and_know_it(cluster, fleet):
     assert not any(replica.choice.problem for replica in replicas)
 
 
-def test_without_stamps_they_would_form_one(cluster, fleet, monkeypatch):
+def test_partitioned_branches_form_a_cycle_without_stamps(cluster, fleet, monkeypatch):
     monkeypatch.setattr(SourceSelector, "_has_higher_stamp", lambda self, answer: True)
     with pytest.raises(Violation, match="a cycle"):
         branches_lose_their_members(cluster, fleet)
 
 
-def test_the_tree_counts_all_lists_those_with_a_problem_and_forgets_the_vanished(cluster, fleet):
+def test_tree_counts_replicas_lists_problems_and_forgets_dead_replicas(cluster, fleet):
     replicas = [fleet.add(f"r{n}", cluster.left) for n in range(100)]
     cluster.pass_time(30)
     keep_writing(cluster)
@@ -288,7 +288,7 @@ def test_the_tree_counts_all_lists_those_with_a_problem_and_forgets_the_vanished
     assert shown(cluster) == {"count": 0, "behind": 0, "lag_max": 0, "tree": []}
 
 
-def test_garbage_is_no_report(fleet):
+def test_malformed_replica_report_is_rejected(fleet):
     for node in (fleet.members[0], fleet.add("r1", "n2")):
         with pytest.raises(ValueError, match="not a valid replica report"):
             node.answer(b"\xff\xff")

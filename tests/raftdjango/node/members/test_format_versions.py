@@ -1,4 +1,4 @@
-"""The leader raises the cluster's level when all members have recently reported a higher one."""
+"""The leader raises the format version once all members have recently reported support."""
 
 from __future__ import annotations
 
@@ -49,20 +49,20 @@ class Leader:
         self.state.peers.record(peer, MemberInfo(format_version=format_version))
 
     def lead(self) -> list[int]:
-        """Return the levels that the leader proposes in its next round."""
+        """Return the format versions that the leader proposes in its next round."""
         proposed: list[int] = []
         self._raft.proposals.submit_internal = lambda body: proposed.append(body.format_version)
         sleep(INFO_INTERVAL_S)
         return proposed
 
 
-def test_only_when_all_support_it(loop) -> None:
+def test_format_version_is_raised_only_when_all_members_support_it(loop) -> None:
     leader = Leader()
     assert leader.lead() == []
     leader.hear("n2", FORMAT_VERSION)
     assert leader.lead() == [], "n3 has reported nothing"
     leader.hear("n3", 1)
-    assert leader.lead() == [], "n3 knows no higher level"
+    assert leader.lead() == [], "n3 knows no higher format version"
     leader.hear("n2", FORMAT_VERSION + 5)
     leader.hear("n3", FORMAT_VERSION + 5)
     assert leader.lead() == [FORMAT_VERSION], "no more than this node supports itself"

@@ -29,7 +29,7 @@ LEFT_OUT = {
         "test_replayed_blocks_equal_a_serial_run",
         "test_captured_writes_give_returning_rows_rowcount_and_lastrowid",
         "test_returned_keys_survive_yields_to_writers_of_other_rows",
-        "test_what_depends_on_more_than_the_row_travels_as_rows",
+        "test_update_depending_on_more_than_the_row_replicates_as_rows",
     ],
     "Their own SQL has DROP COLUMN": [
         "test_transaction_is_replayed_after_a_column_change",

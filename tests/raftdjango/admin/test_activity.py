@@ -1,4 +1,4 @@
-"""The admin's plots and its account of slow writes, from given figures."""
+"""The admin's plots and its report on slow writes, rendered from fixed data."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def html(context: dict[str, Any]) -> str:
         ("view", Tally(events=Counter(lost_outage=1, conflict_outage=1)), [advice.OUTAGE]),
     ],
 )
-def test_the_advice_fits(name: str, tally: Tally, expected: list[str]) -> None:
+def test_advice_matches_the_lock_statistics(name: str, tally: Tally, expected: list[str]) -> None:
     assert advice.advise(name, tally, 3600) == expected
 
 
@@ -46,7 +46,7 @@ def test_every_event_has_its_advice(event: str) -> None:
     assert len(advice.advise("view", Tally(events=Counter([event])), 3600)) == 1
 
 
-def test_the_lines_of_the_plots() -> None:
+def test_plots_have_expected_lines_and_ticks() -> None:
     points = [
         Point(40, 1000, 10_000, None, None, 0, is_leaderless=False),
         NOTHING._replace(is_leaderless=True),
@@ -63,12 +63,12 @@ def test_the_lines_of_the_plots() -> None:
     assert lag.summary == "current 0, peak 5"
 
 
-def test_durations_in_words() -> None:
+def test_durations_are_formatted_with_units() -> None:
     said = [format_duration(each) for each in (0, 0.00042, 0.0124, 0.9999, 3.54, 3600)]
     assert " ".join(said).replace("\xa0", "") == "0ms 0.4ms 12ms 1s 3.5s 60min"
 
 
-def test_names_stay_text_and_nothing_needs_a_script_or_a_style(settings: Any) -> None:
+def test_names_are_escaped_and_page_has_no_inline_script_or_style(settings: Any) -> None:
     settings.USE_THOUSAND_SEPARATOR = True
     name = "view GET /<script>/"
     locking = LockingTransaction(name, name, name, "holds", 1.5)
@@ -89,6 +89,6 @@ def test_names_stay_text_and_nothing_needs_a_script_or_a_style(settings: Any) ->
 
 
 @pytest.mark.django_db
-def test_a_raftnode_that_gives_no_figures() -> None:
+def test_missing_or_empty_activity_shows_a_notice() -> None:
     assert "not currently available from any raftnode" in html(activity_context("default"))
     assert "No transaction has held the write lock" in html(context_from_activity(QUIET))

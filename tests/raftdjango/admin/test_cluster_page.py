@@ -1,4 +1,4 @@
-"""The admin's cluster page, with made-up answers. `tests/system/browser` has it on real nodes."""
+"""The admin's cluster page, with fake statuses. `tests/system/browser` uses real nodes."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class PageTests(OperatorTestCase):
     def test_an_alarm_names_its_entry_of_the_manual(self) -> None:
         assert "docs/troubleshooting.md#down" in self.page(status(member("n2", state="down")))
 
-    def test_the_facts_of_a_member(self) -> None:
+    def test_page_shows_member_details(self) -> None:
         sizes = {"database_bytes": 5 << 20, "log_bytes": 32 << 20, "free_bytes": 0}
         since = time.time() - 600  # noqa: TID251
         row = member("n2", lag=170, round_trip_ms=0.4, uptime_s=3 * 86400, since=since, **sizes)
@@ -142,7 +142,7 @@ class PageTests(OperatorTestCase):
         silent = member("n3", versions={})
         assert marked(self.page(status(newer, silent))) == ["Django 5.2.1", "Django 6.1"]
 
-    def test_what_is_worth_knowing_besides_the_health(self) -> None:
+    def test_page_shows_log_healing_and_raftnode_notices(self) -> None:
         shown = status(healed="healed its log", log_held_up_by=["n3"])
         text = text_of(self.page(shown, "Its raftnode had to end."))
         assert "kept so that n3 can catch up" in text
@@ -157,7 +157,7 @@ class PageTests(OperatorTestCase):
         )
         assert "Archive" not in self.page(status())
 
-    def test_names_and_messages_stay_text(self) -> None:
+    def test_names_and_messages_are_escaped(self) -> None:
         self.allow("change_cluster")
         bad = '"><u>'
         problems = [{"code": "", "text": bad, "next_step": bad}]
@@ -215,12 +215,12 @@ class ActionTests(OperatorTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.carry_out = mock.Mock(return_value="It is done.")
+        self.run_action = mock.Mock(return_value="It is done.")
         for each in OPERATIONS:
             if each.button and each.name != "backup":
                 self.enterContext(
                     mock.patch.object(
-                        each, "run_in_admin", lambda it: AdminResult(self.carry_out(it))
+                        each, "run_in_admin", lambda it: AdminResult(self.run_action(it))
                     )
                 )
         self.logged = self.enterContext(mock.patch("raftdjango.admin.log_action"))
@@ -228,7 +228,7 @@ class ActionTests(OperatorTestCase):
     def post(self, **fields: str) -> Any:
         return self.client.post(PAGE, {"alias": "default", "node": "n2", **fields}, follow=True)
 
-    def test_an_action_needs_its_permission_and_a_known_verb_and_alias(self) -> None:
+    def test_action_needs_permission_and_a_known_subcommand_and_alias(self) -> None:
         for fields in (
             *({"verb": verb} for verb in ("propose", "restore", "")),
             {"verb": "verify", "alias": "plain"},
@@ -237,37 +237,37 @@ class ActionTests(OperatorTestCase):
         self.allow("view_cluster", "backup_cluster")
         assert self.post(verb="transfer").status_code == 403
         assert self.client.get(PAGE, {"verb": "verify", "alias": "default"}).status_code == 403
-        assert not self.carry_out.called
+        assert not self.run_action.called
 
-    def test_a_link_only_asks(self) -> None:
+    def test_get_request_only_asks_for_confirmation(self) -> None:
         query = {"verb": "transfer", "alias": "default", "node": "n2", "sure": "yes"}
         self.assertContains(self.client.get(PAGE, query), "n2 will become the leader")
-        assert not self.carry_out.called
+        assert not self.run_action.called
 
-    def test_a_post_needs_sure_for_what_cannot_be_undone(self) -> None:
+    def test_irreversible_action_needs_confirmation(self) -> None:
         self.assertContains(self.post(verb="remove"), "This cannot be undone.")
-        assert not self.carry_out.called
+        assert not self.run_action.called
         self.assertContains(self.post(verb="remove", sure="yes"), "It is done.")
         self.assertContains(self.post(verb="transfer"), "It is done.")
         asked_by = f"olivia in the admin on {get_settings().node_id}"
         assert [
             (each.name, each.alias, each.options.node, each.options.asked_by)
-            for (each,), _ in self.carry_out.call_args_list
+            for (each,), _ in self.run_action.call_args_list
         ] == [(verb, "default", "n2", asked_by) for verb in ("remove", "transfer")]
 
-    def test_a_form_needs_sure_and_keeps_what_was_typed_after_a_refusal(self) -> None:
+    def test_form_needs_confirmation_and_keeps_input_after_an_error(self) -> None:
         typed = {"verb": "add", "node": "", "name": " n4 ", "url": "http://n4"}
         self.assertContains(self.post(**typed), 'name="name" value="n4"')
-        assert not self.carry_out.called
-        self.carry_out.side_effect = OperationAborted("Not now.")
+        assert not self.run_action.called
+        self.run_action.side_effect = OperationAborted("Not now.")
         self.assertContains(self.post(**typed, sure="yes"), 'name="url" value="http://n4"')
-        options = self.carry_out.call_args.args[0].options
+        options = self.run_action.call_args.args[0].options
         assert (options.node, options.url) == ("n4", "http://n4")
         self.logged.assert_called_once_with(
             self.user, "add", "2 databases", "n4", "Not now.", has_failed=True
         )
 
-    def test_an_action_that_is_no_longer_offered(self) -> None:
+    def test_unavailable_action_is_rejected(self) -> None:
         self.assertContains(self.post(verb="replace"), "not currently available")
 
     def test_a_rejection_names_the_entry_that_the_operator_has_seen(self) -> None:
@@ -275,11 +275,11 @@ class ActionTests(OperatorTestCase):
         with cluster_is(status(stuck_entry=stuck)):
             self.assertContains(self.post(verb="reject", node=""), 'name="index" value="1234"')
             self.post(verb="reject", node="", index="1234", sure="yes")
-        assert self.carry_out.call_args.args[0].options.index == "1234"
+        assert self.run_action.call_args.args[0].options.index == "1234"
 
     def test_an_action_runs_outside_of_the_transaction_of_atomic_requests(self) -> None:
         outside = len(connection.atomic_blocks)
-        self.carry_out.side_effect = lambda *_, **__: f"{len(connection.atomic_blocks)} blocks"
+        self.run_action.side_effect = lambda *_, **__: f"{len(connection.atomic_blocks)} blocks"
         with mock.patch.dict(connections.settings["default"], ATOMIC_REQUESTS=True):
             self.assertContains(self.post(verb="transfer"), f"{outside} blocks")
 
@@ -289,8 +289,8 @@ class ActionTests(OperatorTestCase):
         self.client.get(f"{PAGE}?live")
         self.assertContains(self.client.get(PAGE), "It is done.")
 
-    def test_a_refusal_is_shown_and_logged(self) -> None:
-        self.carry_out.side_effect = OperationAborted("Not now.")
+    def test_action_error_is_shown_and_logged(self) -> None:
+        self.run_action.side_effect = OperationAborted("Not now.")
         self.assertContains(self.post(verb="transfer"), '<li class="error">Not now.</li>')
         self.logged.assert_called_once_with(
             self.user, "transfer", "default", "n2", "Not now.", has_failed=True
@@ -314,7 +314,7 @@ class ActionTests(OperatorTestCase):
 
 
 class LogTests(TransactionTestCase):
-    def test_the_line_is_written_once_however_many_attempts_fail(self) -> None:
+    def test_admin_log_entry_is_written_once_despite_retries(self) -> None:
         user, save = User.objects.create_user("olivia"), LogEntry.objects.get_or_create
         attempts: list[bool] = []
 
@@ -356,7 +356,7 @@ class ExemptionTests(TestCase):
         assert self.client.get("/wiki/raftdjango/cluster/").content == b"fresh"
         assert self.client.get("/like/raftdjango/cluster/").content == b"local"
 
-    async def test_under_asgi(self) -> None:
+    async def test_only_the_cluster_page_is_exempt_under_asgi(self) -> None:
         assert (await self.async_client.get("/wiki/raftdjango/cluster/")).content == b"fresh"
         assert (await self.async_client.get("/like/raftdjango/cluster/")).content == b"local"
 

@@ -33,7 +33,7 @@ def with_tree(*members: Branch) -> dict[str, Any]:
 
 
 def on_replica(**place: Any) -> dict[str, Any]:
-    """Return what r2 knows by itself."""
+    """Return the status that the replica r2 reports without asking a member."""
     known = {"source": "r1", "path": ["n2", "r1"], "lag": 3, "problem": "", "last_failure": ""}
     health = {"state": "healthy", "survives": 0, "summary": "Healthy: r2.", "problems": []}
     own = {"node": "r2", "role": "replica", "ready": True, "members": [], "health": health}
@@ -62,7 +62,7 @@ def test_status_shows_each_replica_beneath_its_source_and_stays_healthy() -> Non
     ]
 
 
-def test_status_lists_a_few_of_a_thousand_and_says_nothing_of_none() -> None:
+def test_status_truncates_large_replica_tree_and_omits_empty_tree() -> None:
     with raftnode_says(MANY):
         summary, _, _, *rows = raftctl("status").partition("replicas of default: ")[2].splitlines()
     assert summary.startswith("All 1000 replicas are in sync. The tree shows only 20 ")
@@ -72,7 +72,7 @@ def test_status_lists_a_few_of_a_thousand_and_says_nothing_of_none() -> None:
 
 
 def replica_says(own: dict[str, Any], member: Any) -> Any:
-    """Have the raftnode give its own status, and a member's or an error."""
+    """Mock a raftnode that returns `own`, and `member` (a status or an error) for a member."""
     ask = mock.Mock(side_effect=member if isinstance(member, Exception) else lambda: member)
     client = mock.Mock(status=lambda timeout_s, of_member=False: ask() if of_member else own)
     return mock.patch("raftdjango.ops.health.status.node_client", return_value=client)
@@ -122,7 +122,7 @@ def test_a_members_metrics_count_replicas_and_name_none() -> None:
     assert samples(MANY).keys() == samples(FEW).keys()
 
 
-def test_a_replicas_metrics_give_its_place_and_no_health_of_the_cluster() -> None:
+def test_replica_metrics_show_depth_and_lag_but_no_cluster_health() -> None:
     assert samples(on_replica()) == {
         'replica_depth{node="r2",source="r1"}': "2",
         "replica_lag": "3",
@@ -139,12 +139,12 @@ class PageTests(OperatorTestCase):
         assert "1 of 3 is not up to date." in html
         assert "r3 is behind lag 1,200" in text_of(html)
 
-    def test_those_that_are_not_listed_are_counted(self) -> None:
+    def test_unlisted_replicas_are_counted(self) -> None:
         more = re.findall(r"(\d+) more<", self.page(MANY))
         assert LISTED_MAX + sum(map(int, more)) == 1000
         assert "Replicas" not in self.page(with_tree(branch("n1")))
 
-    def test_names_stay_text(self) -> None:
+    def test_replica_names_are_escaped(self) -> None:
         bad = '"><u>'
         shown = with_tree(branch("n2", branch(bad, problem=bad)))
         html = self.page(with_cluster_status(on_replica(path=[bad], problem=bad), shown))

@@ -1,4 +1,4 @@
-"""Wrong passwords are limited and logged, and monitoring has a token."""
+"""Failed logins are throttled and logged, and monitoring authenticates with a token."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_wrong_passwords_are_logged_and_then_no_longer_checked(
     assert "a guess" not in caplog.text
 
 
-def test_the_limit_is_for_one_address_and_ends() -> None:
+def test_login_throttle_is_per_address_and_expires() -> None:
     now = 100.0
     logins = FailedLogins(lambda: now)
     for _ in range(FAILURES_MAX):

@@ -1,4 +1,4 @@
-"""Whatever bytes come, the endpoints answer and go on serving."""
+"""The endpoints reject malformed requests and keep serving."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.waiting import TIMEOUT_S
 
 
 class TestBadBytes:
-    def test_malformed_protobuf(self) -> None:
+    def test_malformed_protobuf_returns_400(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             bodies = [
                 b"\xff",
@@ -49,7 +49,7 @@ class TestBadBytes:
 
         with_node(scenario)
 
-    def test_a_batch_is_taken_whole_or_not_at_all(self) -> None:
+    def test_batch_with_one_malformed_message_is_rejected_entirely(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             good = Batch.FromString(encode_batch([HEARTBEAT])).raft[0]
             assert refusal(n1.post(Batch(raft=[good, b"\xff"]).SerializeToString()))[0] == 400
@@ -57,7 +57,7 @@ class TestBadBytes:
 
         with_node(scenario)
 
-    def test_too_large_announced_or_not(self) -> None:
+    def test_oversized_body_returns_413_with_or_without_content_length(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = bytes(BODY_BYTES_MAX + 1)
             assert refusal(n1.post(body)) == (413, "too_large")
@@ -75,7 +75,7 @@ class TestBadBytes:
 
         with_node(scenario)
 
-    def test_what_is_not_http(self) -> None:
+    def test_non_http_data_returns_400(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             noise = [
                 b"\x16\x03\x01\x02\x00\x01",
@@ -92,7 +92,7 @@ class TestBadBytes:
 
         with_node(scenario)
 
-    def test_content_length_that_is_none(self) -> None:
+    def test_invalid_content_length_returns_400(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             for length in (b"-1", b"1e3", b"9" * 40, b"\xb2"):
                 with socket.create_connection(n2.server.address, TIMEOUT_S) as sock:
@@ -105,7 +105,7 @@ class TestBadBytes:
 
         with_node(scenario)
 
-    def test_what_is_announced_too_large_is_not_waited_for(self) -> None:
+    def test_oversized_content_length_is_rejected_before_the_body(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             with socket.create_connection(n2.server.address, TIMEOUT_S) as sock:
                 head = f"POST {PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: {BODY_BYTES_MAX + 1}\r\n\r\n"
@@ -115,7 +115,7 @@ class TestBadBytes:
 
         with_node(scenario)
 
-    def test_a_head_without_end(self) -> None:
+    def test_oversized_headers_return_431(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             for line in (b"X-A: " + b"a" * 200_000, b"X-B: b\r\n" * 30_000):
                 with socket.create_connection(n2.server.address, TIMEOUT_S) as sock:
@@ -127,7 +127,7 @@ class TestBadBytes:
 
         with_node(scenario)
 
-    def test_a_head_that_never_comes(self, monkeypatch: Any) -> None:
+    def test_incomplete_request_times_out(self, monkeypatch: Any) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             with monkeypatch.context() as patch:
                 patch.setattr("raftdjango.node.link.http.server.IDLE_S", 0.05)
@@ -142,7 +142,7 @@ class TestBadBytes:
 
         with_node(scenario)
 
-    def test_random_bytes_and_headers(self) -> None:
+    def test_mutated_bodies_and_signatures_cause_no_server_error(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             dice = random.Random(7)
             good = encode_batch([HEARTBEAT] * 3)

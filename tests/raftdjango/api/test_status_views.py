@@ -16,7 +16,7 @@ from tests.support.peers.nodes import Node
 from tests.support.waiting import TIMEOUT_S
 
 
-class TestFacts:
+class TestStatusEndpoints:
     FACTS = {
         "node": "n2",
         "leader": "n2",
@@ -33,7 +33,7 @@ class TestFacts:
             "Authorization": "Basic " + base64.b64encode(f"{name}:{password}".encode()).decode()
         }
 
-    def test_health(self) -> None:
+    def test_health_endpoints_report_liveness_and_readiness(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             live = requests.get(n2.url + "/raft/v1/health/live", timeout=TIMEOUT_S)
             assert (live.status_code, live.json()) == (200, {"status": "ok"})
@@ -53,7 +53,7 @@ class TestFacts:
 
         with_node(scenario)
 
-    def test_health_by_options(self) -> None:
+    def test_health_endpoints_answer_options_requests(self) -> None:
         """HAProxy checks with OPTIONS, and by default at the root."""
 
         def scenario(n2: Node, n1: Caller) -> None:
@@ -70,7 +70,9 @@ class TestFacts:
         with_node(scenario)
 
     @pytest.mark.parametrize("path", ["/raft/v1/default/status", "/raft/v1/metrics"])
-    def test_with_a_secret_facts_are_for_staff(self, path: str, monkeypatch: Any) -> None:
+    def test_status_and_metrics_require_staff_if_a_secret_is_set(
+        self, path: str, monkeypatch: Any
+    ) -> None:
         users = {"boss": User(username="boss", is_staff=True), "guest": User(username="guest")}
 
         def authenticate(*, request: Any, username: str, password: str) -> User | None:
@@ -93,7 +95,7 @@ class TestFacts:
 
         with_node(scenario)
 
-    def test_status_for_a_peer(self) -> None:
+    def test_peer_can_read_status_with_a_signature(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             n2.group.facts = self.FACTS
             path = "/raft/v1/default/status"
@@ -136,7 +138,7 @@ class TestFacts:
         with_node(scenario)
         assert set(threads) == {threading.current_thread()}
 
-    def test_without_a_secret_loopback_may_look(self) -> None:
+    def test_loopback_can_read_status_and_metrics_without_a_secret(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             n2.group.facts = self.FACTS
             response = requests.get(n2.url + "/raft/v1/default/status", timeout=TIMEOUT_S)
@@ -155,14 +157,14 @@ class TestFacts:
 
         with_node(scenario, secret="")
 
-    def test_nothing_else_is_there(self) -> None:
+    def test_unknown_paths_return_404(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             for path in ("/", "/admin/", "/raft/v1/default/leader", "/raft/v1/"):
                 assert refusal(requests.get(n2.url + path, timeout=TIMEOUT_S)) == (404, "not_found")
 
         with_node(scenario)
 
-    def test_a_fault_is_one_answer_and_one_log_entry(self, caplog: Any) -> None:
+    def test_exception_in_a_view_returns_500_and_is_logged(self, caplog: Any) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             def broken() -> Any:
                 raise RuntimeError("no such thing")

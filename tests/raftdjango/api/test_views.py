@@ -37,7 +37,7 @@ COPY_PATH = f"/raft/v1/{GROUP}/copy"
 
 
 class TestMessages:
-    def test_a_batch_is_taken_and_the_answer_is_signed(self) -> None:
+    def test_batch_is_accepted_and_the_response_is_signed(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             response = n1.post(encode_batch([HEARTBEAT]))
             assert response.status_code == 200
@@ -53,7 +53,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_without_a_signature(self) -> None:
+    def test_unsigned_request_returns_401(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             headers = {"Content-Type": PROTOBUF}
@@ -66,7 +66,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_replayed_and_stale(self) -> None:
+    def test_replayed_or_stale_request_returns_409(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             header = n1.sign(body)
@@ -75,7 +75,7 @@ class TestMessages:
             stale = n1.sign(body, boot=b"an earlier life.")
             response = n1.post(body, Authorization=stale)
             assert refusal(response) == (409, "stale_boot")
-            # post() signed again, which moved `sent` on: sign the stale one once more to compare.
+            # post() signed again and changed `sent`, so send a new stale request to verify.
             response = requests.post(
                 n2.url + PATH,
                 data=body,
@@ -94,7 +94,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_a_copy_is_for_signed_members_alone(self) -> None:
+    def test_snapshot_endpoint_requires_a_valid_signature(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body, path = Batch(call=CallEnvelope()).SerializeToString(), COPY_PATH
             for signature, code in [("", "unsigned"), (n1.sign(body), "bad_signature")]:
@@ -106,8 +106,8 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_pieces_of_a_file_do_not_stay_in_memory(self) -> None:
-        """A raftnode rarely collects garbage, so no reference cycle may hold the pieces."""
+    def test_file_chunks_do_not_stay_in_memory(self) -> None:
+        """A raftnode rarely collects garbage, so no reference cycle may hold the chunks."""
         size, path = 1 << 20, COPY_PATH
 
         async def answer(call: Upload, caller: PeerIdentity) -> CallEnvelope:
@@ -138,7 +138,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_tampered(self) -> None:
+    def test_tampered_body_returns_401(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             header = n1.sign(body)
@@ -147,7 +147,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_unknown_group(self) -> None:
+    def test_unknown_group_returns_404(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             path = messages_path("elsewhere")
@@ -158,7 +158,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_another_type_and_method(self) -> None:
+    def test_wrong_content_type_or_method_is_rejected(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             response = n1.post(b"{}", **{"Content-Type": "application/json"})
             assert refusal(response) == (415, "unsupported_media_type")
@@ -173,7 +173,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_a_peer_that_may_not_take_part_is_told_why_signed(self) -> None:
+    def test_peer_with_different_nodes_gets_a_signed_error(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT], bootstrap_nodes=(("n1", "u1"), ("n2", "u2")))
             n1.identity = PeerIdentity("n1", nodes_digest=b"other", incarnation=b"i" * 16)
@@ -185,7 +185,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_the_leader_is_named(self) -> None:
+    def test_error_response_names_the_leader(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             n2.group.leader = "n3@0102"
             assert n1.post(b"\xff" * 9).json()["leader"] == "n3"
@@ -194,25 +194,25 @@ class TestMessages:
 
 
 class TestBinding:
-    def test_a_port_in_use(self) -> None:
+    def test_startup_fails_if_the_port_is_in_use(self) -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             port = taken.getsockname()[1]
             node = make_node("n1", listen=f"127.0.0.1:{port}")
             with pytest.raises(StartupError, match=f"127.0.0.1:{port}: the port is in use"):
                 asyncio.run(HttpServer(node.settings, node).start())
 
-    def test_without_a_secret_only_loopback(self) -> None:
+    def test_non_loopback_address_requires_a_secret(self) -> None:
         with pytest.raises(StartupError, match="SECRET"):
             bind("0.0.0.0", 0, secret="")
         for host in ("127.0.0.1", "localhost"):
             bind(host, 0, secret="").close()
         bind("0.0.0.0", 0, secret="x").close()
 
-    def test_an_address_of_another_machine(self) -> None:
+    def test_binding_a_non_local_address_fails(self) -> None:
         with pytest.raises(StartupError, match="LISTEN"):
             bind("192.0.2.1", 7001, secret="x")
 
-    def test_a_privileged_port(self, monkeypatch: Any) -> None:
+    def test_privileged_port_error_names_the_port_range(self, monkeypatch: Any) -> None:
         def refuse(self: socket.socket, address: Any) -> None:
             raise PermissionError(errno.EACCES, "Permission denied")
 

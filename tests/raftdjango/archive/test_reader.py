@@ -1,4 +1,4 @@
-"""The reader finds moments by time and index, and names what is corrupt or missing."""
+"""The reader finds restore points by time and index, and reports corrupt or missing files."""
 
 from __future__ import annotations
 
@@ -80,9 +80,9 @@ def test_only_the_owner_can_read_the_files(source, directory):
 
 
 @pytest.mark.parametrize("harm", ["flipped", "cut", "deleted", "deleted after the listing"])
-def test_a_harmed_segment_is_named_with_the_latest_moment(source, directory, harm):
-    timeline, piece = source.timeline, source.timeline.segments[1]
-    path = directory / piece.name
+def test_corrupt_or_missing_segment_is_reported_with_last_restore_point(source, directory, harm):
+    timeline, segment = source.timeline, source.timeline.segments[1]
+    path = directory / segment.name
     if harm == "flipped":
         flip_a_bit(path)
     elif harm == "cut":
@@ -93,7 +93,9 @@ def test_a_harmed_segment_is_named_with_the_latest_moment(source, directory, har
         timeline.refresh()
     with pytest.raises(PointInTimeUnreachable) as raised:
         list(timeline.entries(3, 11))
-    assert ("Entries 6 to 8 are missing" if harm == "deleted" else piece.name) in str(raised.value)
+    assert ("Entries 6 to 8 are missing" if harm == "deleted" else segment.name) in str(
+        raised.value
+    )
     assert (raised.value.latest.index, raised.value.latest.time_ms) == (5, at(3))
     for seconds in (3.5, 5, 8):
         with pytest.raises(PointInTimeUnreachable, match="is entry 5 at"):
@@ -102,7 +104,7 @@ def test_a_harmed_segment_is_named_with_the_latest_moment(source, directory, har
     assert any_of(source.archive).at_time(at(9)).index == 11
 
 
-def test_a_damaged_base_gives_way_to_an_older_one(source, directory, tmp_path):
+def test_corrupt_base_backup_falls_back_to_an_older_base(source, directory, tmp_path):
     newer, path = source.base(), tmp_path / "fetched"
     assert source.archive.timelines()[0].fetch_base(11, path) == 11
     flip_a_bit(directory / newer.name)
@@ -155,11 +157,11 @@ def test_entries_of_two_histories_are_never_joined(source, first):
 
 def test_clocks_that_differ_a_little_give_the_earlier_entry(source):
     add(source, 3, at(8.4))
-    moment = any_of(source.archive).at_time(at(8.5))
-    assert moment.index == 10
+    restore_point = any_of(source.archive).at_time(at(8.5))
+    assert restore_point.index == 10
 
 
-def test_the_time_chooses_among_clusters_unless_they_ran_at_once(source, directory, tmp_path):
+def test_time_selects_a_cluster_unless_clusters_overlap(source, directory, tmp_path):
     archive = source.archive
     later = ArchivedDatabase(directory, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
     later.close()
@@ -186,10 +188,10 @@ def test_a_storage_may_add_to_a_name_but_not_replace_it(tmp_path):
         del storage.get_available_name
 
 
-def test_an_empty_or_missing_folder_is_told_apart(tmp_path):
+def test_empty_and_missing_directories_give_different_errors(tmp_path):
     with pytest.raises(ArchiveError, match="no archive of default in"):
         any_of(open_archive("default", tmp_path))
-    with pytest.raises(ArchiveError, match=r"does not exist\. Make it, or mount it"):
+    with pytest.raises(ArchiveError, match=r"does not exist\. Create or mount it"):
         any_of(open_archive("default", tmp_path / "gone"))
 
 

@@ -1,4 +1,4 @@
-"""Merging and pruning keep every moment that is to be kept, wherever they are interrupted."""
+"""Merging and pruning preserve all retained restore points, even when interrupted."""
 
 from __future__ import annotations
 
@@ -59,16 +59,16 @@ def ranges(timeline):
 
 
 def make_maintenance(source, *, kept_s=10**6):
-    copies = []
+    snapshots = []
 
     def verified_snapshot(check_stop):
-        copies.append(path := directory / "copy")
+        snapshots.append(path := directory / "copy")
         with closing(sqlite3.connect(path)) as copy:
             source.connection.backup(copy)
         return nullcontext((source.last.index, path))
 
     directory = Path(database_path(source.connection)).parent
-    keeper = maintenance.TimelineMaintenance(
+    maintainer = maintenance.TimelineMaintenance(
         source.archive,
         source.timeline.name,
         staging=SimpleNamespace(
@@ -79,11 +79,11 @@ def make_maintenance(source, *, kept_s=10**6):
         check_stop=lambda: None,
         check_space=lambda size: None,
     )
-    return keeper, copies
+    return maintainer, snapshots
 
 
-def run(keeper, source, cluster_ms=None):
-    keeper.run(
+def run(maintainer, source, cluster_ms=None):
+    maintainer.run(
         is_writer=True,
         is_trusted=True,
         cluster_ms=cluster_ms or source.last.cluster_ms,
@@ -103,7 +103,7 @@ def test_merging_leaves_few_files_with_the_same_entries(source, monkeypatch):
     assert list(timeline.entries(1, 20)) == entries
 
 
-def test_nothing_is_deleted_for_a_merged_segment_that_is_damaged(source, directory):
+def test_source_segments_are_kept_if_the_merged_segment_is_corrupt(source, directory):
     timeline, before = source.timeline, ranges(source.timeline)
     merge(timeline)
     flip_a_bit(directory / timeline.list_files(files.MERGED)[0].name)
@@ -111,7 +111,7 @@ def test_nothing_is_deleted_for_a_merged_segment_that_is_damaged(source, directo
     assert ranges(timeline) == before
 
 
-def test_merging_goes_around_a_damaged_segment(source, directory):
+def test_merging_skips_a_corrupt_segment(source, directory):
     timeline = source.timeline
     flip_a_bit(directory / timeline.segments[2].name)
     merge(timeline)
@@ -133,7 +133,7 @@ def test_pruning_can_be_interrupted_anywhere(source):
     assert ranges(timeline) == [(13, 14), (15, 16), (17, 18), (19, 20)]
 
 
-def test_pruning_does_not_rely_on_a_damaged_base(source, directory):
+def test_pruning_does_not_rely_on_a_corrupt_base_backup(source, directory):
     timeline = source.timeline
     flip_a_bit(directory / timeline.bases[2].name)
     assert retention.prune(timeline, lambda base: base.last <= 15, lambda: None).last == 8
@@ -144,10 +144,12 @@ def test_pruning_does_not_rely_on_a_damaged_base(source, directory):
     ("clock_s", "cluster_s", "oldest"),
     [(18, 0, 8), (10**8, 0, 8), (-(10**8), 0, 2), (18, 10**8, 8), (10**8, 10**8, 20)],
 )
-def test_a_base_is_old_only_by_both_clocks(source, monkeypatch, clock_s, cluster_s, oldest):
+def test_base_backup_expires_only_if_old_by_both_clocks(
+    source, monkeypatch, clock_s, cluster_s, oldest
+):
     monkeypatch.setattr(maintenance, "unix_ms", lambda: at(clock_s))
-    keeper, _ = make_maintenance(source, kept_s=10)
-    run(keeper, source, source.last.cluster_ms + 1000 * cluster_s)
+    maintainer, _ = make_maintenance(source, kept_s=10)
+    run(maintainer, source, source.last.cluster_ms + 1000 * cluster_s)
     assert [span[:2] for span in source.archive.timelines()[0].spans()] == [(oldest, 20)]
 
 
@@ -157,45 +159,45 @@ def test_another_cluster_is_never_pruned_however_long_it_is_quiet(
     monkeypatch.setattr(maintenance, "unix_ms", lambda: at(1000))
     later = ArchivedDatabase(directory, tmp_path / "later", cluster_id=b"\xaa", time_ms=at(60))
     with closing(later):
-        keeper, _ = make_maintenance(later, kept_s=10)
-        run(keeper, later, 10**6)
+        maintainer, _ = make_maintenance(later, kept_s=10)
+        run(maintainer, later, 10**6)
         assert source.archive.timelines()[0].spans()[0][:2] == (2, 20)
 
 
-def test_damage_that_cuts_off_the_present_gets_a_new_base(source, directory, monkeypatch):
+def test_corrupt_recent_segment_triggers_a_new_base_backup(source, directory, monkeypatch):
     monkeypatch.setattr(maintenance, "MERGE_COUNT", 5)
     flip_a_bit(directory / add(source, 1).name)
     add(source, 1)
-    keeper, copies = make_maintenance(source)
-    run(keeper, source)
-    assert (keeper.needs_base, copies) == (True, [])
-    assert "its checksum does not match" in keeper.corruption_errors[0]
-    run(keeper, source)
-    assert [span[:2] for span in keeper.spans] == [(2, 20), (22, 22)]
-    (directory / next(iter(keeper.timeline.unusable)).name).unlink()
-    run(keeper, source)
-    assert not keeper.corruption_errors
+    maintainer, snapshots = make_maintenance(source)
+    run(maintainer, source)
+    assert (maintainer.needs_base, snapshots) == (True, [])
+    assert "its checksum does not match" in maintainer.corruption_errors[0]
+    run(maintainer, source)
+    assert [span[:2] for span in maintainer.spans] == [(2, 20), (22, 22)]
+    (directory / next(iter(maintainer.timeline.unusable)).name).unlink()
+    run(maintainer, source)
+    assert not maintainer.corruption_errors
 
 
 def test_no_base_is_stored_under_the_entry_of_another_history(source):
     mine = source.apply(Barrier())
     theirs = replace(mine, cluster_ms=mine.cluster_ms + 1)
     write_segment(source.timeline, [theirs], after_ms=source._after_ms, machine="n1")
-    keeper, _ = make_maintenance(source)
+    maintainer, _ = make_maintenance(source)
     with pytest.raises(ArchiveError, match=r"entry 21 of .* was not written by this cluster"):
-        run(keeper, source, 2 * maintenance.BASE_INTERVAL_MS)
+        run(maintainer, source, 2 * maintenance.BASE_INTERVAL_MS)
     assert source.archive.timelines()[0].bases[-1].last == 20
 
 
-def test_a_piece_that_has_gone_is_no_damage(source, directory):
-    keeper, _ = make_maintenance(source)
-    piece = add(source, 1)
-    content = (directory / piece.name).read_bytes()
-    (directory / piece.name).unlink()
-    assert not keeper.timeline.is_intact(piece)
-    (directory / piece.name).write_bytes(content)  # So the survey does not forget the piece.
-    run(keeper, source)
-    assert (list(keeper.timeline.unusable), keeper.corruption_errors) == ([piece], [])
+def test_missing_segment_is_not_reported_as_corrupt(source, directory):
+    maintainer, _ = make_maintenance(source)
+    segment = add(source, 1)
+    content = (directory / segment.name).read_bytes()
+    (directory / segment.name).unlink()
+    assert not maintainer.timeline.is_intact(segment)
+    (directory / segment.name).write_bytes(content)  # So the survey does not forget the segment.
+    run(maintainer, source)
+    assert (list(maintainer.timeline.unusable), maintainer.corruption_errors) == ([segment], [])
 
 
 def test_a_slow_listing_causes_no_gap_and_no_work_twice(tmp_path, monkeypatch):
@@ -205,23 +207,23 @@ def test_a_slow_listing_causes_no_gap_and_no_work_twice(tmp_path, monkeypatch):
         filled(source).apply(Barrier())
         source.flush()
         storage.settle()
-        keeper, copies = make_maintenance(source)
+        maintainer, snapshots = make_maintenance(source)
         for _ in range(3):
-            run(keeper, source, 2 * maintenance.BASE_INTERVAL_MS)
+            run(maintainer, source, 2 * maintenance.BASE_INTERVAL_MS)
             assert len(list(source.archive.timelines()[0].entries(1, 21))) == 21
         storage.settle()
-        run(keeper, source)
-        assert (ranges(source.timeline), len(copies)) == ([(1, 21), (21, 21)], 1)
+        run(maintainer, source)
+        assert (ranges(source.timeline), len(snapshots)) == ([(1, 21), (21, 21)], 1)
 
 
 def test_a_storage_that_deletes_nothing_still_gets_bases(source, monkeypatch):
-    def refuse(name):
+    def deny(name):
         raise PermissionError("Access denied")
 
     add(source, 1)
     monkeypatch.setattr(maintenance, "unix_ms", lambda: at(1000))
-    monkeypatch.setattr(source.archive.location, "_delete", refuse)
-    keeper, copies = make_maintenance(source, kept_s=10)
+    monkeypatch.setattr(source.archive.location, "_delete", deny)
+    maintainer, snapshots = make_maintenance(source, kept_s=10)
     with pytest.raises(ArchiveError, match=r"Cannot delete .*: Access denied"):
-        run(keeper, source, 10**6)
-    assert len(copies) == 1
+        run(maintainer, source, 10**6)
+    assert len(snapshots) == 1

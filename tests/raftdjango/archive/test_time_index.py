@@ -9,13 +9,13 @@ ENTRIES = 2000
 
 
 def peak_bytes(segments):
-    """Date a timeline whose clock runs twice as fast as cluster time."""
+    """Return the peak memory for indexing a timeline whose clock runs at twice cluster time."""
 
     def entries(first, last):
         for index in range(first, last + 1):
             yield SimpleNamespace(index=index, cluster_ms=10 * index, time_ms=20 * index)
 
-    def pieces():
+    def segment_ranges():
         for last in range(ENTRIES, (segments + 1) * ENTRIES, ENTRIES):
             first = last - ENTRIES + 1
             times = {"cluster_ms": 10 * last, "earliest_ms": 20 * first, "latest_ms": 20 * last}
@@ -23,7 +23,7 @@ def peak_bytes(segments):
 
     tracemalloc.start()
     try:
-        TimeIndex(SimpleNamespace(entries=entries, without_overlaps=pieces))
+        TimeIndex(SimpleNamespace(entries=entries, without_overlaps=segment_ranges))
         return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

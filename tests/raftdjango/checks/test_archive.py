@@ -1,4 +1,4 @@
-"""The system checks refuse a place that visitors can see."""
+"""The system checks reject an archive location that is publicly accessible."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FILES = "django.core.files.storage.FileSystemStorage"
         ("{}/assets/archive", "E018"),
     ],
 )
-def test_the_place_must_be_private(settings, tmp_path, where, found):
+def test_archive_location_must_be_private(settings, tmp_path, where, found):
     (tmp_path / "private").mkdir()
     settings.MEDIA_ROOT = tmp_path / "media"
     settings.STATICFILES_DIRS = [("prefix", tmp_path / "assets")]

@@ -154,18 +154,18 @@ class TestSettings:
         assert list(messages) == ["E003"]
         assert "hunter2" not in f"{messages['E003'].msg}{messages['E003'].hint}"
 
-    def test_every_key_has_a_rule_and_every_rule_a_key(self) -> None:
+    def test_every_setting_has_a_validator_and_vice_versa(self) -> None:
         from raftdjango.checks.validators import VALIDATORS
 
         assert set(VALIDATORS) == set(conf.KEYS)
 
-    def test_defaults_keep_their_own_rules(self) -> None:
+    def test_defaults_pass_their_validators(self) -> None:
         from raftdjango.checks.validators import VALIDATORS
 
         defaults = {key: getattr(conf.Settings(), key.lower()) for key in VALIDATORS}
         assert [key for key, (good, _) in VALIDATORS.items() if not good(defaults[key])] == []
 
-    def test_rest_framework_is_missing(self, settings: Any) -> None:
+    def test_missing_rest_framework_is_reported(self, settings: Any) -> None:
         settings.INSTALLED_APPS = [a for a in settings.INSTALLED_APPS if a != "rest_framework"]
         assert list(found({})) == ["E016"]
 
@@ -204,14 +204,14 @@ class TestDatabases:
         assert names in f"{messages[identity].msg} {messages[identity].hint}"
 
     @pytest.mark.parametrize("database", [{"ENGINE": conf.ENGINE}, replicated(NAME="")])
-    def test_missing_name_is_told_where_there_were_no_checks(self, database: Any) -> None:
+    def test_missing_name_raises_even_if_checks_are_skipped(self, database: Any) -> None:
         with override_settings(RAFTDJANGO={}, DATABASES={"default": database}):
             for ask in (conf.get_settings, lambda: conf.database_path("default")):
                 with pytest.raises(ImproperlyConfigured, match=r"DATABASES\['default'\]\['NAME'\]"):
                     ask()
 
     @isolate_apps("tests.raftdjango.checks")
-    def test_foreign_key_that_crosses(self, settings: Any) -> None:
+    def test_foreign_key_across_databases_is_reported(self, settings: Any) -> None:
         class Local(models.Model):
             class Meta:
                 app_label = "checks"
@@ -237,7 +237,7 @@ class TestDatabases:
         }
 
     @isolate_apps("tests.raftdjango.checks")
-    def test_product_table_names_are_taken(self) -> None:
+    def test_raftdjango_table_prefix_is_reserved(self) -> None:
         class Mine(models.Model):
             class Meta:
                 app_label = "checks"
@@ -277,7 +277,7 @@ class TestDatabases:
         with override_settings(DATABASES={"default": replicated()}):
             assert [m.id for m in self.messages_about([])] == ids
 
-    def test_reset_db_is_said_to_reset_nothing(self, settings: Any) -> None:
+    def test_reset_db_setting_gets_a_warning(self, settings: Any) -> None:
         settings.DJANGO_EXTENSIONS_RESET_DB_SQLITE_ENGINES = [conf.ENGINE]
         with override_settings(DATABASES={"default": replicated()}):
             assert [m.id for m in self.messages_about([])] == ["raftdjango.W035"]
@@ -316,7 +316,7 @@ class TestDeployment:
             ({"NODES": PEERS, "MONITORING_TOKEN": "t"}, ["ReadYourWritesMiddleware"], "W051 W053"),
         ],
     )
-    def test_the_missing_steps_of_the_way_to_production(
+    def test_production_checks_warn_of_missing_steps(
         self, raft: Any, middleware: list[str], expected: str, settings: Any
     ) -> None:
         settings.MIDDLEWARE = [f"raftdjango.middleware.{name}" for name in middleware]
@@ -327,7 +327,7 @@ class TestDeployment:
         ("backend", "warns"),
         [("FileSystemStorage", True), ("InMemoryStorage", False), ("Missing", False)],
     )
-    def test_uploads_that_only_one_machine_has(
+    def test_uploads_on_a_local_file_system_get_a_warning(
         self, backend: str, warns: bool, settings: Any
     ) -> None:
         settings.STORAGES = {"default": {"BACKEND": f"django.core.files.storage.{backend}"}}
@@ -347,24 +347,24 @@ class TestDeployment:
         settings.DEBUG = True
         assert "W043" in found({}, deploy=True)
 
-    def test_secret_is_not_the_secret_key(self, settings: Any) -> None:
+    def test_secret_equal_to_secret_key_gets_a_warning(self, settings: Any) -> None:
         settings.SECRET_KEY = "k" * 40
         assert "W044" in found({"SECRET": "k" * 40}, deploy=True)
 
 
-def test_a_database_that_is_closed_to_this_user(
+def test_write_protected_database_gets_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The permissions are faked, because tests may run as root, who may use every file."""
     path = tmp_path / "a.sqlite3"
     path.touch()
-    monkeypatch.setattr(permissions, "_may", lambda place, needed: place != path)
+    monkeypatch.setattr(permissions, "_has_access", lambda checked, mode: checked != path)
     messages = found({}, {"default": replicated(NAME=path)})
     assert list(messages) == ["W022"]
     assert f"{path} is write-protected" in messages["W022"].msg
 
 
-def test_a_database_that_was_filled_before_has_a_way_in(tmp_path: Path) -> None:
+def test_existing_database_gets_a_warning_that_suggests_adopt(tmp_path: Path) -> None:
     path = stock_database(tmp_path / "db.sqlite3")
     message = found({}, {"default": replicated(NAME=path)})["W023"]
     assert "contains tables (shop_code, shop_item) but does not belong to a cluster." in message.msg
@@ -421,10 +421,10 @@ SECURITY = "django.middleware.security.SecurityMiddleware"
 CSRF = "django.middleware.csrf.CsrfViewMiddleware"
 RETRY = "raftdjango.middleware.RetryMiddleware"
 FIRST = "raftdjango.middleware.ReadYourWritesMiddleware"
-OWN = f"{__name__}.Patient"
+OWN = f"{__name__}.CustomRetryMiddleware"
 
 
-class Patient(RetryMiddleware):
+class CustomRetryMiddleware(RetryMiddleware):
     attempts = 50
 
 
@@ -452,7 +452,7 @@ class TestMiddleware:
         assert [message.id for message in messages] == [f"raftdjango.{i}" for i in identities]
         assert all(message.hint for message in messages)
 
-    def test_protection_that_keeps_its_secret_in_the_session(self) -> None:
+    def test_session_based_csrf_before_read_your_writes_gets_a_warning(self) -> None:
         with override_settings(MIDDLEWARE=[CSRF, FIRST], CSRF_USE_SESSIONS=True):
             (message,) = checks.check_middleware()
         assert CSRF in message.msg

@@ -16,7 +16,7 @@ def found(value: Any) -> list[str]:
 
 
 @pytest.mark.parametrize("value", ["local", "linearizable", "bounded:0.5", "bounded:30"])
-def test_what_it_may_be(value: str) -> None:
+def test_valid_consistency_level_is_accepted(value: str) -> None:
     assert found(value) == []
 
 
@@ -40,7 +40,7 @@ def test_what_it_may_be(value: str) -> None:
         ["local"],
     ],
 )
-def test_what_it_may_not_be(value: Any) -> None:
+def test_invalid_consistency_level_is_reported(value: Any) -> None:
     (message,) = found(value)
     assert "DEFAULT_CONSISTENCY" in message
     assert "'local', 'linearizable', or 'bounded:<seconds>'" in message

@@ -30,7 +30,7 @@ def test_connecting_names_the_remedy(connections: ConnectionHandler, settings: A
 
 
 @pytest.mark.parametrize("name", ["raftdjango", "raftdjango.apps.RaftDjangoConfig"])
-def test_installed_under_either_name(
+def test_app_can_be_installed_by_module_or_config_class(
     connections: ConnectionHandler, settings: Any, name: str
 ) -> None:
     connection = connections.create_connection("default")

@@ -1,4 +1,4 @@
-"""A node whose `NAME` is another node's database is refused before it does harm."""
+"""A node refuses to start if its `NAME` is another node's database."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ USING = "is in use by n1 .*change this node.s NAME in DATABASES"
 
 
 @pytest.mark.parametrize("is_link", [False, True])
-def test_the_second_is_refused_and_starts_with_a_file_of_its_own(is_link):
+def test_node_rejects_a_shared_database_but_starts_with_its_own(is_link):
     with Cluster(groups=[GROUP, "files"]) as cluster:
         own, shared = cluster.database("n2", "files"), cluster.database("n1", "files")
         if is_link:
@@ -46,7 +46,7 @@ def test_the_manual_gives_each_node_of_the_tutorial_its_own_files(page, mark):
     assert {each["NAME"].parent for each in databases.values()} == {Path("/site/n2")}
 
 
-def test_of_two_that_start_at_once_one_runs():
+def test_only_one_of_two_nodes_sharing_a_database_starts():
     with Cluster() as cluster:
         cluster["n2"].databases[GROUP] = cluster.database("n1")
         machines = cluster.start("n1", "n2", wait=False)["n1"], cluster["n2"]
@@ -66,7 +66,7 @@ def cluster():
         cluster.assert_equal()
 
 
-def test_a_replica_is_not_told_to_move_the_file_away(cluster):
+def test_database_lock_applies_to_replicas(cluster):
     replica = cluster.add_replica("r1", "n2", start=False)
     replica.databases[GROUP] = cluster.database("n1")
     with pytest.raises(StartupError, match=USING):
@@ -82,7 +82,7 @@ def test_a_replica_is_not_told_to_move_the_file_away(cluster):
     cluster.start("n3")
 
 
-def test_the_file_that_healing_makes_is_taken_too(cluster):
+def test_database_created_by_healing_is_locked(cluster):
     cluster.stop("n3")
     cluster.lose_database("n1")
     wait_until(lambda: "was deleted" in cluster.log_of("n1"), "n1 to miss its file")
@@ -90,7 +90,7 @@ def test_the_file_that_healing_makes_is_taken_too(cluster):
     cluster["n3"].databases[GROUP] = cluster.database("n1")
     with pytest.raises(StartupError, match=USING):
         cluster.start("n3")
-    # It gets its rows again, as a member does that has so far shared a file.
+    # n3 then resyncs, as a member must after it has shared a file.
     cluster["n3"].databases[GROUP] = cluster["n3"].database
     cluster.lose_database("n3")
     cluster.start("n3").await_ready("n3")
@@ -112,7 +112,7 @@ def test_commands_leave_the_file_of_another_node_alone(cluster, command):
     cluster.start("n3")
 
 
-def test_a_node_that_has_ended_keeps_nobody_out(cluster):
+def test_lock_is_released_when_the_node_exits(cluster):
     cluster.kill("n1")
     cluster.start("n1").stop("n1")
     assert not list(cluster["n1"].directory.glob(".*"))

@@ -14,7 +14,7 @@ from raftdjango.data_dir.identity import open_identity, with_cluster, write_iden
 CLUSTER = b"c" * 16
 
 
-def test_a_new_folder_gets_an_identity_and_keeps_it(tmp_path):
+def test_new_directory_gets_an_identity_and_keeps_it(tmp_path):
     first = open_identity(tmp_path / "g", group="g", node_id="n1")
     assert len(first.incarnation) == 16
     assert first.cluster_id == b""
@@ -28,7 +28,7 @@ def test_the_cluster_id_is_kept(tmp_path):
     assert open_identity(tmp_path, group="g", node_id="n1") == formed
 
 
-def test_only_the_owner_may_look_in(tmp_path):
+def test_directory_is_accessible_only_to_its_owner(tmp_path):
     open_identity(tmp_path / "g", group="g", node_id="n1")
     assert stat.S_IMODE((tmp_path / "g").stat().st_mode) == 0o700
 
@@ -40,20 +40,20 @@ def test_only_the_owner_may_look_in(tmp_path):
         ({"group": "h", "node_id": "n1"}, "belongs to group 'g', not to 'h'"),
     ],
 )
-def test_a_folder_of_another_node_is_refused(tmp_path, asked, words):
+def test_directory_of_another_node_or_group_is_rejected(tmp_path, asked, words):
     open_identity(tmp_path, group="g", node_id="n1")
     with pytest.raises(StartupError, match=words):
         open_identity(tmp_path, **asked)
 
 
 @pytest.mark.parametrize("content", ["", "{", "[]", '{"format": 1}', '{"format": 1, "group": 2}'])
-def test_a_damaged_identity_is_refused(tmp_path, content):
+def test_corrupt_identity_file_is_rejected(tmp_path, content):
     (tmp_path / "identity.json").write_text(content)
     with pytest.raises(StartupError, match="cannot be read"):
         open_identity(tmp_path, group="g", node_id="n1")
 
 
-def test_an_identity_of_a_later_release_is_refused(tmp_path):
+def test_identity_from_a_later_release_is_rejected(tmp_path):
     (tmp_path / "identity.json").write_text('{"format": 2}')
     with pytest.raises(
         StartupError, match="format version 2, but this release supports only version 1"
@@ -61,7 +61,7 @@ def test_an_identity_of_a_later_release_is_refused(tmp_path):
         open_identity(tmp_path, group="g", node_id="n1")
 
 
-def test_a_log_without_an_identity_is_refused(tmp_path):
+def test_log_without_an_identity_is_rejected(tmp_path):
     """A new incarnation over an old log could vote twice."""
     (tmp_path / "log").mkdir()
     (tmp_path / "log" / "segment").touch()
@@ -79,7 +79,7 @@ def test_an_interrupted_write_leaves_the_former_identity(tmp_path, monkeypatch):
 
 
 def test_an_identity_that_is_found_is_made_durable(tmp_path, monkeypatch):
-    """Who wrote it may have been killed before the folder was synced: a power cut would take it."""
+    """The writer may have died before syncing the directory, so a power cut could lose it."""
     open_identity(tmp_path / "g", group="g", node_id="n1")
     synced: list[Path] = []
     monkeypatch.setattr(identity, "sync_directory", synced.append)

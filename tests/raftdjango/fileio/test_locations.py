@@ -106,7 +106,7 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
 
 
 @pytest.fixture
-def place(request: Any, settings: Any, monkeypatch: Any, tmp_path: Path) -> Iterator[Any]:
+def storage_backend(request: Any, settings: Any, monkeypatch: Any, tmp_path: Path) -> Iterator[Any]:
     """The storage "there", which is empty."""
     kind, options = request.param
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
@@ -173,9 +173,9 @@ def once(monkeypatch: Any, owner: Any, method: str, when: str, act: Callable[[],
     monkeypatch.setattr(owner, method, wrapper)
 
 
-@pytest.mark.parametrize("place", USUAL, indirect=True)
+@pytest.mark.parametrize("storage_backend", USUAL, indirect=True)
 def test_the_archive_is_written_merged_pruned_and_backed_up(
-    place: Any, shop: Shop, settings: Any, tmp_path: Path
+    storage_backend: Any, shop: Shop, settings: Any, tmp_path: Path
 ) -> None:
     settings.RAFTDJANGO |= {"ARCHIVE": "there"}
     assert check_archive() == []
@@ -210,20 +210,24 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
         back_up()
 
 
-@pytest.mark.parametrize("place", [case(kind) for kind in BACKENDS], indirect=True)
-def test_a_backup_that_is_sent_in_parts(place: Any, shop: Shop) -> None:
+@pytest.mark.parametrize("storage_backend", [case(kind) for kind in BACKENDS], indirect=True)
+def test_large_backup_is_uploaded_in_parts(storage_backend: Any, shop: Shop) -> None:
     shop.write(sql("CREATE TABLE large (data)"), sql("INSERT INTO large SELECT zeroblob(9000000)"))
     assert back_up()["bytes"] > 9_000_000
     assert len(stored()["large"][0][0]) == 9_000_000
 
 
 @pytest.mark.parametrize(
-    "place", [case(kind) for kind in BACKENDS] + [case("s3", gzip=True)], indirect=True
+    "storage_backend", [case(kind) for kind in BACKENDS] + [case("s3", gzip=True)], indirect=True
 )
-def test_unusual_names(place: Any, shop: Shop) -> None:
+def test_unusual_names_work_unless_the_storage_would_decompress_them(
+    storage_backend: Any, shop: Shop
+) -> None:
     assert back_up(name="größe 100%+.db")["index"]
     assert stored("größe 100%+.db") == shop.states[shop.last.index]
-    if hasattr(place, "base_location") or (hasattr(place, "endpoint_url") and not place.gzip):
+    if hasattr(storage_backend, "base_location") or (
+        hasattr(storage_backend, "endpoint_url") and not storage_backend.gzip
+    ):
         assert back_up(name="daily/a.gz")["index"]
     else:
         with pytest.raises(CommandError, match="are not compressed"):
@@ -231,83 +235,93 @@ def test_unusual_names(place: Any, shop: Shop) -> None:
         assert files() == []
 
 
-@pytest.mark.parametrize("place", RACES, indirect=True)
+@pytest.mark.parametrize("storage_backend", RACES, indirect=True)
 @pytest.mark.parametrize("moment", ["copied", "save", "_save"])
-def test_another_machine_is_quicker(place: Any, shop: Shop, monkeypatch: Any, moment: str) -> None:
+def test_concurrent_backups_to_one_name_leave_one_valid_file(
+    storage_backend: Any, shop: Shop, monkeypatch: Any, moment: str
+) -> None:
     def other() -> None:
         shop.order()
-        told.append(back_up())
+        results.append(back_up())
 
-    told: list[dict[str, Any]] = []
-    where = (backups, "back_up", "after") if moment == "copied" else (place, moment, "before")
+    results: list[dict[str, Any]] = []
+    where = (
+        (backups, "back_up", "after") if moment == "copied" else (storage_backend, moment, "before")
+    )
     once(monkeypatch, *where, other)
-    told.append(back_up())
-    assert [each["file"] for each in told] == [NAME, NAME]
+    results.append(back_up())
+    assert [each["file"] for each in results] == [NAME, NAME]
     assert files() == [Path(NAME).name]
-    last = [each["index"] for each in told if each["index"]][-1]
+    last = [each["index"] for each in results if each["index"]][-1]
     assert stored() == shop.states[last]
-    if moment == "copied" or hasattr(place, "base_location"):
-        assert told[1]["index"] is None
+    if moment == "copied" or hasattr(storage_backend, "base_location"):
+        assert results[1]["index"] is None
 
 
 BUCKETS = [case("s3"), case("google"), case("azure", overwrite_files=True)]
 
 
-def slow_machine(place: Any, shop: Shop, *more: str) -> Callable[[], object]:
+def slow_machine(storage_backend: Any, shop: Shop, *more: str) -> Callable[[], object]:
     """Return the last step of a backup that found the name unused long ago."""
     shop.order()
     back_up(*more, name="other")
-    with place.open("other") as file:
+    with storage_backend.open("other") as file:
         data = file.read()
     shop.order()
-    return lambda: place.save(NAME, ContentFile(data))
+    return lambda: storage_backend.save(NAME, ContentFile(data))
 
 
-@pytest.mark.parametrize("place", BUCKETS, indirect=True)
+@pytest.mark.parametrize("storage_backend", BUCKETS, indirect=True)
 @pytest.mark.parametrize("method", ["_save", "_open"])
-def test_another_machine_replaces_the_file_before_it_is_checked(
-    place: Any, shop: Shop, monkeypatch: Any, method: str
+def test_backup_succeeds_if_another_machine_replaces_it_before_the_check(
+    storage_backend: Any, shop: Shop, monkeypatch: Any, method: str
 ) -> None:
-    once(monkeypatch, place, method, "after", slow_machine(place, shop))
+    once(monkeypatch, storage_backend, method, "after", slow_machine(storage_backend, shop))
     assert back_up()["file"] == NAME
     assert files() == [Path(NAME).name]
     assert stored() == stored("other")
 
 
-@pytest.mark.parametrize("place", [case("google")], indirect=True)
-def test_a_backup_of_something_else_stays_and_is_no_success(
-    place: Any, shop: Shop, monkeypatch: Any
+@pytest.mark.parametrize("storage_backend", [case("google")], indirect=True)
+def test_backup_fails_and_keeps_a_file_of_another_restore_point(
+    storage_backend: Any, shop: Shop, monkeypatch: Any
 ) -> None:
     shop.flush()
     earlier = ("--archive", str(shop.directory), "--as-of", str(shop.last.index))
-    once(monkeypatch, place, "_save", "after", slow_machine(place, shop, *earlier))
+    once(
+        monkeypatch,
+        storage_backend,
+        "_save",
+        "after",
+        slow_machine(storage_backend, shop, *earlier),
+    )
     with pytest.raises(CommandError, match="already exists in the storage"):
         back_up()
     assert stored() == stored("other")
 
 
-@pytest.mark.parametrize("place", [case("google")], indirect=True)
+@pytest.mark.parametrize("storage_backend", [case("google")], indirect=True)
 @pytest.mark.parametrize("kept", [0, 30, -1, None])
-def test_its_own_damaged_file_is_deleted(
-    place: Any, shop: Shop, monkeypatch: Any, kept: int | None
+def test_corrupt_upload_is_deleted(
+    storage_backend: Any, shop: Shop, monkeypatch: Any, kept: int | None
 ) -> None:
     def damage() -> None:
-        with place.open(NAME) as file:
+        with storage_backend.open(NAME) as file:
             data = file.read()
         # SQLite would not notice the other value.
-        place.save(NAME, ContentFile(data[:-1] + b"?" if kept is None else data[:kept]))
+        storage_backend.save(NAME, ContentFile(data[:-1] + b"?" if kept is None else data[:kept]))
 
-    once(monkeypatch, place, "_save", "after", damage)
+    once(monkeypatch, storage_backend, "_save", "after", damage)
     with pytest.raises(CommandError, match="corrupted during the upload and has been deleted"):
         back_up()
     assert files() == []
     assert back_up()["index"]
 
 
-@pytest.mark.parametrize("place", [case("google")], indirect=True)
+@pytest.mark.parametrize("storage_backend", [case("google")], indirect=True)
 @pytest.mark.parametrize("error", [OSError("No route"), KeyboardInterrupt()])
-def test_a_file_that_cannot_be_checked_stays(
-    place: Any, shop: Shop, monkeypatch: Any, error: BaseException
+def test_upload_that_cannot_be_verified_is_kept(
+    storage_backend: Any, shop: Shop, monkeypatch: Any, error: BaseException
 ) -> None:
     """Another machine may have checked it, or it may be another machine's."""
 
@@ -315,25 +329,25 @@ def test_a_file_that_cannot_be_checked_stays(
         raise error
 
     with monkeypatch.context() as patch:
-        patch.setattr(place, "_open", fail)
+        patch.setattr(storage_backend, "_open", fail)
         with pytest.raises(CommandError, match=r"could not be verified|remains in the storage"):
             back_up()
     assert stored() == shop.states[shop.last.index]
 
 
-@pytest.mark.parametrize("place", [case("google")], indirect=True)
+@pytest.mark.parametrize("storage_backend", [case("google")], indirect=True)
 def test_two_machines_share_the_work_of_all_databases(
-    place: Any, shop: Shop, monkeypatch: Any
+    storage_backend: Any, shop: Shop, monkeypatch: Any
 ) -> None:
     once(monkeypatch, backups, "back_up", "after", lambda: back_up("--all", name="daily"))
-    told = back_up("--all", name="daily")
-    assert len(told) > 1
-    assert files() == sorted(f"{alias}.sqlite3" for alias in told)
+    results = back_up("--all", name="daily")
+    assert len(results) > 1
+    assert files() == sorted(f"{alias}.sqlite3" for alias in results)
 
 
-@pytest.mark.parametrize("place", [case("folder")], indirect=True)
+@pytest.mark.parametrize("storage_backend", [case("folder")], indirect=True)
 def test_the_keys_of_shards_are_read_after_the_other_backups(
-    place: Any, shop: Shop, monkeypatch: Any
+    storage_backend: Any, shop: Shop, monkeypatch: Any
 ) -> None:
     def order() -> Iterator[str]:
         yield "default"
@@ -344,19 +358,21 @@ def test_the_keys_of_shards_are_read_after_the_other_backups(
     assert list(back_up("--all", name="daily")) == ["default", "other"]
 
 
-@pytest.mark.parametrize("place", [case("s3", bucket_name="versioned")], indirect=True)
-def test_a_versioned_bucket_keeps_what_is_deleted(place: Any, shop: Shop) -> None:
-    """So the manual asks for a rule that removes it."""
+@pytest.mark.parametrize("storage_backend", [case("s3", bucket_name="versioned")], indirect=True)
+def test_a_versioned_bucket_keeps_what_is_deleted(storage_backend: Any, shop: Shop) -> None:
+    """This is why the manual asks for a lifecycle rule that removes old versions."""
     back_up()
     open_storage("there").delete(NAME)
     assert files() == []
-    versions = place.bucket.object_versions.filter(Prefix=place.location)
+    versions = storage_backend.bucket.object_versions.filter(Prefix=storage_backend.location)
     assert any(each.size for each in versions)
 
 
 @pytest.mark.cluster
 @pytest.mark.needs("weed")
-def test_cron_on_three_machines(s3: S3Server, tmp_path: Path, monkeypatch: Any) -> None:
+def test_concurrent_backups_from_three_machines_give_one_file_per_name(
+    s3: S3Server, tmp_path: Path, monkeypatch: Any
+) -> None:
     monkeypatch.setenv("ARCHIVE_S3", json.dumps(s3.options | {"location": "cron"}))
     with Cluster(tmp_path, django_settings="tests.system.archive.settings") as cluster:
         cluster.start_and_migrate()

@@ -49,7 +49,7 @@ def directory(path: Path, **options: Any) -> Config:
     return {"BACKEND": backend, "OPTIONS": {"location": path} | options}
 
 
-class Opening(S3Storage):
+class PublicAclStorage(S3Storage):
     def get_object_parameters(self, name: str) -> dict[str, str]:
         return {"ACL": "public-read"}
 
@@ -65,19 +65,19 @@ class Unreachable(S3Storage):
         raise OSError
 
 
-def verdict(settings: Any, new: Config, **others: Config) -> str:
-    """Return the refusal of a backup to the storage, having checked that the archive agrees."""
+def privacy_error(settings: Any, new: Config, **others: Config) -> str:
+    """Return the error for a backup to the storage, if any. The archive check must agree."""
     settings.STORAGES = settings.STORAGES | others | {"new": new}
     settings.RAFTDJANGO = {"ARCHIVE": "new"}
     errors = [each for each in check_archive() if each.is_serious()]
     try:
         find_private_storage("new", "a.sqlite3")
-    except OperationAborted as refusal:
+    except OperationAborted as aborted:
         (error,) = errors
         assert error.id == "raftdjango.E018"
-        assert str(refusal).endswith(error.hint)
+        assert str(aborted).endswith(error.hint)
         assert find_storage("new"), "earlier backups can still be restored"
-        return str(refusal)
+        return str(aborted)
     assert errors == []
     return ""
 
@@ -96,21 +96,21 @@ def verdict(settings: Any, new: Config, **others: Config) -> str:
         (google(default_acl="publicRead", object_parameters={"ACL": "private"}), {}),
     ],
 )
-def test_a_public_acl_is_refused_and_the_advice_ends_it(
+def test_public_acl_is_rejected_and_the_suggested_fix_works(
     settings: Any, new: Config, everywhere: Config
 ) -> None:
     for name, value in everywhere.items():
         setattr(settings, name, value)
-    told = verdict(settings, new)
+    told = privacy_error(settings, new)
     assert '"default_acl" to None and "object_parameters"' in told
     options = new["OPTIONS"] | {"default_acl": None, "object_parameters": {}}
-    assert not verdict(settings, new | {"OPTIONS": options})
+    assert not privacy_error(settings, new | {"OPTIONS": options})
 
 
-def test_the_acl_that_counts_is_the_one_that_is_sent(settings: Any) -> None:
-    assert "object_parameters option" in verdict(settings, s3(f"{__name__}.Opening"))
+def test_privacy_check_uses_the_effective_acl(settings: Any) -> None:
+    assert "object_parameters option" in privacy_error(settings, s3(f"{__name__}.PublicAclStorage"))
     private = s3(default_acl="public-read", object_parameters={"ACL": "private"})
-    assert not verdict(settings, private)
+    assert not privacy_error(settings, private)
 
 
 @pytest.mark.parametrize("alias", ["default", "staticfiles"])
@@ -133,13 +133,13 @@ def test_the_acl_that_counts_is_the_one_that_is_sent(settings: Any) -> None:
         (azure(location="media", expiration_secs=60), azure(location="/media/backups")),
     ],
 )
-def test_the_bucket_of_public_files_is_refused_and_the_advice_leads_out(
+def test_public_bucket_is_rejected_and_the_suggested_fix_works(
     settings: Any, alias: str, public: Config, new: Config
 ) -> None:
-    told = verdict(settings, new, **{alias: public})
+    told = privacy_error(settings, new, **{alias: public})
     assert f"STORAGES[{alias!r}]" in told
     (option,) = [each for each in new["OPTIONS"] if f'Set "{each}" to a private' in told]
-    assert not verdict(settings, new | {"OPTIONS": new["OPTIONS"] | {option: "own"}})
+    assert not privacy_error(settings, new | {"OPTIONS": new["OPTIONS"] | {option: "own"}})
 
 
 @pytest.mark.parametrize(
@@ -153,14 +153,16 @@ def test_the_bucket_of_public_files_is_refused_and_the_advice_leads_out(
         (azure(location="media", expiration_secs=60), azure(location="backups")),
     ],
 )
-def test_a_place_beside_public_files_is_accepted(
+def test_private_location_next_to_public_files_is_accepted(
     settings: Any, public: Config, new: Config
 ) -> None:
-    assert not verdict(settings, new, default=public)
+    assert not privacy_error(settings, new, default=public)
 
 
-def test_a_name_does_not_lead_to_public_files(settings: Any, tmp_path: Path) -> None:
-    """The archive has a folder for each database, here for "default"."""
+def test_name_that_resolves_into_a_public_location_is_rejected(
+    settings: Any, tmp_path: Path
+) -> None:
+    """The archive has a directory for each database, in this case "default"."""
     settings.MEDIA_ROOT, settings.RAFTDJANGO = tmp_path / "default", {"ARCHIVE": "new"}
     for new in (s3(), directory(tmp_path)):
         settings.STORAGES = settings.STORAGES | {"default": s3(location="default"), "new": new}
@@ -170,17 +172,21 @@ def test_a_name_does_not_lead_to_public_files(settings: Any, tmp_path: Path) -> 
         assert [each.id for each in check_archive()] == ["raftdjango.E018"]
 
 
-def test_other_folders_that_visitors_see(settings: Any, tmp_path: Path) -> None:
+def test_whitenoise_upload_and_app_static_directories_are_rejected(
+    settings: Any, tmp_path: Path
+) -> None:
     settings.WHITENOISE_ROOT = tmp_path / "root"
     uploads = directory(tmp_path / "uploads", base_url="/uploads/")
     static = Path(apps.get_app_config("raftdjango").path, "static")
     for public in (tmp_path / "root", tmp_path / "uploads", static):
-        assert "outside the media" in verdict(settings, directory(public / "a"), uploads=uploads)
-    assert not verdict(settings, directory(tmp_path / "a"))
+        assert "outside the media" in privacy_error(
+            settings, directory(public / "a"), uploads=uploads
+        )
+    assert not privacy_error(settings, directory(tmp_path / "a"))
 
 
 @pytest.mark.parametrize("more", [[], ["--all"]])
-def test_a_plain_file_among_the_media_is_refused(
+def test_backup_file_in_media_root_is_rejected(
     settings: Any, tmp_path: Path, more: list[str]
 ) -> None:
     settings.MEDIA_ROOT = tmp_path
@@ -192,8 +198,8 @@ def test_a_plain_file_among_the_media_is_refused(
 def test_other_backends_get_a_warning(
     settings: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert verdict(settings, ftp("media/backups"), default=ftp("media"))
-    assert not verdict(settings, ftp("backups"))
+    assert privacy_error(settings, ftp("media/backups"), default=ftp("media"))
+    assert not privacy_error(settings, ftp("backups"))
     assert [each.id for each in check_archive()] == ["raftdjango.W006"]
     monkeypatch.setattr("storages.backends.ftp.FTPStorage.exists", lambda self, name: True)
     with pytest.raises(CommandError, match="already exists in the storage"):

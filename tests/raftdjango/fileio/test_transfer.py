@@ -30,7 +30,7 @@ def test_the_digest_is_sha_256_as_in_0_3_and_progress_counts_bytes(tmp_path, mon
     assert reports == [(4, 10), (8, 10), (10, 10)]
 
 
-def test_the_chunks_replace_what_was_there(file):
+def test_chunks_overwrite_an_earlier_attempt(file):
     file.add(DATA[:9])
     assert (file.received, file.is_complete) == (9, False)
     file.add(DATA[9:])
@@ -41,7 +41,7 @@ def test_the_chunks_replace_what_was_there(file):
 @pytest.mark.parametrize(
     ("left", "kept"), [(b"0", 0), (b"01234\0\0", 5), (DATA, 8), (DATA + b"more", 8)]
 )
-def test_it_goes_on_after_what_was_synced(file, monkeypatch, left, kept):
+def test_resume_continues_after_the_synced_data(file, monkeypatch, left, kept):
     monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
     file.path.write_bytes(left)
     file = IncomingFile(file.path, len(DATA), DIGEST, resume=True)
@@ -50,7 +50,7 @@ def test_it_goes_on_after_what_was_synced(file, monkeypatch, left, kept):
     assert (file.is_complete, file.path.read_bytes()) == (True, DATA)
 
 
-def test_what_it_goes_on_with_has_to_match_the_digest_too(file, monkeypatch):
+def test_resumed_data_must_match_the_digest(file, monkeypatch):
     monkeypatch.setattr(transfer, "UNSYNCED_BYTES", 2)
     file.path.write_bytes(b"0X234")
     file = IncomingFile(file.path, len(DATA), DIGEST, resume=True)
@@ -66,7 +66,7 @@ def test_a_file_with_another_digest_is_not_complete(file, last):
     assert not file.is_complete
 
 
-def test_chunks_may_overtake_each_other_and_come_twice(file):
+def test_chunks_may_arrive_out_of_order_or_twice(file):
     for offset in (4, 8, 4, 2):
         file.put(offset, DATA[offset : offset + 2])
     assert file.received == 0
@@ -83,7 +83,7 @@ def test_only_a_few_early_chunks_are_kept(file):
     assert file.received == 1 + transfer.CHUNKS_IN_FLIGHT_MAX
 
 
-def test_it_is_synced_on_the_way_and_at_its_end(file, monkeypatch):
+def test_file_is_synced_periodically_and_when_complete(file, monkeypatch):
     sizes = []
     monkeypatch.setattr(durable, "SYNC_BYTES", 4)
     with mock.patch.object(os, "fsync", lambda opened: sizes.append(os.fstat(opened).st_size)):

@@ -1,4 +1,4 @@
-"""A `migrate` that stood still while its lock ran out and another one migrated: nothing is done twice."""
+"""A stalled `migrate` cannot commit after another process has taken its expired lock."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def table(name: str) -> migrations.RunSQL:
 
 
 def book(apps: object, editor: object) -> None:
-    """Two transactions where the migration is none; their rows conflict with no others."""
+    """Write two conflict-free rows, in separate transactions if the migration is not atomic."""
     (account,) = Account.objects.all()
     for amount in (1, 2):
         with transaction.atomic():
@@ -40,7 +40,7 @@ class TestFence(TransactionTestCase):
     def setUp(self) -> None:
         call_command("migrate", "sessions", "zero", verbosity=0)
         Account.objects.create(name="a")
-        # A process that takes the lock has lost it the next moment.
+        # The lease expires as soon as a process acquires it.
         self.enterContext(mock.patch.multiple(migration_lease, LEASE_MS=0, POLL_INTERVAL_S=0.01))
 
     def tearDown(self) -> None:
@@ -51,7 +51,7 @@ class TestFence(TransactionTestCase):
 
     @contextmanager
     def overtaken(self, *, at: int, by: Callable[[], object]) -> Iterator[None]:
-        """Right before its `at`-th transaction reaches the log, `by()` is done elsewhere."""
+        """Run `by()` on another connection just before transaction number `at` is proposed."""
         client = connection.replication.client
         propose, seen = client.propose, []
 
@@ -79,10 +79,10 @@ class TestFence(TransactionTestCase):
         ):
             yield
 
-    def lose(
+    def migrate_and_lose_lock(
         self, at: int, *arguments: str, by: Callable[[], object] | None = None, **options: object
     ) -> None:
-        """`migrate`, while which another one does the same."""
+        """Run `migrate`, let another process take its lock, and check that it fails."""
 
         def same() -> None:
             call_command("migrate", "sessions", *arguments, verbosity=0, **options)
@@ -99,51 +99,51 @@ class TestFence(TransactionTestCase):
     def amounts(self) -> list[int]:
         return list(Booking.objects.order_by("pk").values_list("amount", flat=True))
 
-    def test_rows_without_a_conflict(self) -> None:
+    def test_data_migration_without_conflicts_is_applied_once(self) -> None:
         with self.migration(migrations.RunPython(book)):
-            self.lose(1)
+            self.migrate_and_lose_lock(1)
             assert self.amounts() == [1, 2]
             assert raw(RECORDED) == [(1,)]
             call_command("migrate", "sessions", verbosity=0)
         assert self.amounts() == [1, 2]
 
-    def test_tables_and_rows(self) -> None:
+    def test_schema_and_data_migration_is_applied_once(self) -> None:
         with self.migration(table("made"), migrations.RunPython(book)):
-            self.lose(1)
+            self.migrate_and_lose_lock(1)
         assert self.amounts() == [1, 2]
         assert raw(RECORDED) == [(1,)]
 
-    def test_steps_of_their_own(self) -> None:
-        """What is not atomic may be begun twice, as on stock SQLite, but goes no further unawares."""
+    def test_non_atomic_migration_stops_after_losing_the_lock(self) -> None:
+        """A non-atomic migration may start twice, as on SQLite, but stops once the lock is lost."""
         with self.migration(migrations.RunPython(book), atomic=False):
-            self.lose(2)
+            self.migrate_and_lose_lock(2)
         assert self.amounts() == [1, 1, 2]
         assert raw(RECORDED) == [(1,)]
 
-    def test_a_statement_alone(self) -> None:
-        """One means the same on any schema, so that nothing else would be in its way."""
+    def test_single_statement_is_fenced(self) -> None:
+        """A single statement is valid on any schema, so only the fence can stop it."""
         with self.migration(table("made"), atomic=False):
-            self.lose(1, by=self.have_the_lock_for_a_while)
+            self.migrate_and_lose_lock(1, by=self.have_the_lock_for_a_while)
         assert raw("SELECT name FROM sqlite_master WHERE name = 'made'") == []
 
-    def test_the_record_of_what_is_not_atomic(self) -> None:
+    def test_recording_a_non_atomic_migration_is_fenced(self) -> None:
         with self.migration(table("made"), atomic=False):
-            self.lose(2, by=self.have_the_lock_for_a_while)
+            self.migrate_and_lose_lock(2, by=self.have_the_lock_for_a_while)
         assert raw(RECORDED) == [(0,)]
 
     def test_a_fake_migration_is_fenced_too(self) -> None:
-        self.lose(1, fake=True)
+        self.migrate_and_lose_lock(1, fake=True)
         assert raw(RECORDED) == [(1,)]
 
-    def test_the_way_back(self) -> None:
+    def test_reverse_migration_is_applied_once(self) -> None:
         with self.migration(migrations.RunPython(migrations.RunPython.noop, book)):
             call_command("migrate", "sessions", verbosity=0)
-            self.lose(1, "zero")
+            self.migrate_and_lose_lock(1, "zero")
         assert self.amounts() == [1, 2]
         assert raw(RECORDED) == [(0,)]
 
     def test_the_lock_is_held_until_another_process_takes_it(self) -> None:
-        """That its time is over does no harm: no other process has migrated."""
+        """An expired lease is harmless as long as no other process has migrated."""
         with self.migration(migrations.RunPython(book)):
             call_command("migrate", "sessions", verbosity=0)
         assert self.amounts() == [1, 2]
@@ -154,13 +154,13 @@ class TestFence(TransactionTestCase):
         wait_until(other.acquire, "the lock")
         other.release()
 
-    def test_what_others_write_is_not_fenced(self) -> None:
+    def test_writes_outside_migrations_are_not_fenced(self) -> None:
         with self.overtaken(at=1, by=self.have_the_lock_for_a_while):
             Account.objects.create(name="b")
         assert Account.objects.count() == 2
 
-    def test_the_thread_that_renews_says_so(self) -> None:
-        """And does not take it anew, though it is free: the plan is from before."""
+    def test_renewal_thread_logs_a_lost_lock(self) -> None:
+        """The thread does not reacquire the free lock, because the migration plan is outdated."""
         with (
             mock.patch.object(migration_lease, "RENEW_INTERVAL_S", 0.001),
             migration_lease.migration_lock(connection.replication, on_wait=pytest.fail) as mine,
@@ -174,7 +174,7 @@ class TestFence(TransactionTestCase):
                 mine.renew()
         assert raw("SELECT * FROM raftdjango_lock WHERE name != 'level'") == []
 
-    def test_a_migration_that_has_not_begun_does_not_begin(self) -> None:
+    def test_migration_does_not_start_after_the_lock_is_lost(self) -> None:
         client = connection.replication.client
         propose = client.propose
 

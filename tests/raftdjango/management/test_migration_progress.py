@@ -64,7 +64,7 @@ def test_a_terminal_gets_one_line_that_fits_and_is_cleared(at_once, monkeypatch)
         (True, "SELECT 'a secret'", ("running on this machine", "SELECT")),
     ],
 )
-def test_the_phase_of_a_statement(has_lock, sql, described):
+def test_tracker_describes_the_phase_without_query_values(has_lock, sql, described):
     replication = SimpleNamespace(
         proposer=SimpleNamespace(is_proposing=False),
         transaction=SimpleNamespace(is_open=True),

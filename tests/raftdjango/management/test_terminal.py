@@ -1,4 +1,4 @@
-"""`raftctl` shows a person how far a step is and what is left, and shows that to nobody else."""
+"""`raftctl` shows progress and the remaining time, but only on a terminal."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def make_terminal(*, is_tty: bool = True, wants_json: bool = False):
     return module.Terminal(command, wants_json=wants_json, has_agreed=True), stderr
 
 
-def test_the_line_has_what_is_left_and_moves_while_nothing_is_reported(monkeypatch):
+def test_progress_line_shows_remaining_time_and_updates_between_reports(monkeypatch):
     def await_line(text: str) -> None:
         wait_until(lambda: stderr.getvalue().rpartition("\r")[2].rstrip() == text, text)
 
@@ -44,5 +44,5 @@ def test_the_line_has_what_is_left_and_moves_while_nothing_is_reported(monkeypat
 
 
 @pytest.mark.parametrize("options", [{"is_tty": False}, {"wants_json": True}])
-def test_cron_and_programs_get_no_progress(options):
+def test_progress_is_hidden_without_a_tty_or_with_json(options):
     assert make_terminal(**options)[0].step("Copying") is no_progress

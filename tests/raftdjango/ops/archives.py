@@ -1,4 +1,4 @@
-"""A shop's day in an archive, made without nodes."""
+"""Builds the archive of a small shop database without running any nodes."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def contents_of(path: Path) -> dict[str, list[Any]]:
 
 
 class Shop(ArchivedDatabase):
-    """Begins at 9:00, and remembers its rows as of each write."""
+    """An archived database that starts at 9:00 and records its rows after each write."""
 
     def __init__(self, directory: Path, **options: Any) -> None:
         directory.mkdir(exist_ok=True)

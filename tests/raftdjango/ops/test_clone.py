@@ -1,4 +1,4 @@
-"""`raftctl clone` makes a site of its own from copied disks, and harms no site that exists."""
+"""`raftctl clone` creates an independent site from cloned disks and leaves the original intact."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def await_site(cluster, *names: str) -> None:
     wait_until(lambda: all(has_all(*each) for each in itertools.product(names, GROUPS)), "the site")
 
 
-def assert_apart(cluster, staging, copied: list[int], production: list[int]) -> None:
+def assert_independent(cluster, staging, copied: list[int], production: list[int]) -> None:
     await_site(cluster, *staging)
     add_note(cluster, staging[-1], 100)
     add_note(cluster, "n1", 200)
@@ -118,7 +118,7 @@ def files_of(machine) -> dict:
     return {each: content for each, content in found.items() if content.strip(b"\0")}
 
 
-def test_three_disks_of_different_moments_become_one_site(cluster):
+def test_disks_cloned_at_different_times_form_one_site(cluster):
     """The two that start before the first machine would be a majority."""
     for key, original in enumerate(("n2", "n1", "n3"), 2):
         add_note(cluster, "n1", key)
@@ -130,13 +130,13 @@ def test_three_disks_of_different_moments_become_one_site(cluster):
         assert not (cluster.data_dir(name) / "copy").exists()
         cluster.start(name)
         cluster.pass_time(1.5)
-    assert_apart(cluster, STAGING, [1, 2, 3], [1, 2, 3, 4])
+    assert_independent(cluster, STAGING, [1, 2, 3], [1, 2, 3, 4])
     cluster.kill(*STAGING)
     cluster.start(*STAGING)
     await_site(cluster, *STAGING)
 
 
-def test_if_another_machine_has_the_only_copy_it_is_named(cluster):
+def test_first_option_selects_the_only_machine_with_data(cluster):
     copy_disk(cluster, "n2", "s2")
     for name in ("s1", "s3"):
         cluster.add(name, node_id=name.replace("s", "n"), nodes=NODES)
@@ -146,10 +146,10 @@ def test_if_another_machine_has_the_only_copy_it_is_named(cluster):
     for name in STAGING:
         run_clone(cluster, name, first="n2")
     cluster.start(*STAGING)
-    assert_apart(cluster, STAGING, [1], [1])
+    assert_independent(cluster, STAGING, [1], [1])
 
 
-def test_what_the_log_alone_holds_comes_too_unless_it_is_damaged(cluster):
+def test_clone_keeps_entries_only_in_the_log_unless_it_is_corrupt(cluster):
     for name in ("s1", "s2"):
         copy_disk(cluster, "n1", name, {"n1": f"http://{name}"})
     add_note(cluster, "n1", 2)
@@ -162,10 +162,10 @@ def test_what_the_log_alone_holds_comes_too_unless_it_is_damaged(cluster):
     assert "The last writes to default may be missing" in run_clone(cluster, "s2")
     assert cluster.rows("s2") == [(1, "note 1")]
     cluster.start("s1")
-    assert_apart(cluster, ["s1"], [1, 2], [1, 2])
+    assert_independent(cluster, ["s1"], [1, 2], [1, 2])
 
 
-def test_locks_and_tasks_stay_behind_and_a_new_database_begins_empty(cluster):
+def test_clone_drops_locks_and_tasks_and_accepts_a_new_database(cluster):
     machine = copy_disk(cluster, "n3", "s1", {"own": "http://s1"}, node_id="own")
     with closing(sqlite3.connect(machine.database)) as copy:
         for table in ("raft_outbox", "raft_lock_place"):
@@ -183,7 +183,7 @@ def test_locks_and_tasks_stay_behind_and_a_new_database_begins_empty(cluster):
 
 
 @pytest.mark.parametrize("name", ["s1", "s2"], ids=["first", "other"])
-def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(cluster, name):
+def test_interrupted_clone_blocks_startup_until_it_is_run_again(cluster, name):
     nodes = {"n1": "http://s1", "n2": "http://s2"}
     machines = {
         each: copy_disk(cluster, each.replace("s", "n"), each, nodes) for each in STAGING[:2]
@@ -192,7 +192,7 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
     images = {}
 
     def keep_image(path) -> None:
-        """Keep what a kill would leave, once for each state of the folders and databases."""
+        """Save the files that a kill would leave, once per state of the directories and databases."""
         places = [machine.settings.group_dir(each) for each in GROUPS]
         state = (*map(Path.exists, places), *map(is_lost, machine.databases.values()))
         if marker.exists() and state not in images:
@@ -214,11 +214,11 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
             assert all(cluster.rows(name, group=each) == [(1, "note 1")] for each in GROUPS)
     run_clone(cluster, *machines.keys() - {name})
     cluster.start(*machines)
-    assert_apart(cluster, list(machines), [1], [1])
+    assert_independent(cluster, list(machines), [1], [1])
 
 
-def test_on_a_machine_of_production_it_changes_nothing(cluster):
-    def assert_refused(words: str, nodes: dict[str, str], dialog=None) -> None:
+def test_clone_on_a_production_machine_changes_nothing(cluster):
+    def assert_rejected(words: str, nodes: dict[str, str], dialog=None) -> None:
         machine.settings = replace(settings, nodes=nodes)
         with pytest.raises(OperationAborted, match=words):
             run_clone(cluster, "n1", dialog)
@@ -229,16 +229,16 @@ def test_on_a_machine_of_production_it_changes_nothing(cluster):
         run_clone(cluster, "n1")
     cluster.stop("n1")
     before = files_of(machine)
-    assert_refused("contains addresses of the cluster", settings.nodes)
-    assert_refused(r"\.sqlite3 belongs to: http://n3\. ", NODES | {"other": "http://n3/"})
-    assert_refused(r"\.sqlite3 belongs to: http://n1\. ", {"n1": "http://n1"})
+    assert_rejected("contains addresses of the cluster", settings.nodes)
+    assert_rejected(r"\.sqlite3 belongs to: http://n3\. ", NODES | {"other": "http://n3/"})
+    assert_rejected(r"\.sqlite3 belongs to: http://n1\. ", {"n1": "http://n1"})
     cluster.network.machines["http://alias"] = cluster["n2"]
-    assert_refused("n2 is running at http://alias", NODES | {"n2": "http://alias"})
+    assert_rejected("n2 is running at http://alias", NODES | {"n2": "http://alias"})
     declining = mock.Mock(confirm=mock.Mock(side_effect=OperationAborted("declined")))
-    assert_refused("declined", NODES, declining)
+    assert_rejected("declined", NODES, declining)
 
 
-def test_what_it_sets_aside_can_be_put_back(cluster):
+def test_clone_can_be_undone_from_the_files_it_saves(cluster):
     machine, settings = cluster["n1"], cluster.settings("n1")
     cluster.kill("n1")
     machine.settings = replace(settings, nodes=NODES)
@@ -251,10 +251,10 @@ def test_what_it_sets_aside_can_be_put_back(cluster):
     machine.settings = settings
     cluster.start("n1").await_ready("n1")
     assert_notes(cluster, PRODUCTION, [1])
-    assert "copy of" not in cluster.log_of("n1")
+    assert "clone of" not in cluster.log_of("n1")
 
 
-def test_a_damaged_copy_and_wrong_usage_change_nothing(cluster):
+def test_corrupt_database_and_usage_errors_change_nothing(cluster):
     machine = copy_disk(cluster, "n1", "s1")
     damage.overwrite_page(machine.databases["ledger"], 3)
     before = files_of(machine)
@@ -272,7 +272,7 @@ def test_a_damaged_copy_and_wrong_usage_change_nothing(cluster):
     assert files_of(machine) == before
 
 
-def test_copies_of_a_replica_become_a_member_and_its_replica(cluster):
+def test_cloned_replica_disks_become_a_member_and_its_replica(cluster):
     add_chain(cluster, cluster.followers()[0], "r1")
     nodes = {"n1": "http://s1"}
     copy_disk(cluster, "r1", "s1", nodes, node_id="n1")
@@ -280,6 +280,6 @@ def test_copies_of_a_replica_become_a_member_and_its_replica(cluster):
     run_clone(cluster, "s1")
     assert run_clone(cluster, "s2").endswith("raftnode --follow http://s1")
     cluster.start("s1", "s2").await_ready("s2")
-    assert_apart(cluster, ["s1"], [1], [1])
+    assert_independent(cluster, ["s1"], [1], [1])
     wait_until(lambda: len(cluster.rows("s2")) == 2, "the replica to have staging's note")
     assert path(cluster, "s2") == ["n1"]

@@ -1,4 +1,4 @@
-"""`raftctl` and the admin propose changes of the members, and refuse harmful ones beforehand."""
+"""`raftctl` proposes membership changes, and rejects unsafe changes before proposing them."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def raftctl(status: dict[str, Any], *arguments: str) -> str:
     return out.getvalue().strip()
 
 
-def refusal(status: dict[str, Any], *arguments: str) -> str:
+def error_message(status: dict[str, Any], *arguments: str) -> str:
     with pytest.raises(CommandError) as caught:
         raftctl(status, *arguments)
     assert caught.value.returncode == 1
@@ -80,14 +80,14 @@ def test_a_machine_that_is_gone_is_replaced(proposed: list[Any]) -> None:
     assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
 
 
-def test_a_machine_that_has_just_ended_is_replaced_once_it_is_missed(proposed: list[Any]) -> None:
+def test_replace_waits_until_a_stopped_member_is_seen_as_down(proposed: list[Any]) -> None:
     statuses = [cluster(), cluster(), cluster(n3=SILENT)]
     with mock.patch.object(FakeClient, "status", side_effect=map(with_health, statuses)):
         raftctl(cluster(), "replace", "n3")
     assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
 
 
-def test_a_closed_database_proves_nothing_about_the_members(
+def test_status_of_a_closed_database_is_not_used_to_judge_members(
     proposed: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(members, "polling", lambda seconds: range(2))
@@ -97,28 +97,30 @@ def test_a_closed_database_proves_nothing_about_the_members(
         return mock.patch.object(FakeClient, "status", side_effect=statuses)
 
     with closing(cluster()):
-        assert "n2 is running and in sync" in refusal(cluster(), "replace", "n2")
+        assert "n2 is running and in sync" in error_message(cluster(), "replace", "n2")
     assert proposed == []
     with closing(cluster()):
         assert raftctl(cluster(), "remove", "n2") == "Node n2 is being removed."
     with closing(cluster(n2={"voter": False})):
         assert "as soon as it has caught up" in raftctl(cluster(), "promote", "n2")
-    assert "it reopens its database" in refusal(CLOSED_STATUS, "remove", "n2", "--timeout", "0.1")
+    assert "it reopens its database" in error_message(
+        CLOSED_STATUS, "remove", "n2", "--timeout", "0.1"
+    )
 
 
-def test_a_member_goes_by_its_name_whatever_the_consensus_calls_it(proposed: list[Any]) -> None:
+def test_remove_maps_node_id_to_raft_member_id(proposed: list[Any]) -> None:
     raftctl(cluster(n3={"member": "n3@1234abcd"}), "remove", "n3")
     assert proposed == [ChangeMember("n3@1234abcd", role=MemberRole.LEAVING)]
 
 
-def test_one_that_is_expected_no_more(proposed: list[Any]) -> None:
+def test_remove_withdraws_permission_to_join(proposed: list[Any]) -> None:
     status = {**cluster(), "expected": {"n4": "http://10.0.0.4:7001"}}
     assert "n4" in raftctl(status, "members")
     assert raftctl(status, "remove", "n4") == "Node n4 is no longer allowed to join."
     assert proposed == [ChangeMember("n4@", role=MemberRole.GONE)]
 
 
-def test_an_observer_gets_a_vote(proposed: list[Any]) -> None:
+def test_promote_makes_an_observer_a_voter(proposed: list[Any]) -> None:
     raftctl(cluster(n3={"voter": False, "wanted": "observer"}), "promote", "n3")
     assert proposed == [ChangeMember("n3", role=MemberRole.VOTER)]
 
@@ -145,10 +147,10 @@ def test_an_observer_gets_a_vote(proposed: list[Any]) -> None:
         ({**cluster(), "members": cluster()["members"][:1]}, ["remove", "n1"], "only voter"),
     ],
 )
-def test_what_would_do_harm_is_refused(
+def test_invalid_or_unsafe_membership_change_is_rejected(
     proposed: list[Any], status: dict[str, Any], arguments: list[str], why: str
 ) -> None:
-    assert why in refusal(status, *arguments)
+    assert why in error_message(status, *arguments)
     assert proposed == []
 
 
@@ -157,14 +159,14 @@ def test_a_member_that_only_the_leader_hears_counts_for_the_majority(proposed: l
     assert proposed == [ChangeMember("n2", role=MemberRole.LEAVING)]
 
 
-def test_what_does_not_come_in_time_is_said(proposed: list[Any]) -> None:
-    assert "Timed out waiting for node n2" in refusal(cluster(), "transfer", "n2")
+def test_unfinished_transfer_or_removal_is_reported(proposed: list[Any]) -> None:
+    assert "Timed out waiting for node n2" in error_message(cluster(), "transfer", "n2")
     assert proposed == [HandOver("n2")]
     assert raftctl(cluster(), "remove", "n2") == "Node n2 is being removed."
 
 
-def test_members_are_those_of_all_databases(proposed: list[Any]) -> None:
-    """A refusal in one database stops all. A change that one already has is made in the others."""
+def test_membership_change_applies_to_all_databases(proposed: list[Any]) -> None:
+    """An error in any database stops the change. Databases that already have it are skipped."""
 
     def remove(other: dict[str, Any]) -> None:
         with raftnode_says(cluster()), raftnode_says(other, alias="other"):
@@ -179,7 +181,7 @@ def test_members_are_those_of_all_databases(proposed: list[Any]) -> None:
     assert len(proposed) == 3
 
 
-def test_without_a_leader_nothing_is_tried(proposed: list[Any]) -> None:
-    output = refusal({**cluster(), "leader": None}, "remove", "n2", "--timeout", "0.1")
+def test_nothing_is_proposed_without_a_leader(proposed: list[Any]) -> None:
+    output = error_message({**cluster(), "leader": None}, "remove", "n2", "--timeout", "0.1")
     assert "no leader is known" in output
     assert proposed == []

@@ -1,4 +1,4 @@
-"""An advice about another database than `default` names it."""
+"""Suggested commands include `--database` for databases other than `default`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.raftdjango.admin.test_cluster_page import status
 from tests.raftdjango.management.commands.test_raftctl import raftctl
 
 
-def test_a_download() -> None:
+def test_backup_download_advice_names_the_database() -> None:
     (offer,) = backups.Backup.offers(Overview("other", status(), "n1"))
     assert offer.effect.endswith("raftctl restore FILE --database other.")
     fakes = {"check_not_diverged": mock.DEFAULT, "_is_too_large_to_download": lambda alias: True}
@@ -30,13 +30,13 @@ def test_a_download() -> None:
         backups.Backup("other", Dialog(), timeout=1).run_in_admin()
 
 
-def test_the_migrations_of_an_adopted_file() -> None:
+def test_migrate_advice_after_adopt_names_the_database() -> None:
     with mock.patch.object(Restore, "run"):
         assert raftctl("adopt", "a.sqlite3").endswith("manage.py migrate.\n")
         assert raftctl("adopt", "a.sqlite3", "--database=other").endswith("--database other.\n")
 
 
-def test_a_database_that_cannot_be_read() -> None:
+def test_advice_for_an_unreadable_database_names_the_database() -> None:
     with (
         mock.patch.object(preview, "table_changes", side_effect=sqlite3.DatabaseError),
         pytest.raises(OperationAborted, match=r"raftctl verify --database other$"),

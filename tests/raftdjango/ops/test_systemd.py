@@ -1,4 +1,4 @@
-"""`raftctl systemd` writes files that systemd reads as they are meant, and refuses to do harm."""
+"""`raftctl systemd` writes valid unit and environment files, and never overwrites a file."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def celery_app(directory: Path, name: str, scheduler: str, monkeypatch: pytest.M
 
 
 def as_systemd_reads(directory: Path) -> str:
-    """Return systemd's account of the units in a folder, about which it must have no complaint."""
+    """Verify the units in a directory, and return systemd's dump of them."""
     command = ["systemd-analyze", "verify", *map(str, directory.glob("*.service"))]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -87,7 +87,9 @@ def test_variables_are_copied_exactly(write: Write, out: Path, monkeypatch: Any)
     assert "SECRET" not in printed
 
 
-def test_a_secret_from_elsewhere_is_left_there(write: Write, out: Path, settings: Any) -> None:
+def test_secret_from_settings_is_not_written_to_env_files(
+    write: Write, out: Path, settings: Any
+) -> None:
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"SECRET": "what a file of the project holds"}
     write()
     assert "SECRET" not in (out / "a.env").read_text()
@@ -142,7 +144,7 @@ def writable(out: Path, service: str) -> list[str]:
 
 
 @pytest.mark.parametrize("archive", ["/mnt/my site", Path("/mnt/my site"), "old", "bucket"])
-def test_the_services_may_write_where_the_settings_say(
+def test_services_get_write_access_to_configured_directories(
     write: Write, out: Path, settings: Any, archive: str | Path
 ) -> None:
     local = "django.core.files.storage.FileSystemStorage"
@@ -161,7 +163,7 @@ def test_the_services_may_write_where_the_settings_say(
     assert writable(out, "web") == ["-/usr/local/backups"]
 
 
-def test_no_unit_is_guessed(
+def test_web_and_beat_units_are_skipped_for_unknown_setups(
     write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
 ) -> None:
     settings.ASGI_APPLICATION = "mysite.asgi.application"
@@ -211,7 +213,7 @@ def test_a_failure_leaves_no_file(write: Write, out: Path, monkeypatch: Any) -> 
         (["--celery", "not_installed"], "cannot be loaded"),
     ],
 )
-def test_wrong_options(
+def test_invalid_options_are_rejected_and_nothing_is_written(
     write: Write, out: Path, options: list[str], said: str, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
@@ -220,7 +222,7 @@ def test_wrong_options(
     assert not out.exists()
 
 
-def test_a_node_id_is_no_path(write: Write, out: Path, settings: Any) -> None:
+def test_node_id_containing_a_path_is_rejected(write: Write, out: Path, settings: Any) -> None:
     settings.RAFTDJANGO = {"NODES": {"../a": NODES["a"]}}
     with pytest.raises(CommandError, match="is invalid"):
         write()
@@ -237,6 +239,6 @@ def test_a_node_id_is_no_path(write: Write, out: Path, settings: Any) -> None:
         (quoting.format_assignment, ["A", "\udcff"]),
     ],
 )
-def test_what_systemd_cannot_read_is_refused(quote: Any, arguments: list[Any]) -> None:
+def test_quoting_rejects_values_that_systemd_cannot_read(quote: Any, arguments: list[Any]) -> None:
     with pytest.raises(OperationAborted):
         quote(*arguments)

@@ -1,4 +1,4 @@
-"""A whole `dumpdata` works, and what it gives can be loaded."""
+"""Which models `dumpdata` includes, for a replicated database and for a backup."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftdjango.routers import ReplicatedRouter
 
 
 class TestDumpdata(TestCase):
-    def test_a_whole_dump_leaves_the_products_own_tables_out(self) -> None:
+    def test_full_dump_excludes_raftdjango_tables(self) -> None:
         Group.objects.create(name="readers")
         output = io.StringIO()
         call_command("dumpdata", stdout=output)
@@ -22,15 +22,15 @@ class TestDumpdata(TestCase):
         assert "auth.group" in models
         assert not [model for model in models if model.startswith("raftdjango.")]
 
-    def test_the_application_by_name(self) -> None:
-        """All its tables, and no complaint about the model that has none."""
+    def test_raftdjango_app_is_dumped_if_named(self) -> None:
+        """The app's tables are dumped, and the model without a table causes no error."""
         for names in (["raftdjango"], ["raftdjango.Cluster", "raftdjango.State"]):
             for manager in ([], ["--all"]):
                 output = io.StringIO()
                 call_command("dumpdata", *names, *manager, stdout=output)
                 assert "raftdjango.state" in {row["model"] for row in json.loads(output.getvalue())}
 
-    def test_what_is_asked_for_by_name(self) -> None:
+    def test_raftdjango_model_is_dumped_if_named(self) -> None:
         output = io.StringIO()
         call_command("dumpdata", "raftdjango.State", stdout=output)
         assert [row["model"] for row in json.loads(output.getvalue())] == ["raftdjango.state"]
@@ -40,13 +40,13 @@ class TestDumpdata(TestCase):
 class TestDumpOfABackup(TestCase):
     databases = {"default", "plain"}
 
-    def test_replicated_models_are_part_of_it(self) -> None:
-        """Their home is another alias, and a backup has them all the same."""
+    def test_dump_of_a_backup_includes_replicated_models(self) -> None:
+        """A backup contains the models even though the router sends them to another alias."""
         group = Group.objects.using("plain").create(name="before")
         group.permissions.add(Permission.objects.using("plain").all()[0])
 
         def dumped(database: str) -> list[tuple[str, int]]:
-            """Names, and how many rows belong to them."""
+            """Return each group's name and its number of permissions."""
             output = io.StringIO()
             call_command("dumpdata", "auth.group", database=database, stdout=output)
             fields = [row["fields"] for row in json.loads(output.getvalue())]
@@ -54,7 +54,7 @@ class TestDumpOfABackup(TestCase):
 
         with mock.patch("raftdjango.routers.replicated_alias_of", lambda model: "other"):
             assert dumped("plain") == [("before", 1)]
-            # Where `default` is at home, tables that have moved are not.
+            # A dump of `default` excludes the tables that have moved to another database.
             Group.objects.using("default").create(name="moved")
             assert dumped("default") == []
             assert not ReplicatedRouter.dumped_alias

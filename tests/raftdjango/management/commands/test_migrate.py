@@ -38,7 +38,7 @@ def lock_row() -> list[tuple[object, ...]]:
 
 
 class TestLock(TransactionTestCase):
-    def test_one_at_a_time(self) -> None:
+    def test_lock_has_one_holder_at_a_time(self) -> None:
         mine, other = MigrationLease(connection.replication), MigrationLease(connection.replication)
         assert mine.acquire()
         assert not other.acquire()
@@ -49,7 +49,7 @@ class TestLock(TransactionTestCase):
         assert other.acquire()
         other.release()
 
-    def test_migrate_holds_it_and_gives_it_back(self) -> None:
+    def test_migrate_holds_the_lock_and_releases_it(self) -> None:
         held = []
 
         def look(*args: object, **kwargs: object) -> None:
@@ -64,7 +64,7 @@ class TestLock(TransactionTestCase):
         assert all(held)
         assert not lock_row()
 
-    def test_looking_takes_no_lock(self) -> None:
+    def test_plan_and_check_take_no_lock(self) -> None:
         before = raw("SELECT applied_index FROM raftdjango_state")
         call_command("migrate", plan=True, stdout=io.StringIO())
         call_command("migrate", check_unapplied=True, verbosity=0)
@@ -73,11 +73,11 @@ class TestLock(TransactionTestCase):
     def test_migrate_without_a_raftnode_fails_in_one_line(self) -> None:
         """The operator gets one line, not a traceback."""
 
-        def refuse(lock: MigrationLease, **options: bool) -> bool:
+        def fail_to_acquire(lock: MigrationLease, **options: bool) -> bool:
             raise ClusterUnavailable("Nothing was written: no raftnode answers")
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(MigrationLease, "acquire", refuse)
+            patch.setattr(MigrationLease, "acquire", fail_to_acquire)
             with pytest.raises(CommandError, match="no raftnode answers"):
                 call_command("migrate", verbosity=0)
 
@@ -106,8 +106,8 @@ class TestLock(TransactionTestCase):
         call_command("migrate", verbosity=0)
         assert limits == {(math.inf, math.inf)}
 
-    def test_several_at_once(self) -> None:
-        """From nothing: one makes the tables, the others find nothing left to do."""
+    def test_concurrent_migrate_commands_apply_a_migration_once(self) -> None:
+        """One process creates the tables, and the others find nothing to do."""
         call_command("migrate", "sessions", "zero", verbosity=0)
         assert "django_session" not in connection.introspection.table_names()
         with pytest.MonkeyPatch.context() as patch:
@@ -132,14 +132,14 @@ class TestLock(TransactionTestCase):
             patch.setattr(migration_lease, "POLL_INTERVAL_S", 0.01)
         assert told == [f"n1 (process {os.getpid()})"]
 
-    def test_it_does_not_wait_for_itself_if_its_verdict_comes_late(self) -> None:
+    def test_migrate_does_not_wait_for_its_own_lock_after_uncertain_commit(self) -> None:
         proposer = connection.replication.proposer
         propose = proposer.propose
 
         def slowly(body: Body, *, timeout_s: float | None = None) -> object:
             outcome = propose(body)
             if timeout_s is not None:
-                raise CommitUncertain("The verdict is late.")
+                raise CommitUncertain("The apply result is late.")
             return outcome
 
         with (
@@ -150,7 +150,7 @@ class TestLock(TransactionTestCase):
             assert lock_row()
         assert not lock_row()
 
-    def test_a_long_migration_keeps_it(self) -> None:
+    def test_lock_is_renewed_during_a_long_migration(self) -> None:
         def until(mine: MigrationLease) -> int:
             ((holder, until_ms),) = raw(
                 "SELECT holder, until_ms FROM raftdjango_lock WHERE name != 'level'"
@@ -178,8 +178,8 @@ class TestLock(TransactionTestCase):
         assert Command().database_migration is None
 
 
-class TestLost(TransactionTestCase):
-    """Another process changes the schema while a migration is on its way."""
+class TestSchemaConflict(TransactionTestCase):
+    """Another process changes the schema before a migration commits."""
 
     def setUp(self) -> None:
         call_command("migrate", "sessions", "zero", verbosity=0)
@@ -191,7 +191,7 @@ class TestLost(TransactionTestCase):
 
     @contextmanager
     def losing(self, times: int, *, first: int = 0) -> Iterator[list[int]]:
-        """So many of the transactions with rows are lost, from the first one on."""
+        """Make `times` transactions that write rows conflict, starting with number `first`."""
         client = connection.replication.client
         propose, seen = client.propose, []
 

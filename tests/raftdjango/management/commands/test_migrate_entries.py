@@ -58,17 +58,17 @@ class MigrationTestCase(TransactionTestCase):
 
 
 class TestRecord(MigrationTestCase):
-    def test_it_is_in_the_entry_of_the_migration_in_both_directions(self) -> None:
+    def test_migration_and_record_share_an_entry_in_both_directions(self) -> None:
         (forwards,), (backwards,) = self.migrate(), self.migrate("zero")
         assert "CREATE INDEX" in forwards[-2]
         assert "DROP TABLE" in backwards[-2]
         assert forwards[-1] == backwards[-1] == "django_migrations"
 
-    def test_changes_of_models_alone_are_atomic_whatever_the_migration_says(self) -> None:
+    def test_schema_only_migration_is_atomic_despite_atomic_false(self) -> None:
         with self.migration(CREATE, REBUILD, atomic=False):
             assert len(self.migrate()) == len(self.migrate("zero")) == 1
 
-    def test_beside_own_code_a_rebuild_is_one_step_and_the_record_is_the_last(self) -> None:
+    def test_non_atomic_migration_rebuilds_in_one_entry_and_records_last(self) -> None:
         with self.migration(CREATE, REBUILD, NOTHING, atomic=False):
             _, rebuild, record = self.migrate()
         verbs = [sql.split()[0] for sql in rebuild]
@@ -86,7 +86,7 @@ class TestRecord(MigrationTestCase):
                     assert next(filter(None, rows)) >= len(replaces)
                     assert raw(RECORDED) == [(0 if target else 3,)]
 
-    def test_a_broken_foreign_key_leaves_nothing_and_the_checks_come_back(self) -> None:
+    def test_foreign_key_violation_rolls_back_and_restores_pragmas(self) -> None:
         orphan = migrations.RunPython(lambda *_: Booking.objects.create(account_id=7, amount=1))
         with self.migration(CREATE, orphan), pytest.raises(IntegrityError, match="foreign key"):
             self.migrate()
@@ -109,7 +109,7 @@ class TestBackfills(MigrationTestCase):
             (entry,) = self.migrate()
         return [" " in each for each in entry[:-1]]
 
-    def test_many_rows_travel_as_sql_and_few_as_rows(self) -> None:
+    def test_large_updates_replicate_as_sql_and_small_updates_as_rows(self) -> None:
         def change(*_: object) -> None:
             assert Booking.objects.filter(amount__gt=1).update(amount=F("amount") + 10) == 3
             assert Booking.objects.filter(amount__gt=12).update(amount=F("amount") + 10) == 2
@@ -123,7 +123,7 @@ class TestBackfills(MigrationTestCase):
         ]
         assert sorted(Booking.objects.values_list("amount", flat=True)) == [1, 24]
 
-    def test_what_depends_on_more_than_the_row_travels_as_rows(self) -> None:
+    def test_update_depending_on_more_than_the_row_replicates_as_rows(self) -> None:
         connection.connection.create_function("own", 1, abs)
         self.addCleanup(connection.close)
         changes = (
@@ -139,7 +139,7 @@ class TestBackfills(MigrationTestCase):
         updates = [migrations.RunSQL(f"UPDATE backend_booking SET {each}") for each in changes]
         assert self.are_statements(*updates) == [False] * 5 * len(changes)
 
-    def test_the_time_and_columns_named_like_functions_do_not_matter(self) -> None:
+    def test_current_time_and_function_like_columns_replicate_as_sql(self) -> None:
         raw("CREATE TABLE visit (id INTEGER PRIMARY KEY, date TEXT, sign TEXT)")
         self.addCleanup(raw, "DROP TABLE visit")
         raw("INSERT INTO visit (sign) VALUES ('a'), ('b'), ('c')")
@@ -153,7 +153,7 @@ class TestBackfills(MigrationTestCase):
         assert self.are_statements(*updates) == [True, *[False] * 6, True]
         assert raw("SELECT count(DISTINCT date) FROM visit WHERE date > '2000'") == [(1,)]
 
-    def test_a_table_with_a_trigger_travels_as_rows(self) -> None:
+    def test_update_of_table_with_trigger_replicates_as_rows(self) -> None:
         raw(
             "CREATE TRIGGER total AFTER UPDATE ON backend_booking "
             "BEGIN UPDATE backend_account SET balance = balance + 1; END"
@@ -166,7 +166,7 @@ class TestBackfills(MigrationTestCase):
 
 
 class TestFullDisk(MigrationTestCase):
-    def test_an_insert_does_not_follow_a_trial_that_has_ended_the_transaction(self) -> None:
+    def test_insert_is_not_run_after_full_disk_rolls_back_its_trial(self) -> None:
         resource = pytest.importorskip("resource")
         limits = resource.getrlimit(resource.RLIMIT_FSIZE)
         self.addCleanup(resource.setrlimit, resource.RLIMIT_FSIZE, limits)

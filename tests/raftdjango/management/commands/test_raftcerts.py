@@ -73,7 +73,7 @@ def test_a_second_run_renews_and_adds_but_keeps_keys_and_authority(directory: Pa
         ("n3.crt", "tls/n3.key", "is not a certificate"),
     ],
 )
-def test_files_that_do_not_belong_together_are_left_alone(
+def test_mismatched_files_are_rejected_and_left_unchanged(
     directory: Path, file: str, source: str | None, said: str
 ) -> None:
     raftcerts(directory)
@@ -97,14 +97,18 @@ def test_files_that_do_not_belong_together_are_left_alone(
         ({"CA": NODES["n1"]}, [], "files of the certificate authority"),
     ],
 )
-def test_wrong_usage(directory: Path, settings: Any, nodes: Any, arguments: Any, said: str) -> None:
+def test_invalid_nodes_or_arguments_are_rejected(
+    directory: Path, settings: Any, nodes: Any, arguments: Any, said: str
+) -> None:
     settings.RAFTDJANGO = {"NODES": nodes}
     with pytest.raises(CommandError, match=said):
         raftcerts(directory, *arguments)
     assert not directory.exists()
 
 
-def test_without_cryptography(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_cryptography_package_is_reported(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delitem(sys.modules, "raftdjango.ops.certificates", raising=False)
     monkeypatch.setitem(sys.modules, "cryptography", None)
     with pytest.raises(CommandError, match="pip install cryptography"):

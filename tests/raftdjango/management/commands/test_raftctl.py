@@ -1,4 +1,4 @@
-"""`raftctl status`: what it prints, and the codes it ends with."""
+"""The output, options and exit statuses of `raftctl`, mainly of `raftctl status`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def raftctl(*arguments: str) -> str:
     return out.getvalue()
 
 
-def test_json_is_what_the_node_says() -> None:
+def test_json_output_is_the_nodes_status() -> None:
     status = with_health(LEADER_STATUS)
     with raftnode_says(status):
         assert json.loads(raftctl("status", "--json")) == status
@@ -69,7 +69,7 @@ def test_check_fails_unless_all_databases_are_healthy() -> None:
     assert caught.value.returncode == 1
 
 
-def test_table_shows_all_facts() -> None:
+def test_status_shows_problems_log_and_members() -> None:
     with raftnode_says(LEADER_STATUS):
         down, behind, manual, _, *lines = raftctl("status", "--database=default").splitlines()
     assert down == (
@@ -112,7 +112,7 @@ def test_little_free_space_is_shown() -> None:
         assert "n1: the disk is nearly full: 9 MiB are free" in raftctl("status")
 
 
-def test_a_follower_of_an_earlier_release_does_not_pretend_to_know() -> None:
+def test_follower_of_an_earlier_release_shows_no_member_progress() -> None:
     with raftnode_says(FOLLOWER_STATUS):
         lines = raftctl("status", "--database=default").splitlines()
     assert lines[0].startswith("Degraded: ")
@@ -120,7 +120,7 @@ def test_a_follower_of_an_earlier_release_does_not_pretend_to_know() -> None:
     assert lines[-1].split()[3:] == ["-", "-", "-", "no", "contact"]
 
 
-def test_no_leader_is_said() -> None:
+def test_status_reports_that_there_is_no_leader() -> None:
     with raftnode_says({**LEADER_STATUS, "leader": None, "role": "candidate"}):
         assert "leader: none (writes wait" in raftctl("status", "--database=default")
 
@@ -132,7 +132,7 @@ def test_node_that_is_not_ready_says_why() -> None:
         assert "n1 is not ready: stopped applying: disk full" in raftctl("status")
 
 
-def test_unreachable_ends_with_2_and_the_next_command() -> None:
+def test_unreachable_raftnode_exits_with_status_2_and_advice() -> None:
     with raftnode_says(None), pytest.raises(CommandError) as caught:
         raftctl("status", "--timeout", "0.1")
     assert caught.value.returncode == 2
@@ -141,7 +141,7 @@ def test_unreachable_ends_with_2_and_the_next_command() -> None:
     assert "Nothing was written" not in str(caught.value)
 
 
-def test_without_its_raftnode_a_machine_shows_what_another_member_says(tmp_path: Path) -> None:
+def test_status_falls_back_to_another_member_without_a_raftnode(tmp_path: Path) -> None:
     settings = {"DATA_DIR": tmp_path, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
     (tmp_path / "default").mkdir()
     (tmp_path / "default" / "identity.json").touch()
@@ -158,7 +158,7 @@ def test_without_its_raftnode_a_machine_shows_what_another_member_says(tmp_path:
         assert (caught.value.returncode, out.getvalue()[:21]) == (2, beginning)
 
 
-def test_only_a_raftnode_that_has_ended_is_not_waited_for() -> None:
+def test_status_timeout_is_short_only_if_the_raftnode_has_exited() -> None:
     ended = subprocess.Popen(["true"])
     ended.wait()
     with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
@@ -175,7 +175,7 @@ def test_only_a_raftnode_that_has_ended_is_not_waited_for() -> None:
             assert overview.local_timeout_s("default") == overview.TIMEOUT_S
 
 
-def test_a_raftnode_that_had_to_end_left_the_reason(tmp_path: Path) -> None:
+def test_status_shows_why_the_raftnode_exited(tmp_path: Path) -> None:
     lock = DataDirLock(tmp_path)
     lock.acquire()
     lock.release("Node 'n3' was removed from the cluster.")
@@ -218,7 +218,7 @@ def test_the_members_are_shown_once_the_database_is_open() -> None:
         assert "n3" in raftctl("members", "--timeout", "600")
 
 
-def test_a_comparison_of_no_members_is_no_success() -> None:
+def test_verify_fails_while_the_database_is_closed() -> None:
     with raftnode_says(CLOSED_STATUS), mock.patch.object(verify, "begin_verify", return_value=9):
         with pytest.raises(CommandError, match="it reopens its database"):
             raftctl("verify", "--timeout", "0.1")
@@ -251,7 +251,9 @@ def test_members_says_that_it_shows_one_database(capsys: Any) -> None:
     assert "all of them, run: manage.py raftctl status" in capsys.readouterr().err
 
 
-def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_reports_whether_the_change_may_still_complete(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(
         "raftdjango.ops.health.status.node_client", mock.Mock(side_effect=KeyboardInterrupt)
     )
@@ -263,24 +265,24 @@ def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize("seconds", ["0", "-1", "nan", "inf", "soon"])
-def test_a_timeout_is_a_time(seconds: str) -> None:
+def test_invalid_timeout_is_rejected(seconds: str) -> None:
     with pytest.raises(CommandError, match="--timeout"):
         raftctl("status", f"--timeout={seconds}")
 
 
 @pytest.mark.parametrize("alias", ["plain", "nowhere"])
-def test_alias_that_is_not_replicated_ends_with_2(alias: str) -> None:
+def test_non_replicated_alias_exits_with_status_2(alias: str) -> None:
     with pytest.raises(CommandError, match=r"default, other") as caught:
         raftctl("status", "--database", alias)
     assert caught.value.returncode == 2
 
 
-def test_other_alias_is_asked() -> None:
+def test_database_option_selects_the_alias() -> None:
     with raftnode_says({**LEADER_STATUS, "node": "n3"}, alias="other"):
         assert "group other" in raftctl("status", "--database", "other")
 
 
-def test_no_replicated_database(settings: Any) -> None:
+def test_project_without_replicated_database_exits_with_status_2(settings: Any) -> None:
     settings.DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3"}}
     with pytest.raises(CommandError, match="ENGINE") as caught:
         raftctl("status")
@@ -288,9 +290,7 @@ def test_no_replicated_database(settings: Any) -> None:
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_the_options_of_all_commands_stand_before_the_verb_or_after_it(
-    first: bool, tmp_path: Path
-) -> None:
+def test_common_options_work_before_or_after_the_subcommand(first: bool, tmp_path: Path) -> None:
     options = ["--settings", "demo_site.settings", "--pythonpath", ".", "-v", "2", "--traceback"]
     options += ["--no-color", "--skip-checks"]
     environment = {**os.environ, "DEMO_FOLDER": str(tmp_path), "DEMO_ENGINE": ""}
@@ -317,7 +317,7 @@ def test_the_options_of_all_commands_stand_before_the_verb_or_after_it(
 
 
 @pytest.mark.parametrize("arguments", [["--verbosity", "0", "status"], ["status", "-v", "0"]])
-def test_an_option_before_the_verb_is_not_forgotten(arguments: list[str]) -> None:
+def test_verbosity_is_parsed_before_or_after_the_subcommand(arguments: list[str]) -> None:
     parser = Command().create_parser("manage.py", "raftctl")
     assert parser.parse_args(arguments).verbosity == 0
     assert Command().create_parser("manage.py", "raftctl").parse_args(["status"]).verbosity == 1

@@ -1,4 +1,4 @@
-"""An ordinary file is made replicable, or is refused with all reasons at once."""
+"""Adoption makes an SQLite file replicable, or rejects it and lists all the reasons."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def quiet(done: int, total: int) -> None:
     """Ignore progress reports."""
 
 
-def refusal(source: Path) -> str:
-    with pytest.raises(OperationAborted) as refused:
+def error_message(source: Path) -> str:
+    with pytest.raises(OperationAborted) as caught:
         prepare_file(source, source.with_name("new"), "default", quiet)
-    return str(refused.value)
+    return str(caught.value)
 
 
-def test_all_reasons_are_told_at_once(tmp_path: Path) -> None:
+def test_adopt_reports_all_problems_at_once(tmp_path: Path) -> None:
     source = stock_database(
         tmp_path / "db",
         """
@@ -75,7 +75,7 @@ def test_all_reasons_are_told_at_once(tmp_path: Path) -> None:
         connection.create_function("shout", 1, str.upper, deterministic=True)
         connection.execute("CREATE INDEX loud ON shop_item (shout(name))")
     before = source.read_bytes()
-    message = refusal(source)
+    message = error_message(source)
     for reason in [
         'The table "legacy" has no primary key',
         "raftdjango_mine begins with raftdjango_",
@@ -92,11 +92,13 @@ def test_all_reasons_are_told_at_once(tmp_path: Path) -> None:
     ("content", "message"),
     [(b"", "is empty"), (b"\x8a\x91" * 512, "encrypted"), (None, "No such file")],
 )
-def test_other_files(tmp_path: Path, content: bytes | None, message: str) -> None:
+def test_empty_encrypted_or_missing_file_is_rejected(
+    tmp_path: Path, content: bytes | None, message: str
+) -> None:
     source = tmp_path / "db"
     if content is not None:
         source.write_bytes(content)
-    assert message in refusal(source)
+    assert message in error_message(source)
 
 
 @pytest.mark.parametrize(
@@ -111,16 +113,16 @@ def test_other_files(tmp_path: Path, content: bytes | None, message: str) -> Non
         (b"\x1f\x8b and no more of gzip", "cannot be read"),
     ],
 )
-def test_a_file_is_named_for_what_it_is(tmp_path: Path, content: bytes, message: str) -> None:
+def test_error_identifies_the_file_format(tmp_path: Path, content: bytes, message: str) -> None:
     (tmp_path / "db").write_bytes(content)
-    assert message in refusal(tmp_path / "db")
+    assert message in error_message(tmp_path / "db")
 
 
 @pytest.mark.parametrize("kind", ["zip", "tar", "gztar"])
-def test_an_archive(tmp_path: Path, kind: str) -> None:
+def test_zip_or_tar_archive_is_rejected(tmp_path: Path, kind: str) -> None:
     stock_database(tmp_path / "db")
     archive = shutil.make_archive(str(tmp_path / "backup"), kind, tmp_path, "db")
-    assert "tar archive" in refusal(Path(archive))
+    assert "tar archive" in error_message(Path(archive))
 
 
 def test_the_advice_for_a_dump_works(tmp_path: Path) -> None:
@@ -128,7 +130,7 @@ def test_the_advice_for_a_dump_works(tmp_path: Path) -> None:
     with closing(sqlite3.connect(source)) as connection:
         (tmp_path / "dump").write_text("\n".join(connection.iterdump()))
     _, option, code, *_ = shlex.split(
-        refusal(tmp_path / "dump").partition("new.sqlite3 instead: ")[2]
+        error_message(tmp_path / "dump").partition("new.sqlite3 instead: ")[2]
     )
     with (tmp_path / "dump").open() as dump:
         subprocess.run([sys.executable, option, code], stdin=dump, cwd=tmp_path, check=True)
@@ -138,7 +140,9 @@ def test_the_advice_for_a_dump_works(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("compression", [gzip, bz2, lzma])
-def test_a_compressed_database(tmp_path: Path, compression: ModuleType) -> None:
+def test_compressed_database_is_accepted_unless_truncated(
+    tmp_path: Path, compression: ModuleType
+) -> None:
     more = "INSERT INTO shop_item VALUES (3, hex(randomblob(9000)), 1); PRAGMA journal_mode = WAL;"
     whole = stock_database(tmp_path / "db", more).read_bytes()
     source = tmp_path / "packed"
@@ -146,9 +150,9 @@ def test_a_compressed_database(tmp_path: Path, compression: ModuleType) -> None:
     prepare_file(source, tmp_path / "new", "default", quiet)
     assert rows(tmp_path / "new", "SELECT id FROM shop_item") == [(1,), (2,), (3,)]
     source.write_bytes(compression.compress(whole)[:-5])
-    assert "cannot be read" in refusal(source)
+    assert "cannot be read" in error_message(source)
     source.write_bytes(compression.compress(whole[:-4096]))
-    assert "malformed" in refusal(source)
+    assert "malformed" in error_message(source)
 
 
 def test_unpacking_stops_before_the_disk_is_full(
@@ -160,11 +164,11 @@ def test_unpacking_stops_before_the_disk_is_full(
         "raftdjango.ops.adoption.adopt.describe_restore_shortage",
         lambda directory, database, size, stored: "full" * (size > 3 << 20),
     )
-    assert "not enough free space" in refusal(tmp_path / "packed")
+    assert "not enough free space" in error_message(tmp_path / "packed")
     assert (tmp_path / "new").stat().st_size < 5 << 20
 
 
-def test_the_tables_of_litestream_are_left_out(tmp_path: Path) -> None:
+def test_litestream_tables_are_dropped(tmp_path: Path) -> None:
     source = stock_database(
         tmp_path / "db",
         """
@@ -178,18 +182,18 @@ def test_the_tables_of_litestream_are_left_out(tmp_path: Path) -> None:
     assert (rows(tmp_path / "new", query), rows(source, query)) == ([(0,)], [(2,)])
 
 
-def test_a_damaged_file(tmp_path: Path) -> None:
+def test_corrupt_file_is_rejected(tmp_path: Path) -> None:
     source = stock_database(tmp_path / "db")
     content = bytearray(source.read_bytes())
     content[4096:4196] = bytes(100)
     source.write_bytes(content)
-    assert "is corrupt" in refusal(source)
+    assert "is corrupt" in error_message(source)
 
 
 @pytest.mark.parametrize("index", ["by_name", """it's "$odd" index x"""])
-def test_a_changed_index_is_refused_and_the_advice_works(tmp_path: Path, index: str) -> None:
+def test_corrupt_index_is_rejected_and_suggested_repair_works(tmp_path: Path, index: str) -> None:
     source = with_a_changed_index(tmp_path / "db", index)
-    message = refusal(source)
+    message = error_message(source)
     assert f"is corrupt: row 1 missing from index {index}. " in message
     command = message.splitlines()[-1].replace("python", sys.executable).replace("FILE", "db")
     subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
@@ -198,17 +202,17 @@ def test_a_changed_index_is_refused_and_the_advice_works(tmp_path: Path, index: 
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_no_rows_come_back_from_a_file_with_a_changed_index(tmp_path: Path, pack: Any) -> None:
+def test_copy_file_rejects_a_corrupt_index(tmp_path: Path, pack: Any) -> None:
     (tmp_path / "packed").write_bytes(pack(with_a_changed_index(tmp_path / "db").read_bytes()))
     with pytest.raises(OperationAborted, match="missing from index"):
         copy_file(tmp_path / "packed", tmp_path / "new", quiet)
     assert (tmp_path / "new").stat().st_mode & 0o077 == 0
 
 
-def test_a_schema_that_is_damaged_beyond_utf8_is_refused_in_words(tmp_path: Path) -> None:
+def test_schema_with_invalid_utf8_gives_a_readable_error(tmp_path: Path) -> None:
     source = stock_database(tmp_path / "db")
     source.write_bytes(source.read_bytes().replace(b"CREATE TABLE", b"CREATE \xff\xfeBLE"))
-    assert "malformed database schema. " in refusal(source)
+    assert "malformed database schema. " in error_message(source)
 
 
 def test_writes_to_the_file_do_not_restart_its_copy(tmp_path: Path) -> None:
@@ -227,7 +231,7 @@ def test_writes_to_the_file_do_not_restart_its_copy(tmp_path: Path) -> None:
     assert not rows(tmp_path / "new", "SELECT id FROM shop_item WHERE name = 'late'")
 
 
-def test_what_is_in_a_log_beside_it_comes_too(tmp_path: Path) -> None:
+def test_adopt_includes_writes_in_the_wal_file(tmp_path: Path) -> None:
     source = stock_database(tmp_path / "db")
     with closing(sqlite3.connect(source)) as writer:
         writer.execute("PRAGMA journal_mode = WAL")
@@ -237,7 +241,7 @@ def test_what_is_in_a_log_beside_it_comes_too(tmp_path: Path) -> None:
     assert rows(tmp_path / "new", "SELECT name FROM shop_item") == [("nib",), ("ink",)]
 
 
-def test_pages_are_of_the_cluster_s_size(tmp_path: Path) -> None:
+def test_adopt_converts_to_the_clusters_page_size(tmp_path: Path) -> None:
     """Changing the page size takes long, and writers would wait for it if the applier did it."""
     source = stock_database(tmp_path / "db")
     with closing(sqlite3.connect(source)) as old:
@@ -247,21 +251,21 @@ def test_pages_are_of_the_cluster_s_size(tmp_path: Path) -> None:
     assert rows(tmp_path / "new", "PRAGMA page_size") == [(4096,)]
 
 
-def test_triggers_fire_as_replication_needs_it(tmp_path: Path) -> None:
+def test_adopt_adds_the_replication_condition_to_triggers(tmp_path: Path) -> None:
     trigger = "CREATE TRIGGER t AFTER INSERT ON shop_item BEGIN DELETE FROM shop_code; END;"
     prepare_file(stock_database(tmp_path / "db", trigger), tmp_path / "new", "default", quiet)
     ((sql,),) = rows(tmp_path / "new", "SELECT sql FROM sqlite_master WHERE type = 'trigger'")
     assert CONDITION in str(sql)
 
 
-def test_a_node_s_own_file_comes_without_what_is_the_node_s(tmp_path: Path) -> None:
+def test_adopting_a_nodes_database_drops_internal_tables(tmp_path: Path) -> None:
     prepare_file(cluster_database(tmp_path / "db"), tmp_path / "new", "default", quiet)
     assert rows(tmp_path / "new", "SELECT * FROM sqlite_sequence") == [("shop_item", 40)]
     assert not rows(tmp_path / "new", "SELECT 1 FROM sqlite_master WHERE name = 'raftdjango_key'")
 
 
-def test_no_two_files_are_equal(tmp_path: Path) -> None:
-    """A node deletes a file once it is the database, so each restore needs a digest of its own."""
+def test_each_prepared_file_is_unique(tmp_path: Path) -> None:
+    """A node deletes the file after restoring it, so each restore needs a unique digest."""
     source = stock_database(tmp_path / "db")
     contents = set()
     for _ in range(2):

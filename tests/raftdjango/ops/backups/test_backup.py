@@ -1,4 +1,4 @@
-"""`raftctl backup` writes an ordinary database, or says why it cannot."""
+"""`raftctl backup` writes an ordinary SQLite database, or reports why it cannot."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_backup_is_an_ordinary_database(database: Path, tmp_path: Path) -> Non
     assert back_up(database, copy, quiet) == 7
     assert rows(copy, "SELECT name FROM sqlite_master WHERE name LIKE 'raftdjango%'") == []
     assert rows(copy, "SELECT id FROM shop_item") == [(1,), (2,)]
-    # Keys that workers had set aside are not given again.
+    # Primary keys that application processes had leased are not reused.
     assert rows(copy, "SELECT * FROM sqlite_sequence") == [("shop_item", 40)]
     with closing(sqlite3.connect(copy)) as connection:
         connection.execute("UPDATE shop_item SET name = 'nib' WHERE id = 1")
@@ -44,7 +44,7 @@ def test_a_backup_is_an_ordinary_database(database: Path, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("when", ["", " WHEN new.stock > 1 -- few\n", " FOR EACH ROW WHEN (1)"])
-def test_triggers_are_as_the_project_declared_them(when: str) -> None:
+def test_backup_restores_original_trigger_definitions(when: str) -> None:
     declared = SQL.format(when)
     assert CONDITION in (replicated := CreateTrigger(declared).with_condition(CONDITION))
     assert restore_original_trigger(replicated).split() == declared.split()
@@ -67,7 +67,7 @@ def test_columns_may_be_computed_by_djangos_functions(column: str, tmp_path: Pat
     assert rows(copy, "SELECT * FROM p") == rows(database, "SELECT * FROM p")
 
 
-def test_a_backup_never_takes_the_place_of_a_nodes_database(database: Path, tmp_path: Path) -> None:
+def test_backup_never_overwrites_a_nodes_database(database: Path, tmp_path: Path) -> None:
     other = cluster_database(tmp_path / "other.sqlite3")
     for target in (database, other):
         before = target.read_bytes()
@@ -78,7 +78,7 @@ def test_a_backup_never_takes_the_place_of_a_nodes_database(database: Path, tmp_
         back_up(database, tmp_path, quiet)
 
 
-def test_what_is_written_meanwhile_is_not_in_it(database: Path, tmp_path: Path) -> None:
+def test_backup_excludes_concurrent_writes(database: Path, tmp_path: Path) -> None:
     copy = tmp_path / "copy.sqlite3"
     with closing(open_database(database)) as writer:
         # More than is copied in one step.
@@ -96,7 +96,7 @@ def test_what_is_written_meanwhile_is_not_in_it(database: Path, tmp_path: Path) 
     assert rows(copy, "SELECT id FROM shop_item") == [(1,), (2,)]
 
 
-def test_an_earlier_backup_stays_until_the_new_one_is_whole(
+def test_earlier_backup_is_kept_if_new_backup_is_corrupt(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = stock_database(tmp_path / "copy.sqlite3")
@@ -108,7 +108,9 @@ def test_an_earlier_backup_stays_until_the_new_one_is_whole(
     assert sorted(path.name for path in tmp_path.glob("copy*")) == ["copy.sqlite3"]
 
 
-def test_the_check_shows_its_progress_and_can_be_ended(database: Path, tmp_path: Path) -> None:
+def test_integrity_check_reports_progress_and_can_be_interrupted(
+    database: Path, tmp_path: Path
+) -> None:
     def press_ctrl_c(done: int, total: int) -> None:
         shares.append(done / total)
         if shares[-1] > 0.8:
@@ -128,7 +130,7 @@ def test_the_check_shows_its_progress_and_can_be_ended(database: Path, tmp_path:
     assert not list(tmp_path.glob("copy*"))
 
 
-def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
+def test_backup_errors_explain_the_cause(database: Path, tmp_path: Path) -> None:
     with pytest.raises(OperationAborted, match="Create it first"):
         back_up(database, tmp_path / "nowhere" / "copy", quiet)
     with pytest.raises(OperationAborted, match=r"manage\.py raftnode"):
@@ -137,7 +139,7 @@ def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
         back_up(stock_database(tmp_path / "stock"), tmp_path / "copy", quiet)
 
 
-def test_too_little_free_space_is_refused_before_copying(
+def test_backup_fails_early_without_enough_free_space(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup, "describe_shortage", lambda *asked: "9 MiB are free in /backup")
@@ -145,7 +147,9 @@ def test_too_little_free_space_is_refused_before_copying(
         back_up(database, tmp_path / "copy", quiet)
 
 
-def test_an_earlier_file_stays_until_the_new_one_is_checked(database: Path, tmp_path: Path) -> None:
+def test_existing_file_is_replaced_after_check_and_keeps_its_mode(
+    database: Path, tmp_path: Path
+) -> None:
     target = stock_database(tmp_path / "copy", "DELETE FROM shop_item;")
     target.chmod(0o640)
     before = target.read_bytes()
@@ -171,7 +175,7 @@ def test_a_backup_is_private_from_its_first_byte(database: Path, tmp_path: Path)
     assert modes == {0o600} == {(tmp_path / "copy").stat().st_mode & 0o777}
 
 
-def test_a_backup_is_for_the_group_of_the_one_before_or_for_none(
+def test_backup_keeps_previous_group_or_drops_group_access(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = stock_database(tmp_path / "copy")
@@ -181,15 +185,15 @@ def test_a_backup_is_for_the_group_of_the_one_before_or_for_none(
     back_up(database, target, quiet)
     assert (target.stat().st_gid, target.stat().st_mode & 0o777) == (group, 0o640)
 
-    def refuse(*arguments: object) -> None:
+    def deny(*arguments: object) -> None:
         raise PermissionError
 
-    monkeypatch.setattr(os, "chown", refuse)
+    monkeypatch.setattr(os, "chown", deny)
     back_up(database, target, quiet)
     assert target.stat().st_mode & 0o777 == (0o640 if target.stat().st_gid == group else 0o600)
 
 
-def test_two_machines_back_up_to_one_name_in_a_shared_folder(
+def test_two_machines_can_back_up_to_one_name_in_a_shared_directory(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target, others = tmp_path / "copy.sqlite3", [replace(backup.get_settings(), node_id="other")]
@@ -205,7 +209,7 @@ def test_two_machines_back_up_to_one_name_in_a_shared_folder(
     assert [path.name for path in tmp_path.glob("copy*")] == [target.name]
 
 
-def test_a_database_with_a_log_is_not_replaced(database: Path, tmp_path: Path) -> None:
+def test_backup_does_not_replace_a_database_in_use(database: Path, tmp_path: Path) -> None:
     target = stock_database(tmp_path / "copy", "PRAGMA journal_mode = WAL;")
     with closing(sqlite3.connect(target, isolation_level=None)) as user:
         user.execute("DELETE FROM shop_code")

@@ -1,4 +1,4 @@
-"""The archive gives the database of any moment, or says why not and what it can give."""
+"""Replaying the archive rebuilds the database at a restore point, or reports why it cannot."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield shop
 
 
-def test_every_moment_is_as_it_was(shop: Shop, tmp_path: Path, monkeypatch) -> None:
+def test_replay_reproduces_the_rows_at_every_index(shop: Shop, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(replay, "BATCH_ENTRIES", 3)
     shop.order(3)
     shop.write(BlindInsert(LINE, (1,), (2,), without_key=True))
@@ -99,8 +99,8 @@ def test_a_base_backup_of_other_software_gets_rebuilt_indexes(shop: Shop, tmp_pa
     assert contents_of(tmp_path / "then")["shop_order"] == [(1, 7), (2, 7)]
 
 
-def test_an_entry_that_ends_differently_is_refused(shop: Shop, tmp_path: Path) -> None:
-    sound = shop.order(2)
+def test_replay_fails_if_an_apply_result_differs(shop: Shop, tmp_path: Path) -> None:
+    last_good = shop.order(2)
     shop.connection.execute("INSERT INTO shop_order VALUES (9, 0)")  # As another program would.
     wrong = shop.write(ChangeWhere(ORDER, (1,), 'SET "total" = 1', ()))
     shop.flush()
@@ -108,12 +108,12 @@ def test_an_entry_that_ends_differently_is_refused(shop: Shop, tmp_path: Path) -
     target = tmp_path / "then"
     target.write_text("an earlier backup")
     why = rf"entry {wrong} .* \(replay: APPLIED, row count 2; cluster: APPLIED, row count 3\)"
-    with pytest.raises(OperationAborted, match=rf"{why}.*--as-of {sound}\."):
+    with pytest.raises(OperationAborted, match=rf"{why}.*--as-of {last_good}\."):
         back_up_as_of(shop.timeline, wrong, target)
     assert [path.read_text() for path in tmp_path.glob("then*")] == ["an earlier backup"]
 
 
-def test_an_entry_of_a_newer_release_is_named(shop: Shop, tmp_path: Path) -> None:
+def test_replay_reports_an_entry_from_a_newer_release(shop: Shop, tmp_path: Path) -> None:
     entries = [shop.apply(None), shop.apply(shop.command(sql("DELETE FROM shop_order")))]
     shop.flush()
     shop.timeline.refresh()

@@ -31,7 +31,7 @@ def quiet(done: int, total: int) -> None:
     """Ignore progress reports."""
 
 
-class Damaging(FileSystemStorage):
+class Truncating(FileSystemStorage):
     """A storage that drops the last byte of each file."""
 
     def _save(self, name: str, content: Any) -> str:
@@ -41,7 +41,7 @@ class Damaging(FileSystemStorage):
 
 
 class Reversing(FileSystemStorage):
-    """A storage that keeps its files in another form, as one that encrypts does."""
+    """A storage that transforms its files, as an encrypting storage does."""
 
     def _save(self, name: str, content: Any) -> str:
         return super()._save(name, ContentFile(content.read()[::-1]))
@@ -58,19 +58,19 @@ def directory(settings: Any, tmp_path: Path) -> Path:
     settings.STORAGES = {
         **settings.STORAGES,
         "backups": storage("django.core.files.storage.FileSystemStorage"),
-        "damaging": storage(f"{__name__}.Damaging"),
+        "damaging": storage(f"{__name__}.Truncating"),
         "reversing": storage(f"{__name__}.Reversing"),
     }
     (tmp_path / "file").write_bytes(CONTENT)
     return tmp_path
 
 
-def test_there_and_back(directory: Path) -> None:
-    storage, told = find_storage("backups"), []
+def test_uploaded_backup_can_be_downloaded(directory: Path) -> None:
+    storage, reported = find_storage("backups"), []
     check_name_unused(storage, "weekly/a")
-    sending = lambda done, total: told.append((done, total))  # noqa: E731
+    sending = lambda done, total: reported.append((done, total))  # noqa: E731
     assert upload(storage, "weekly/a", directory / "file", sending, quiet) == "weekly/a"
-    assert told[-1] == (len(CONTENT), len(CONTENT))
+    assert reported[-1] == (len(CONTENT), len(CONTENT))
     with downloaded(storage, "weekly/a", quiet) as path:
         assert path.read_bytes() == CONTENT
     assert not path.exists()
@@ -78,30 +78,30 @@ def test_there_and_back(directory: Path) -> None:
         check_name_unused(storage, "weekly/a")
 
 
-def test_a_projects_own_storage_class_gets_to_see_the_backup(directory: Path) -> None:
+def test_custom_storage_class_processes_the_backup(directory: Path) -> None:
     upload(find_private_storage("reversing"), "a", directory / "file", quiet, quiet)
     assert (directory / "there/a").read_bytes() == CONTENT[::-1]
     with downloaded(find_storage("reversing"), "a", quiet) as path:
         assert path.read_bytes() == CONTENT
 
 
-def test_what_was_damaged_does_not_stay(directory: Path) -> None:
+def test_corrupt_upload_is_deleted(directory: Path) -> None:
     with pytest.raises(OperationAborted, match="corrupted during the upload"):
         upload(find_storage("damaging"), "a", directory / "file", quiet, quiet)
     assert not list((directory / "there").iterdir())
 
 
 @pytest.mark.parametrize(
-    ("alias", "told"),
+    ("alias", "reported"),
     [("default", "visitors.*backups, damaging"), ("none", "backups, damaging")],
 )
-def test_other_storages(alias: str, told: str) -> None:
-    with pytest.raises(OperationAborted, match=told):
+def test_public_or_unknown_storage_is_rejected(alias: str, reported: str) -> None:
+    with pytest.raises(OperationAborted, match=reported):
         find_storage(alias)
 
 
 @pytest.mark.parametrize(("name", "why"), [("../a", "The joined path"), ("none", r"\[Errno 2")])
-def test_errors_of_a_storage(name: str, why: str) -> None:
+def test_storage_errors_are_reported_with_the_file_name(name: str, why: str) -> None:
     with (
         pytest.raises(OperationAborted, match=f"^The storage reported an error for {name}: {why}"),
         downloaded(find_storage("backups"), name, quiet),
@@ -110,7 +110,7 @@ def test_errors_of_a_storage(name: str, why: str) -> None:
 
 
 class Bucket(Storage):
-    """A remote storage that reads as those of django-storages do, by way of a spooled file."""
+    """A remote storage that reads through a spooled file, as django-storages backends do."""
 
     max_memory_size = 0
 
@@ -146,7 +146,7 @@ def add_storage(settings: Any, alias: str, **options: Any) -> None:
 
 
 @pytest.mark.parametrize("media", ["", "media"])
-def test_a_folder_that_visitors_see_gets_no_backup(
+def test_public_directory_is_rejected_for_backups(
     settings: Any, directory: Path, media: str
 ) -> None:
     settings.MEDIA_ROOT, settings.STATIC_ROOT = media and directory / media, directory / "static"
@@ -161,7 +161,9 @@ def test_a_folder_that_visitors_see_gets_no_backup(
 @pytest.mark.parametrize(
     ("options", "mode"), [({}, 0o600), ({"file_permissions_mode": 0o640}, 0o640)]
 )
-def test_who_may_read_a_backup(settings: Any, directory: Path, options: Any, mode: int) -> None:
+def test_backup_is_private_unless_storage_sets_a_mode(
+    settings: Any, directory: Path, options: Any, mode: int
+) -> None:
     add_storage(settings, "new", location=directory / "there", **options)
     upload(find_private_storage("new"), "a", directory / "file", quiet, quiet)
     assert stat.S_IMODE((directory / "there/a").stat().st_mode) == mode
@@ -199,7 +201,7 @@ def test_a_failed_upload_spares_the_backup_of_another_machine(
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_a_folder_keeps_the_first_of_two_backups(
+def test_directory_keeps_the_first_of_two_concurrent_backups(
     directory: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool
 ) -> None:
     link = Path.hardlink_to

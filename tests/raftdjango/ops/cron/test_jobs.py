@@ -39,7 +39,7 @@ def test_machines_that_start_seconds_apart_run_each_due_time_once(start, warning
     assert warnings == []
 
 
-def test_machines_that_start_together_run_it_once(start):
+def test_machines_that_start_together_run_the_job_once(start):
     ran = []
     together(lambda machine: start(machine, lambda: ran.append(machine) or 0), 4)
     assert len(ran) == 1
@@ -88,7 +88,7 @@ def test_a_machine_without_a_majority_leaves_the_job_to_the_others(start, fault)
     assert start(1) == 0
 
 
-def test_an_uncertain_claim_that_was_committed_runs(start):
+def test_job_runs_if_its_uncertain_claim_was_committed(start):
     with inject(uncertain, applied=True):
         assert start(0) == 0
     assert JobRun.objects.get().exit_status == 0

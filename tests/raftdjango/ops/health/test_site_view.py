@@ -1,4 +1,4 @@
-"""One site of many databases, in the admin and in `raftctl status`, with made-up answers."""
+"""The view of a site with many databases in the admin and `raftctl status`, with fake statuses."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ LOST = failing("n2", Kind.LOST_WRITES, "it has writes that the cluster has lost"
 
 
 def site(*rows: dict[str, Any], **own: dict[str, Any]) -> dict[str, Any]:
-    """Return the statuses of 34 databases with these members' rows, but for those that are named."""
+    """Return statuses with these member rows for 34 databases. `own` overrides them by alias."""
     return {alias: own.get(alias) or status(*rows) for alias in ALIASES}
 
 
@@ -74,7 +74,7 @@ def site_is(statuses: dict[str, Any]) -> Iterator[None]:
         yield
 
 
-def test_a_cause_has_one_alarm_although_its_figures_differ() -> None:
+def test_problems_that_differ_only_in_numbers_are_combined() -> None:
     shown = view({alias: status(DOWN, low("n2", n)) for n, alias in enumerate(ALIASES)})
     assert [(each.text, each.scope) for each in shown.problems] == [
         ("n3 is down.", ""),
@@ -91,14 +91,14 @@ def test_the_archive_has_one_alarm_whichever_machine_writes_it() -> None:
     assert alarm.scope == "This applies to database files, and similarly to shard_3."
 
 
-@pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 tells no codes.
-def test_two_problems_of_one_kind_stay_two(code: str) -> None:
+@pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 reports no codes.
+def test_distinct_problems_of_one_kind_are_not_combined(code: str) -> None:
     problems = [{"code": code, "text": f"n1 calls {n}.", "next_step": ""} for n in ("n2", "n3")]
     alarms = view(site(member("n1", problems=problems))).problems
     assert [each.text for each in alarms] == ["n1 calls n2.", "n1 calls n3."]
 
 
-def test_the_graver_comes_first_from_whichever_database() -> None:
+def test_problems_and_databases_are_sorted_by_severity() -> None:
     no_majority = status(DOWN, member("n2", state="down"))
     shown = view(
         site(low("n1", 9), shard_5=status(DIFFERS), shard_7=no_majority, shard_9=status(LOST))
@@ -134,7 +134,7 @@ def test_problems_without_a_code_are_combined_by_their_text() -> None:
     ]
 
 
-def test_an_advice_names_the_database() -> None:
+def test_next_step_names_the_database() -> None:
     problem = Problems("n2", "shard_5").record(Kind.STOPPED_APPLYING, "stopped applying")
     assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2.")
 
@@ -144,7 +144,7 @@ def test_a_site_is_as_safe_as_its_weakest_database() -> None:
     assert shown.headline.startswith("Healthy: Writes will stop if n1 or n2 fails.")
 
 
-def test_a_late_answer_of_other_members_is_no_outage() -> None:
+def test_late_response_from_other_members_is_not_an_outage() -> None:
     late = Overview(
         "files", {"members": [], "health": down_health("No answer")}, None, "No raftnode."
     )
@@ -160,7 +160,7 @@ def test_a_machine_has_its_worst_state_and_the_sum_of_its_files() -> None:
     assert (n2.row["state"], n2.row["database_bytes"], n2.row["lag"]) == ("differs", 330, 2)
 
 
-def test_the_command_fits_a_screen_unless_all_are_asked_for() -> None:
+def test_status_fits_one_screen_unless_all_is_given() -> None:
     with site_is(site(DOWN, shard_31=status(DOWN, DIFFERS))):
         text, whole = raftctl("status"), raftctl("status", "--all")
         assert list(json.loads(raftctl("status", "--all", "--json"))) == ALIASES
@@ -172,7 +172,7 @@ def test_the_command_fits_a_screen_unless_all_are_asked_for() -> None:
     assert all(f"\n{alias} " in whole for alias in ALIASES)
 
 
-def test_a_second_database_without_a_status_is_shown_and_fails_only_those_who_ask_for_all() -> None:
+def test_missing_status_of_second_database_fails_only_all_and_check() -> None:
     with raftnode_says(status()), raftnode_says(None, "other"):
         first, *lines = raftctl("status").splitlines()
         for option in ("--all", "--check"):
@@ -190,7 +190,7 @@ def test_a_raftnode_gets_more_time_for_many_databases() -> None:
         assert 2 * overview.TIMEOUT_S < overview.local_timeout_s("default") < 3
 
 
-def test_a_machine_leads_all_databases_only_if_that_is_asked_for() -> None:
+def test_transfer_all_plans_each_database_and_excludes_database_option() -> None:
     refuse = mock.patch.object(Transfer, "plan", side_effect=[mock.Mock(), OperationAborted("No.")])
     with raftnode_says(status()), raftnode_says(status(), "other"), refuse as plan:
         with pytest.raises(CommandError, match="No"):
@@ -212,7 +212,7 @@ class PageTests(OperatorTestCase):
             return self.client.get(PAGE + query).content.decode()
 
     def click(self, statuses: dict[str, Any], part: str, verb: str) -> Any:
-        """Follow the first link for a verb on n2 in a piece of a page, and confirm."""
+        """Follow the first link for a subcommand on n2 in a section of a page, and confirm."""
         link = re.findall(rf'href="(\?verb={verb}&amp;node=n2.*?)"', part)[0]
         form = self.get(statuses, html.unescape(link))
         fields = {"verb": verb, "node": "n2", "sure": "yes"}
@@ -221,15 +221,15 @@ class PageTests(OperatorTestCase):
             target = re.findall(r'action="([^"]*)" class="raft-panel"', form)[0]
             return self.client.post(target, fields, follow=True)
 
-    def test_an_update_for_34_databases_is_at_most_twice_that_for_one(self) -> None:
+    def test_live_update_for_34_databases_is_at_most_twice_the_size_for_one(self) -> None:
         for rows in ([], [DOWN]):
             one, many = self.get({"default": status(*rows)}), self.get(site(*rows))
             assert len(many) <= 2 * len(one)
             assert all(f'href="?database={alias}"' in many for alias in ALIASES)
-            verdicts = {
+            health_sections = {
                 each.partition("raft-health")[2].partition("<h2")[0] for each in (one, many)
             }
-            assert len({text_of(each) for each in verdicts}) == 1
+            assert len({text_of(each) for each in health_sections}) == 1
             assert one.count("<article") == many.count("<article") == 3
 
     def test_the_tables_show_how_far_the_archive_lags(self) -> None:
@@ -238,7 +238,7 @@ class PageTests(OperatorTestCase):
         with site_is(statuses):
             assert re.search(r"\nfiles .* 7 s behind\n", raftctl("status"))
 
-    def test_a_dead_machine_is_started_before_it_is_replaced(self) -> None:
+    def test_advice_for_down_machine_suggests_starting_before_replacing(self) -> None:
         alarm = self.get(site(DOWN)).partition("raft-members")[0]
         order = [
             "n3 is down.",
@@ -259,7 +259,7 @@ class PageTests(OperatorTestCase):
             table = raftctl("status").partition("\n")[2]
         assert re.search(r"n3 .*not responding", table)
 
-    def test_a_button_of_the_site_must_suit_all_databases(self) -> None:
+    def test_site_offers_only_actions_valid_for_all_databases(self) -> None:
         def links(statuses: dict[str, Any], query: str = "?live") -> set[str]:
             found = re.findall(r"verb=(\w+)&amp;node=(\w*)", self.get(statuses, query))
             return {" ".join(each).strip() for each in found}
@@ -270,7 +270,7 @@ class PageTests(OperatorTestCase):
         assert "resync n2" not in links(site(files=status(LOST)))
         assert {"resync n2", "backup"} <= links(site(files=status(LOST)), "?database=files")
 
-    def test_a_card_acts_on_all_databases_and_an_alarm_or_a_page_on_its_own(self) -> None:
+    def test_card_acts_on_all_databases_but_alarm_and_page_only_on_theirs(self) -> None:
         done: list[str] = []
         run = mock.patch.object(
             Resync, "run_in_admin", lambda it: done.append(it.alias) or AdminResult("It copies.")
@@ -301,7 +301,7 @@ class PageTests(OperatorTestCase):
         with run:
             self.assertContains(self.click(statuses, self.get(statuses), "transfer"), ">33 led<")
 
-    def test_a_machine_that_has_joined_some_databases_is_not_removed_as_if_harmless(self) -> None:
+    def test_removing_a_partly_joined_machine_shows_the_full_warning(self) -> None:
         awaited = status(expected={"n2": "http://n2"})
         awaited["members"] = [row for row in awaited["members"] if row["id"] != "n2"]
         statuses = site(default=awaited)
@@ -315,8 +315,8 @@ class PageTests(OperatorTestCase):
             statuses = site(member("n2", state="down"), files=files)
             assert not self.get(statuses, "?verb=replace&node=n2&database=default")
 
-    def test_a_replica_refuses_the_form_of_a_member(self) -> None:
-        """A load balancer may send the question to one machine, and the answer to another."""
+    def test_replica_rejects_actions_that_need_a_member(self) -> None:
+        """A load balancer may fetch the form from a member and submit it to a replica."""
         self.enterContext(mock.patch("raftdjango.ops.subcommands.is_replica", lambda _: True))
         for verb in ("remove", "resync", "transfer", "verify"):
             fields = {"verb": verb, "node": "n2", "sure": "yes", "alias": "files"}
@@ -324,7 +324,7 @@ class PageTests(OperatorTestCase):
                 answer = self.client.post(PAGE, fields, follow=True)
             self.assertContains(answer, f"is a replica, but raftctl {verb} must be run on a member")
 
-    def test_a_refusal_halfway_says_what_was_done(self) -> None:
+    def test_error_partway_lists_the_completed_databases(self) -> None:
         results = [AdminResult("It copies."), OperationAborted("Not now.")]
         with mock.patch.object(Resync, "run_in_admin", side_effect=results):
             answer = self.click(site(), self.get(site()), "resync")

@@ -1,4 +1,4 @@
-"""`raftctl history` speaks of files, tasks and keys, and not of raftdjango's bookkeeping."""
+"""`raftctl history` shows files, tasks and shard keys instead of raftdjango's internal tables."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def upload(name: str, bucket: str = "default") -> list:
     ]
 
 
-def test_a_file_is_told_by_its_name_and_clearing_is_no_deletion(shop: Shop) -> None:  # noqa: F811
+def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) -> None:  # noqa: F811
     shop.write(*map(sql, SCHEMA), clock="10:00")
     shop.write(*upload("cv.pdf"), *upload("a\x1b", "private"), clock="10:01")
     shop.write(*(each for n in range(12) for each in upload(f"{n:02}")), clock="10:02")
@@ -50,7 +50,7 @@ def test_a_file_is_told_by_its_name_and_clearing_is_no_deletion(shop: Shop) -> N
     ]
 
 
-def test_sent_tasks_and_released_locks_are_not_to_be_brought_back(shop: Shop) -> None:  # noqa: F811
+def test_history_does_not_suggest_restoring_sent_tasks_or_locks(shop: Shop) -> None:  # noqa: F811
     shop.write(
         sql("CREATE TABLE raft_outbox (id integer PRIMARY KEY, task text)"),
         sql("CREATE TABLE raft_lock_place (id integer PRIMARY KEY)"),

@@ -1,4 +1,4 @@
-"""`restore --missing-rows` brings uploaded files back whole, and names those that are another's."""
+"""`restore --missing-rows` restores complete uploaded files and reports reused file names."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ THEN_S = 1_700_000_000
 
 @pytest.fixture(autouse=True)
 def clock(settings, monkeypatch) -> Any:
-    """The storage's clock, which stands before the time of each backup."""
+    """The storage's fake clock, which starts before the time of the backup."""
     monkeypatch.setattr(bucket, "CHUNK_BYTES", 1000)
     config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "default"}}
     settings.STORAGES = {**settings.STORAGES, "default": config}
@@ -45,7 +45,7 @@ def then(tmp_path, clock) -> Any:
     return make
 
 
-def clear(clock: list[int]) -> None:
+def purge(clock: list[int]) -> None:
     clock.append(clock[-1] + 2 * tables.UNUSED_RETENTION_S)
     while bucket_of(storage).tables.purge_batch():
         pass
@@ -55,7 +55,7 @@ def scan(m: Any, name: str, content: bytes = b"x") -> Any:  # noqa: F811
     return m.Scan.objects.create(file=ContentFile(content, name))
 
 
-def test_the_preview_names_each_row_whose_file_is_another_now(m, then) -> None:  # noqa: F811
+def test_preview_reports_rows_whose_file_was_replaced_or_deleted(m, then) -> None:  # noqa: F811
     rows = [scan(m, name) for name in ("taken", "anew", "gone", "kept", "shared")]
     stays = m.Scan.objects.create(file="shared")
     m.Scan.objects.create()
@@ -81,7 +81,7 @@ def test_the_preview_names_each_row_whose_file_is_another_now(m, then) -> None: 
     assert "raftctl history --database default --since 2023-11-14T" in gone
 
 
-def test_a_taken_name_is_noticed_in_any_storage(m, then, settings) -> None:  # noqa: F811
+def test_reused_file_name_is_detected_in_any_storage(m, then, settings) -> None:  # noqa: F811
     config = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
     settings.STORAGES = {**settings.STORAGES, "default": config}
     first = scan(m, "cv.pdf")
@@ -97,7 +97,7 @@ def test_a_taken_name_is_noticed_in_any_storage(m, then, settings) -> None:  # n
 @pytest.mark.parametrize(
     "named", [["raft_file"], ["raft_file", "raft_file_piece", "raft_file_unused"]]
 )
-def test_files_come_back_with_their_pieces_and_no_others(then, clock, named, is_cleared) -> None:
+def test_files_are_restored_with_only_their_own_chunks(then, clock, named, is_cleared) -> None:
     for name, content in {"a/large": LARGE, "empty": b"", "taken": b"old", "before": b"x"}.items():
         storage.save(name, ContentFile(content))
     storage.delete("before")
@@ -106,11 +106,11 @@ def test_files_come_back_with_their_pieces_and_no_others(then, clock, named, is_
         storage.delete(name)
     storage.save("taken", ContentFile(b"new"))
     if is_cleared:
-        clear(clock)
+        purge(clock)
 
     earlier.restore(*named)
 
-    clear(clock)
+    purge(clock)
     assert [storage.open(name).read() for name in ("a/large", "empty", "taken")] == [
         *(LARGE, b"", b"new")
     ]
@@ -124,12 +124,12 @@ def test_files_come_back_with_their_pieces_and_no_others(then, clock, named, is_
     assert storage.open("taken").read() == b"old"
 
 
-def test_a_file_of_many_transactions_appears_whole(then, clock, monkeypatch) -> None:
+def test_file_restored_in_batches_is_visible_only_when_complete(then, clock, monkeypatch) -> None:
     monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 3000)
     storage.save("large", ContentFile(LARGE))
     earlier = then()
     storage.delete("large")
-    clear(clock)
+    purge(clock)
     seen = []
     with earlier.plan("raft_file", "raft_file_piece") as plan:
         RowWriter("default", plan).write(lambda *_: seen.append(storage.exists("large")))
@@ -138,12 +138,12 @@ def test_a_file_of_many_transactions_appears_whole(then, clock, monkeypatch) -> 
     assert storage.open("large").read() == LARGE
 
 
-def test_a_file_whose_pieces_are_cleared_after_the_preview_needs_a_second_run(then, clock) -> None:
+def test_chunks_purged_after_preview_require_a_second_run(then, clock) -> None:
     storage.save("large", ContentFile(LARGE))
     earlier = then()
     storage.delete("large")
     with earlier.plan("raft_file", "raft_file_piece") as plan:
-        clear(clock)
+        purge(clock)
         with pytest.raises(
             OperationAborted, match=r"file large were purged.*Run the command again"
         ):

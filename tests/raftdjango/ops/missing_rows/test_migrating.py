@@ -71,7 +71,7 @@ def rows() -> dict[str, list[Any]]:
 
 
 def day(directory: Path, *, deletes: bool) -> Backup:
-    """Make a backup, lose Ann's payment, go on writing, and migrate."""
+    """Make a backup, delete Ann's payment if `deletes` is set, write more rows, and migrate."""
     migrate("0001_initial")
     sql(
         "INSERT INTO ledger_account VALUES (1, 'shop')",
@@ -103,7 +103,7 @@ def copy_payments(apps: Any, _: Any) -> None:
         apps.get_model("ledger", "Setting").objects.create(name=payment.name)
 
 
-def put_aside_by_setting(apps: Any, _: Any) -> None:
+def delete_payments_named_in_settings(apps: Any, _: Any) -> None:
     for setting in apps.get_model("ledger", "Setting").objects.all():
         apps.get_model("ledger", "Payment").objects.filter(name=setting.name).delete()
 
@@ -131,7 +131,7 @@ CASES: dict[str, tuple[str, list[Any]]] = {
     "converts": (CODE, [TO_CENTS]),
     "fills another table": (CODE, [RunSQL("INSERT INTO ledger_setting VALUES (9, 'x')")]),
     "numbers": (CODE, [code(number)]),
-    "runs only on the cluster": (CODE, [RunPython(put_aside_by_setting)]),
+    "runs only on the cluster": (CODE, [RunPython(delete_payments_named_in_settings)]),
     "adds": (KEYS, [SPLIT]),
     "adds, then renames": (KEYS, [SPLIT, AlterModelTable("Payment", "ledger_receipt")]),
     "deletes": (KEYS, [code(lambda payments: payments.filter(amount=0).delete())]),
@@ -182,36 +182,36 @@ HARMLESS = {"schema", "converts", "fills another table"}
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_rows_come_back_as_if_they_had_not_been_deleted_or_not_at_all(
+def test_restore_across_a_migration_is_exact_or_changes_nothing(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    why, operations = CASES[case]
+    reason, operations = CASES[case]
     monkeypatch.setattr(CHANGE, "operations", operations)
     day(tmp_path, deletes=False)
     expected = rows()
     clear()
     then = day(tmp_path, deletes=True)
     table = "ledger_receipt" if "ledger_receipt" in expected else "ledger_payment"
-    before, refusals = rows(), []
+    before, errors = rows(), []
 
-    # An operator who reads the migration trusts a harmless one. Changed keys need no reading.
-    for is_trusted in [False, True] if case in HARMLESS or why == KEYS else [False]:
+    # The operator trusts harmless migrations. Changed keys are rejected even when trusted.
+    for is_trusted in [False, True] if case in HARMLESS or reason == KEYS else [False]:
         try:
             then.restore(table, trust_migrations=is_trusted)
-        except OperationAborted as refusal:
-            refusals.append(str(refusal))
+        except OperationAborted as error:
+            errors.append(str(error))
             assert rows() == before
         else:
             assert rows() == expected
 
-    assert len(refusals) == {"": 0, CODE: 1, KEYS: 2}[why]
+    assert len(errors) == {"": 0, CODE: 1, KEYS: 2}[reason]
     assert all(
-        why in each and "after ledger.0002_change, which ran at" in each for each in refusals
+        reason in each and "after ledger.0002_change, which ran at" in each for each in errors
     )
     assert set(then.migrations) == {"ledger.0002_change"}
 
 
-def test_a_moment_after_the_migration_needs_no_trust(tmp_path: Path, monkeypatch) -> None:
+def test_restore_point_after_the_migration_needs_no_trust(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(CHANGE, "operations", [SPLIT])
     day(tmp_path, deletes=False)
     then, expected = Backup(tmp_path), rows()
@@ -220,19 +220,19 @@ def test_a_moment_after_the_migration_needs_no_trust(tmp_path: Path, monkeypatch
     assert (rows(), then.migrations) == (expected, [])
 
 
-def test_a_table_that_a_migration_has_left_without_a_key_is_named(tmp_path, monkeypatch) -> None:
+def test_table_without_a_primary_key_after_migration_is_rejected(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(CHANGE, "operations", [RemoveField("Payment", "id")])
     with pytest.raises(OperationAborted, match="ledger_payment has no primary key"):
         day(tmp_path, deletes=True).restore("ledger_payment")
 
 
-def test_a_squashed_migration_may_have_lost_its_code(tmp_path: Path, monkeypatch) -> None:
+def test_squashed_migration_is_treated_as_custom_code(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(CHANGE, "replaces", [("ledger", "0002_cents")])
     with pytest.raises(OperationAborted, match=CODE):
         day(tmp_path, deletes=True).restore("ledger_payment")
 
 
-def test_a_migration_that_was_unapplied_is_refused_also_if_it_ran_again(tmp_path: Path) -> None:
+def test_unapplied_migration_aborts_restore_even_if_reapplied(tmp_path: Path) -> None:
     day(tmp_path, deletes=False)
     then = Backup(tmp_path)
     for name in ("0001_initial", "0002_change"):
@@ -241,7 +241,7 @@ def test_a_migration_that_was_unapplied_is_refused_also_if_it_ran_again(tmp_path
             then.restore("ledger_payment", trust_migrations=True)
 
 
-def test_a_file_that_the_operator_has_migrated_is_taken_as_it_is(tmp_path, monkeypatch) -> None:
+def test_backup_migrated_by_the_operator_is_accepted(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(CHANGE, "operations", [TO_CENTS])
     then = day(tmp_path, deletes=True)
     migrate_file("default", tmp_path / "backup", lambda names: None)

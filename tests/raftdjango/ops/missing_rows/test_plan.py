@@ -1,4 +1,4 @@
-"""`restore --missing-rows` brings back what a deletion took, and says what it leaves."""
+"""`restore --missing-rows` restores deleted rows and reports the rows that it skips."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def backup(tmp_path: Path) -> Callable[[], Backup]:
     return lambda: Backup(tmp_path)
 
 
-def test_a_deletion_is_undone_along_every_kind_of_link_and_later_writes_stay(m, backup) -> None:
+def test_restore_follows_all_relation_types_and_keeps_later_writes(m, backup) -> None:
     customer, label = m.Customer.objects.create(), m.Label.objects.create()
     m.Address.objects.create(customer=customer)
     gift = m.Gift.objects.create(number="gift", wish="joy", customer=customer)
@@ -102,7 +102,7 @@ def test_a_deletion_is_undone_along_every_kind_of_link_and_later_writes_stay(m, 
     assert not m.Remark.objects.exists()
     later = m.Order.objects.create(number="later")
 
-    written = then.restore("store.Gift")  # Its parents are gone too, and bring their children.
+    written = then.restore("store.Gift")  # This also restores its parents and their children.
 
     assert then.counts["store_order"] == (2, 0, 0)
     assert then.counts["store_ticket"] == (0, 2, 0)
@@ -112,7 +112,7 @@ def test_a_deletion_is_undone_along_every_kind_of_link_and_later_writes_stay(m, 
     assert dump() == then.rows
 
 
-def test_what_was_deleted_or_changed_on_purpose_stays_so_and_is_named(m, backup) -> None:
+def test_unrelated_deletions_and_changes_are_kept_and_reported(m, backup) -> None:
     label, coupon = m.Label.objects.create(), m.Coupon.objects.create()
     lost = m.Order.objects.create(number="lost", coupon=coupon)
     kept = m.Order.objects.create(number="kept")
@@ -150,7 +150,7 @@ def test_what_was_deleted_or_changed_on_purpose_stays_so_and_is_named(m, backup)
     assert then.restore("store.Line").rows == 1
 
 
-def test_a_row_whose_unique_value_is_taken_is_left_out_with_all_that_needs_it(m, backup) -> None:
+def test_row_with_unique_conflict_is_skipped_with_its_dependents(m, backup) -> None:
     taken = m.Gift.objects.create(number="taken")
     m.Line.objects.create(order=taken)
     m.Ticket.objects.create(order=taken)
@@ -183,7 +183,7 @@ def test_a_row_whose_unique_value_is_taken_is_left_out_with_all_that_needs_it(m,
         "CREATE TABLE meanwhile (id integer PRIMARY KEY)",
     ],
 )
-def test_a_write_that_gets_in_the_way_after_the_preview_wins(m, backup, write: str) -> None:
+def test_conflicting_write_after_preview_aborts_the_restore(m, backup, write: str) -> None:
     order = m.Order.objects.create(number="one", customer=m.Customer.objects.create())
     m.Line.objects.create(order=order)
     then = backup()
@@ -197,7 +197,7 @@ def test_a_write_that_gets_in_the_way_after_the_preview_wins(m, backup, write: s
     assert dump() == before
 
 
-def test_a_row_is_not_given_to_a_stranger_who_has_its_parent_s_key(m, backup) -> None:
+def test_row_is_not_attached_to_a_new_parent_with_a_reused_key(m, backup) -> None:
     sql("DELETE FROM sqlite_sequence WHERE name = 'store_order'")
     for name in "ab":
         m.Line.objects.create(order=m.Order.objects.create(number=name))
@@ -210,7 +210,7 @@ def test_a_row_is_not_given_to_a_stranger_who_has_its_parent_s_key(m, backup) ->
     assert "in store_order may now belong to a different row" in then.conflicts[0]
 
 
-def test_keys_that_have_caught_up_after_a_flush_are_not_trusted_either(m, backup) -> None:
+def test_key_reuse_is_detected_after_the_sequence_has_caught_up(m, backup) -> None:
     def flush() -> None:
         m.Order.objects.all().delete()
         sql("DELETE FROM sqlite_sequence WHERE name IN ('store_order', 'store_line')")
@@ -224,7 +224,7 @@ def test_keys_that_have_caught_up_after_a_flush_are_not_trusted_either(m, backup
     assert "in store_order may now belong to a different row" in then.conflicts[0]
 
 
-def test_a_link_that_is_set_after_the_preview_stays(m, backup) -> None:
+def test_foreign_key_set_after_preview_is_kept(m, backup) -> None:
     lost, kept = (m.Order.objects.create(number=name) for name in "ab")
     m.Ticket.objects.create(order=lost)
     then = backup()
@@ -235,7 +235,7 @@ def test_a_link_that_is_set_after_the_preview_stays(m, backup) -> None:
     assert m.Ticket.objects.get().order == kept
 
 
-def test_many_rows_come_in_whole_families_so_that_a_second_run_finishes(
+def test_batches_keep_related_rows_together_so_a_rerun_completes(
     m, backup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 3000)
@@ -320,7 +320,7 @@ def test_foreign_keys_that_are_not_deferred_take_the_rows_in_any_order(backup) -
         sql("DROP TABLE desk", "DROP TABLE boss")
 
 
-def test_a_link_that_no_longer_fits_stays_null_and_is_named(m, backup) -> None:
+def test_foreign_key_that_violates_a_constraint_stays_null(m, backup) -> None:
     order = m.Order.objects.create(number="lost")
     m.Ticket.objects.bulk_create([m.Ticket(order=order) for _ in range(2)])
     then = backup()
@@ -336,9 +336,7 @@ def test_a_link_that_no_longer_fits_stays_null_and_is_named(m, backup) -> None:
     assert m.Ticket.objects.filter(order=None).count() == 1
 
 
-def test_a_trigger_that_changes_a_row_of_an_earlier_transaction_is_undone_too(
-    m, backup, monkeypatch
-) -> None:
+def test_trigger_change_to_a_row_of_an_earlier_batch_is_undone(m, backup, monkeypatch) -> None:
     monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 500)
     sql(
         "CREATE TRIGGER adds AFTER INSERT ON store_line BEGIN"
@@ -356,7 +354,7 @@ def test_a_trigger_that_changes_a_row_of_an_earlier_transaction_is_undone_too(
     assert dump() == then.rows
 
 
-def test_a_few_rows_need_no_room_for_a_whole_restore(m, backup, monkeypatch) -> None:
+def test_restoring_a_few_rows_needs_less_space_than_a_full_restore(m, backup, monkeypatch) -> None:
     m.Order.objects.create(number="lost")
     then = backup()
     m.Order.objects.all().delete()

@@ -41,14 +41,14 @@ def notes(cluster):
     return notes
 
 
-def assert_goes_on(notes: Notes) -> None:
+def assert_cluster_resumes(notes: Notes) -> None:
     assert notes.cluster.start("n1").leader() == "n1"
     notes.through("n1").write()
     notes.assert_everywhere()
 
 
 @pytest.mark.parametrize("step", range(4))
-def test_ended_in_the_middle_it_is_finished_by_the_next_run(cluster, notes, monkeypatch, step):
+def test_interrupted_recovery_is_completed_by_the_next_run(cluster, notes, monkeypatch, step):
     """The command fails before it writes the cluster id, before each rename, or before the sync."""
     renamed: list[Path] = []
 
@@ -72,11 +72,11 @@ def test_ended_in_the_middle_it_is_finished_by_the_next_run(cluster, notes, monk
         with pytest.raises(StartupError):
             cluster.start("n1")
     recover(cluster, "n1")
-    assert_goes_on(notes)
+    assert_cluster_resumes(notes)
 
 
 @pytest.mark.parametrize("part", ["note", "raftdjango_state"])
-def test_a_damaged_database_is_refused_and_another_members_takes_its_place(cluster, notes, part):
+def test_recover_rejects_corrupt_database_but_accepts_another_members(cluster, notes, part):
     damage.checkpoint(database := cluster.database("n1"))
     damage.overwrite_root(database, part)
     before = database.read_bytes()
@@ -87,11 +87,11 @@ def test_a_damaged_database_is_refused_and_another_members_takes_its_place(clust
     for path in cluster["n2"].directory.glob("db.*"):
         shutil.copy(path, cluster["n1"].directory)
     recover(cluster, "n1")
-    assert_goes_on(notes)
+    assert_cluster_resumes(notes)
 
 
 @pytest.mark.parametrize("is_checkpointed", [False, True])
-def test_looking_at_the_database_does_not_count_as_its_last_write(cluster, notes, is_checkpointed):
+def test_inspecting_the_database_keeps_its_last_write_time(cluster, notes, is_checkpointed):
     if is_checkpointed:
         damage.checkpoint(cluster.database("n1"))
     for path in cluster["n1"].directory.glob("db.*"):
@@ -101,7 +101,7 @@ def test_looking_at_the_database_does_not_count_as_its_last_write(cluster, notes
         assert found.last_written.timestamp() == 10**9
 
 
-def test_what_the_log_alone_holds_comes_too(cluster, notes):
+def test_recover_keeps_entries_that_are_only_in_the_log(cluster, notes):
     """The log may be ahead of the database, after a power cut or by uncommitted entries."""
     cluster.lose_database("n1")
     with pytest.raises(OperationAborted, match="not the database of a cluster"):
@@ -114,4 +114,4 @@ def test_what_the_log_alone_holds_comes_too(cluster, notes):
     assert found.last_term > 0
     assert set(found.others) == {"n2", "n3"}
     assert (recover(cluster, "n1") / "log").is_dir()
-    assert_goes_on(notes)
+    assert_cluster_resumes(notes)

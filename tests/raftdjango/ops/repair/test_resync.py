@@ -1,4 +1,4 @@
-"""`raftctl resync` reports success only for a copy that has replaced the database."""
+"""`raftctl resync` reports success only after a snapshot has replaced the database."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import resync
 
 
-def test_a_raftnode_that_was_restarted_meanwhile_is_asked_again(monkeypatch):
+def test_resync_is_requested_again_after_a_raftnode_restart(monkeypatch):
     restarted = {"ready": True, "from_copy": False, "applied_index": 1, "not_ready_reason": ""}
     copied = restarted | {"from_copy": True, "applied_index": 2}
     monkeypatch.setattr(resync, "get_status", mock.Mock(side_effect=[restarted, copied]))
@@ -21,7 +21,7 @@ def test_a_raftnode_that_was_restarted_meanwhile_is_asked_again(monkeypatch):
     assert begin.call_count == 2
 
 
-def test_the_timeout_is_only_for_the_time_in_which_no_copy_comes(monkeypatch):
+def test_resync_times_out_only_while_no_snapshot_data_arrives(monkeypatch):
     now, reports = [0.0], []
     clock = mock.Mock(monotonic=lambda: now[-1], sleep=lambda _: now.append(now[-1] + 40))
     waiting = {"ready": False, "not_ready_reason": "it waits", "copied_bytes": None}

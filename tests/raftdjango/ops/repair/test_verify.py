@@ -1,4 +1,4 @@
-"""`raftctl verify` shows how far the members are, and compares digests of one kind only."""
+"""`raftctl verify` reports progress, and compares only digests of the same format."""
 
 from __future__ import annotations
 
@@ -46,23 +46,25 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
         ([OSError("down")], ["down"]),
     ],
 )
-def test_the_members_results(answers: list[Any], results: list[Any]) -> None:
+def test_verify_reports_divergence_or_error_for_each_member(
+    answers: list[Any], results: list[Any]
+) -> None:
     assert compare(*([CallEnvelope(), each] for each in answers)) == results
 
 
-def test_a_member_that_is_too_old_is_not_said_to_differ() -> None:
+def test_member_on_0_3_is_not_reported_as_diverged() -> None:
     new, old = compare([NEW], [OF_0_3])
     assert new == ""
     assert "runs raftdjango 0.3 or older" in old
 
 
-def test_the_progress() -> None:
+def test_verify_reports_progress() -> None:
     shown = []
     answers = [CallEnvelope(), CallEnvelope(offset=10, size=40), NEW]
     compare(answers, progress=lambda done, total: shown.append(done / total))
     assert shown == [0, 0.25, 1]
 
 
-def test_a_member_that_is_leaving_may_have_the_name_of_its_successor() -> None:
+def test_verify_skips_leaving_member_with_the_id_of_its_successor() -> None:
     former = {"id": "0", "address": "", "wanted": "leaving"}
     assert compare([NEW], [NEW], former=[former]) == ["", ""]

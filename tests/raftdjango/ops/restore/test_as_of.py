@@ -66,12 +66,12 @@ def counts(found: dict[str, Any]) -> dict[int, dict[str, tuple[Any, ...]]]:
     }
 
 
-def damage(shop: Shop, piece: Any) -> None:
-    path = shop.directory / piece.name
+def damage(shop: Shop, archive_file: Any) -> None:
+    path = shop.directory / archive_file.name
     path.write_bytes(path.read_bytes()[:-1] + b"?")
 
 
-def test_history_finds_the_deletion_among_other_writes_and_says_how_to_go_back(shop: Shop) -> None:
+def test_history_finds_a_deletion_and_suggests_restore_commands(shop: Shop) -> None:
     shop.order(3660, clock="12:00")
     shop.write(sql("INSERT INTO shop_line (order_id) SELECT id FROM shop_order LIMIT 200"))
     for n in range(6):
@@ -103,8 +103,8 @@ def test_history_finds_the_deletion_among_other_writes_and_says_how_to_go_back(s
 
 
 @pytest.mark.parametrize("is_watched", [False, True])
-def test_history_counts_what_really_happened(shop: Shop, is_watched: bool) -> None:
-    if is_watched:  # The applier then has triggers of its own beside those that count.
+def test_history_counts_the_rows_that_each_operation_changed(shop: Shop, is_watched: bool) -> None:
+    if is_watched:  # The applier's event triggers then run along with the counting triggers.
         shop.apply(Subscribe("shop_order", ""), Subscribe("shop_line", "a task"))
     expected: dict[int, Any] = {
         3: {"shop_line": (0, 0, 0, "created"), "shop_order": (0, 0, 0, "created")}
@@ -200,43 +200,45 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
         ["backup", "file", "--as-of", ""],
     ],
 )
-def test_options_that_do_not_go_together_are_refused(arguments: list[str]) -> None:
-    with pytest.raises(CommandError) as refusal:
+def test_incompatible_options_exit_with_status_2(arguments: list[str]) -> None:
+    with pytest.raises(CommandError) as caught:
         raftctl(*arguments)
-    assert refusal.value.returncode == 2
+    assert caught.value.returncode == 2
 
 
-def test_a_damaged_piece_is_named_with_the_last_moment_before_it(
+def test_corrupt_segment_is_reported_with_the_last_restore_point(
     shop: Shop, tmp_path: Path
 ) -> None:
     sound = shop.order(clock="10:00")
     shop.flush()
     lost = shop.order(clock="11:00")
-    (piece,) = shop.flush()
+    (archive_file,) = shop.flush()
     shop.base()
     later = shop.order(clock="12:00")
     shop.order(clock="13:00")
     shop.flush()
     shop.apply(None)
-    damage(shop, piece)
+    damage(shop, archive_file)
     damage(shop, shop.base())
     shop.flush()
 
     found = history()
     assert list(counts(found)) == [3, sound, later, later + 1]
-    assert piece.name in found["problems"][0]
+    assert archive_file.name in found["problems"][0]
     backup = ["backup", tmp_path / "then", "--as-of"]
     assert "is corrupt: its checksum does not match. Other archive files" in raftctl(
         *backup, "latest"
     )
     shop.timeline.refresh()
     damage(shop, shop.timeline.bases[1])
-    with pytest.raises(CommandError, match=f"(?s){piece.name} is corrupt.*is entry {sound} "):
+    with pytest.raises(
+        CommandError, match=f"(?s){archive_file.name} is corrupt.*is entry {sound} "
+    ):
         raftctl(*backup, lost)
 
 
 @pytest.mark.usefixtures("on_a_node")
-def test_an_archive_that_lags_is_not_taken_for_a_quiet_site(shop: Shop, tmp_path: Path) -> None:
+def test_lagging_archive_is_not_mistaken_for_an_idle_site(shop: Shop, tmp_path: Path) -> None:
     archived = shop.order(clock="10:00")
     shop.flush()
     shop.order(clock="11:00")
@@ -267,7 +269,7 @@ def test_all_databases_are_backed_up_as_of_one_time(
     assert told.count("is 2025-06-02 09:50:00+00:00.") == 2
 
 
-def test_a_cluster_that_was_never_archived_is_not_taken_for_the_one_before_it(
+def test_unarchived_cluster_is_not_mistaken_for_its_predecessor(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = shop.order()

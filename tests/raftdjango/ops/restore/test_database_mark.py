@@ -18,7 +18,7 @@ from tests.raftdjango.ops.restore.test_sites import ALIASES
 
 
 @pytest.mark.django_db(databases=ALIASES)
-def test_a_backup_knows_its_database(tmp_path):
+def test_backup_of_another_database_is_rejected(tmp_path):
     database = cluster_database(tmp_path / "db", "UPDATE raftdjango_state SET group_name = 'other'")
     back_up(database, backup := tmp_path / "backup", no_progress)
     for file in (backup, database):
@@ -28,7 +28,7 @@ def test_a_backup_knows_its_database(tmp_path):
         assert rows(tmp_path / "new", "PRAGMA application_id") == [(0,)]
 
 
-def test_a_projects_own_application_id_stays(tmp_path):
+def test_backup_keeps_the_projects_application_id(tmp_path):
     script = "UPDATE raftdjango_state SET group_name = 'other'; PRAGMA application_id = -7"
     back_up(cluster_database(tmp_path / "db", script), tmp_path / "backup", no_progress)
     assert rows(tmp_path / "backup", "PRAGMA application_id") == [(-7,)]

@@ -1,4 +1,4 @@
-"""A command takes no entries that its raftnode shows to be another history's."""
+"""Commands reject archived entries that the raftnode attributes to another history."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.raftdjango.ops.restore.test_as_of import shop  # noqa: F401
 
 @pytest.fixture
 def node(shop, monkeypatch):
-    """The shop's raftnode, which has not seen the three entries that a copy has added."""
+    """The shop's raftnode, which has not seen the three entries that a cloned disk archived."""
     shop.flush()
     last = shop.last
     added = [replace(last, index=last.index + n, cluster_ms=last.cluster_ms + n) for n in (1, 2, 3)]
@@ -40,7 +40,7 @@ def node(shop, monkeypatch):
 
 
 @pytest.mark.parametrize("writes", [0, 2, 5])
-def test_a_copys_entry_is_refused_however_far_the_site_has_come(shop, node, writes):
+def test_foreign_entry_is_rejected_at_any_local_index(shop, node, writes):
     node.check(shared := shop.last.index)
     for _ in range(writes):
         shop.order()
@@ -53,7 +53,7 @@ def test_a_copys_entry_is_refused_however_far_the_site_has_come(shop, node, writ
         node.check(shared + 1)
 
 
-def test_a_machine_that_catches_up_compares_what_it_then_has(shop, node):
+def test_foreign_entry_is_detected_after_catching_up(shop, node):
     node.refresh = lambda timeout_s: shop.order()
     with pytest.raises(OperationAborted):
         node.check(shop.last.index + 1)

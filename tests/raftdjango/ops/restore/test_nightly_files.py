@@ -23,7 +23,7 @@ def file_taken(directory, alias):
         return str(file.path)
 
 
-def test_a_folder_of_the_nightly_maintenance_gives_its_newest_files(tmp_path):
+def test_newest_backups_are_selected_from_a_nightly_directory(tmp_path):
     names = ["default-20250601T030000", "default-20250602T030000", "other-20250602T030001", "other"]
     for name in (*names, "default-3-20250601T030002"):  # The last is of another database.
         (tmp_path / f"{name}.sqlite3").touch()
@@ -45,7 +45,7 @@ def migrated(*days):
         ("CREATE TABLE raft_file (id)", "", "CREATE TABLE raft_file (id)"),
     ],
 )
-def test_the_nightly_files_of_an_empty_cluster_are_not_taken(tmp_path, lost, empty, recovered):
+def test_nightly_backups_of_an_empty_cluster_are_rejected(tmp_path, lost, empty, recovered):
     def night(day, script):
         with closing(sqlite3.connect(file := tmp_path / f"default-2025060{day}T03.sqlite3")) as db:
             db.executescript(script)

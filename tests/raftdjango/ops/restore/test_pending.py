@@ -48,7 +48,7 @@ def quiet(done: int, total: int) -> None:
     ("away", "goes"),
     [([], True), (["n2"], True), (["n3", "watcher"], True), (["n2", "n3"], False)],
 )
-def test_a_majority_of_the_voters_has_it_first(
+def test_upload_must_reach_a_majority_of_voters(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch, away: list[str], goes: bool
 ) -> None:
     def send(self: Any, members: Any, progress: Any) -> dict[str, str]:
@@ -69,7 +69,7 @@ def test_a_majority_of_the_voters_has_it_first(
 
 
 @pytest.mark.parametrize("keeps_early_chunks", [True, False], ids=["this release", "0.3"])
-def test_an_upload_arrives_although_its_chunks_overtake_each_other(
+def test_upload_succeeds_with_chunks_out_of_order(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch, keeps_early_chunks: bool
 ) -> None:
     pending.path.write_bytes(data := bytes(range(200)))
@@ -95,7 +95,7 @@ def test_an_upload_arrives_although_its_chunks_overtake_each_other(
     assert batches[1:] == ([4, 4, 3] if keeps_early_chunks else [4] + [1] * 10)
 
 
-def test_it_waits_for_as_long_as_the_database_is_being_replaced(
+def test_commit_waits_while_the_database_is_being_replaced(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     propose = mock.Mock(side_effect=CommitUncertain("No leader."))
@@ -137,7 +137,7 @@ def test_no_entry_is_proposed_once_the_file_has_expired(
     propose.assert_not_called()
 
 
-def test_the_progress_of_an_upload_does_not_stay_with_a_member_that_has_failed(
+def test_upload_progress_ignores_a_failed_member(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def member(name: str, address: str) -> Any:
@@ -157,7 +157,7 @@ def test_the_progress_of_an_upload_does_not_stay_with_a_member_that_has_failed(
     progress.assert_called_with(6, 6)
 
 
-def test_ctrl_c_waits_for_no_silent_member() -> None:
+def test_ctrl_c_does_not_wait_for_an_unresponsive_member() -> None:
     """The threads of a pool would keep the process from exiting."""
     code = """
 import os, signal, threading

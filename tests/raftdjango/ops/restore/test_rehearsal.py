@@ -25,13 +25,15 @@ from tests.raftdjango.ops.restore.test_as_of import damage, on_a_node, shop  # n
         ("gap", "Entries 3 to 3 are missing"),
     ],
 )
-def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, why: str) -> None:
+def test_rehearsal_detects_faults_that_would_break_a_restore(
+    shop: Shop, fault: str, why: str
+) -> None:
     shop.order()
     if fault == "rows":
         shop.connection.execute("INSERT INTO shop_line VALUES (1, 1)")
-    (piece,) = shop.flush()
+    (segment,) = shop.flush()
     if fault == "gap":
-        (shop.directory / piece.name).unlink()
+        (shop.directory / segment.name).unlink()
     base = shop.base()
     last = shop.order()
     if fault != "lag":
@@ -46,6 +48,6 @@ def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, 
 
 
 @pytest.mark.usefixtures("shop")
-def test_the_rehearsal_goes_on_after_a_database_that_fails_and_names_each() -> None:
+def test_rehearsal_continues_after_a_failure_and_reports_each_database() -> None:
     with pytest.raises(OperationAborted, match=r"(?s)database default failed.*database \w+ failed"):
         rehearsal.rehearse_all()

@@ -110,7 +110,7 @@ def build(site, archive, name, hour, description):
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.row}: {', '.join(case.sites)}")
-def test_the_decision_tables(site, tmp_path, case):
+def test_resolver_follows_its_decision_tables(site, tmp_path, case):
     archive = tmp_path / "archive"
     archive.mkdir()
     sites = {
@@ -149,7 +149,9 @@ def test_foreign_entries_are_read_only_if_the_timeline_is_named(site, monkeypatc
         (ALIASES, "other", True, "", Scope.READ_SITE),
     ],
 )
-def test_the_scope_for_one_database(monkeypatch, aliases, alias, has_tables, timeline, expected):
+def test_scope_for_one_database_depends_on_aliases_tables_and_timeline(
+    monkeypatch, aliases, alias, has_tables, timeline, expected
+):
     monkeypatch.setattr(resolver, "replicated_aliases", lambda: aliases)
     monkeypatch.setattr(local_cluster, "has_tables", lambda alias: has_tables)
     assert scope_for_one_database(alias, timeline) is expected

@@ -1,4 +1,4 @@
-"""A project with two databases is one site: in its archive, its backups and its commands."""
+"""The archive, backups and commands treat a project's two databases as one site."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path, settings, monkeypatch):
-    """Makes a site in the archive. This machine is one of it if it `is_here`."""
+    """A function that archives a site. With `is_here`, this machine belongs to that site."""
     settings.TIME_ZONE = "UTC"
     settings.RAFTDJANGO = {
         "ARCHIVE": tmp_path / "archive",
@@ -119,7 +119,7 @@ def restored(timeline="", as_of="latest", scope=Scope.RESTORE_SITE):
     return {alias: result["as_of"]["timeline"] for alias, result in results.items()}
 
 
-def test_one_name_stands_for_all_databases(site, saved):
+def test_one_timeline_name_selects_the_site_for_all_databases(site, saved):
     live = site("a", "09:00").use("09:10")
     staging = site("b", "10:00").use("10:10")
     live.use("11:00", ["default"])  # Its other database looks as if it had ended before staging.
@@ -151,21 +151,21 @@ def test_timelines_without_marks_are_matched_by_time_where_that_is_certain(site,
 
 @pytest.mark.parametrize("done", [(), ("default",), ("other",)])
 @pytest.mark.parametrize("is_here", [True, False])
-def test_a_cluster_that_was_only_migrated_or_half_restored_is_not_the_site(site, done, is_here):
+def test_restore_skips_a_migrated_or_half_restored_cluster(site, done, is_here):
     lost = site("a", "09:00").use("09:10")
     site("b", "10:00", is_here=is_here).restore(*done)
     assert restored() == lost.names
 
 
 @pytest.mark.parametrize("is_here", [True, False])
-def test_a_restored_cluster_is_the_site(site, is_here):
+def test_restore_selects_a_fully_restored_cluster(site, is_here):
     site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=is_here).restore(*ALIASES)
     assert restored() == new.names
     assert restored() == new.use("10:10").names
 
 
-def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypatch):
+def test_restore_selects_a_restored_cluster_that_already_had_shard_keys(site, monkeypatch):
     monkeypatch.setattr(sites, "KEYS_ALIAS", "other")
     site("a", "09:00").use("09:10")
     new = site("b", "10:00").use("10:10", ["other"]).restore("default")
@@ -173,18 +173,18 @@ def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypa
 
 
 @pytest.mark.parametrize("is_here", [True, False])
-def test_an_empty_cluster_that_was_used_is_neither_replaced_nor_taken_unnamed(site, saved, is_here):
+def test_used_cluster_that_started_empty_requires_timeline_option(site, saved, is_here):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=is_here).use("10:10", ["default"])
-    with pytest.raises(OperationAborted, match="started without the data") as refusal:
+    with pytest.raises(OperationAborted, match="started without the data") as caught:
         restored()
-    assert restored(re.search(r"--timeline ([\w-]+)", str(refusal.value))[1]) == lost.names
+    assert restored(re.search(r"--timeline ([\w-]+)", str(caught.value))[1]) == lost.names
     assert restored(new.names["default"]) == saved("--as-of", "latest") == new.names
 
 
 @pytest.mark.parametrize("is_here", [True, False])
 @pytest.mark.parametrize("as_of", ["now", "1 minute ago"])
-def test_a_time_that_means_the_latest_moment_takes_no_empty_cluster(site, is_here, as_of):
+def test_time_after_the_last_entry_does_not_select_an_empty_cluster(site, is_here, as_of):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=is_here)
     assert restored(as_of=as_of) == lost.names
@@ -194,7 +194,7 @@ def test_a_time_that_means_the_latest_moment_takes_no_empty_cluster(site, is_her
     assert restored(lost.names["default"], as_of) == lost.names
 
 
-def test_a_site_that_began_empty_goes_back_in_its_own_history_unasked(site):
+def test_site_that_started_empty_restores_its_own_past_by_default(site):
     site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=True).use("10:10").use("10:20")
     assert restored(as_of="2025-06-02 10:15") == new.names
@@ -237,7 +237,7 @@ def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
 @pytest.mark.parametrize(
     ("alias", "has_files"), [("default", True), ("default", False), ("other", True)]
 )
-def test_a_restore_says_that_it_leaves_the_files_of_its_rows(
+def test_restore_warns_that_uploaded_files_are_in_another_database(
     settings, tmp_path, restore_one, alias, has_files
 ):
     storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
@@ -280,7 +280,7 @@ def warned(*arguments):
 
 
 @pytest.mark.parametrize("verb", ["history", "backup"])
-def test_a_verb_for_one_database_names_the_command_for_all(site, tmp_path, verb):
+def test_single_database_subcommand_suggests_the_command_for_all(site, tmp_path, verb):
     site("a", "09:00").use("09:10")
     arguments = [verb, *[tmp_path / "one", "--as-of", "2025-06-02 09:15"] * (verb == "backup")]
     assert warned(*arguments, "--database", "other") == warned(*arguments, "-v0") == ""

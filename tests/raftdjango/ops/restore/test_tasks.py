@@ -73,7 +73,7 @@ def runnable(path: Path) -> set[str]:
     }
 
 
-def test_the_preview_names_the_tasks_that_run_again_and_those_that_are_lost(files) -> None:
+def test_preview_lists_repeated_and_lost_tasks(files) -> None:
     tasks = prepare_tasks(*files, hold=False)
     assert tasks.as_json() == {
         "repeated": {"mail": 10, "report": 1, "webhook": 1},
@@ -88,7 +88,7 @@ def test_the_preview_names_the_tasks_that_run_again_and_those_that_are_lost(file
     assert rows(files[1], "SELECT * FROM raft_notice") == []
 
 
-def test_only_tasks_that_no_longer_wait_are_held_and_none_is_deleted(files) -> None:
+def test_hold_tasks_holds_only_tasks_that_would_run_again(files) -> None:
     tasks = prepare_tasks(*files, hold=True)
     assert (tasks.repeated.total(), tasks.held.total()) == (0, 12)
     assert runnable(files[1]) == {"renewal", "invoice"}
@@ -125,6 +125,6 @@ def test_a_backup_without_celery_loses_all_tasks(files, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("verb", "options"), [(Restore, {"file": "f", "missing_rows": ["t"]}), (Adopt, {})]
 )
-def test_the_flag_is_rejected_where_it_would_do_nothing(verb, options) -> None:
+def test_hold_tasks_is_rejected_where_it_has_no_effect(verb, options) -> None:
     with pytest.raises(UsageError, match="--hold-tasks"):
         verb("default", Dialog(), hold_tasks=True, **options).run()

@@ -28,7 +28,7 @@ from tests.support.archive.writing import ArchivedDatabase
 
 @pytest.fixture
 def taken(tmp_path):
-    """Returns the timeline and the index that `--as-of` takes. A time is of the shop's day."""
+    """A function that returns the timeline and index that `--as-of` selects on 2025-06-02."""
 
     def taken(text, *options):
         text = f"2025-06-02 {text}" if ":" in str(text) else text
@@ -72,7 +72,7 @@ def recover(shop):
 
 
 @pytest.mark.usefixtures("on_a_node")
-def test_a_second_site_is_taken_only_by_name(shop, other, taken):
+def test_second_site_is_selected_only_with_timeline_option(shop, other, taken):
     last = shop.order(clock="10:00")
     shop.flush()
     staging = other("ee", "11:00")
@@ -88,7 +88,7 @@ def test_a_second_site_is_taken_only_by_name(shop, other, taken):
     assert taken(5, "--timeline", "ee") == (staging.timeline.name, 5)
 
 
-def test_an_empty_cluster_takes_the_site_but_does_not_guess_among_two(
+def test_empty_cluster_selects_the_only_site_and_fails_if_there_are_two(
     shop, other, taken, tmp_path, monkeypatch
 ):
     last = shop.order(clock="10:00")
@@ -114,7 +114,7 @@ def test_a_cluster_whose_tables_were_dropped_keeps_its_own_timeline(shop, other,
     assert taken(last - 1) == (shop.timeline.name, last - 1)
 
 
-def test_a_cluster_with_tables_takes_no_other_unless_another_archive_is_named(
+def test_cluster_with_tables_reads_other_clusters_only_from_other_archive(
     shop, other, taken, tmp_path, monkeypatch
 ):
     shop.flush()
@@ -130,7 +130,7 @@ def test_a_cluster_with_tables_takes_no_other_unless_another_archive_is_named(
 
 
 @pytest.mark.usefixtures("on_a_node")
-def test_the_clusters_that_recover_has_continued_are_its_own(shop, taken):
+def test_timelines_from_before_recover_belong_to_the_cluster(shop, taken):
     first, early = shop.timeline.name, shop.order(clock="10:00")
     shop.flush()
     shop.order(clock="11:00")
@@ -150,7 +150,7 @@ def test_the_clusters_that_recover_has_continued_are_its_own(shop, taken):
         taken("11:05")
 
 
-def test_a_site_that_recover_has_made_of_a_copy_shares_only_the_past(
+def test_site_recovered_from_a_cloned_disk_shares_only_earlier_entries(
     shop, other, taken, tmp_path, monkeypatch
 ):
     shared = shop.order(clock="10:00")
@@ -170,7 +170,7 @@ def test_a_site_that_recover_has_made_of_a_copy_shares_only_the_past(
     assert history("--until", "2025-06-02 10:55")["changes"][-1]["index"] == shared
 
 
-def test_of_two_timelines_of_one_cluster_id_the_one_with_this_database_is_taken(
+def test_forked_cluster_selects_the_timeline_matching_its_database(
     shop, other, taken, tmp_path, monkeypatch
 ):
     copy = copy_of(shop, other)
@@ -197,43 +197,46 @@ def test_of_two_timelines_of_one_cluster_id_the_one_with_this_database_is_taken(
 
 def test_another_writer_is_a_problem_until_it_has_been_quiet_for_a_day(shop, other, tmp_path):
     shop.flush()
-    neighbours = OtherTimelines(shop.archive, tmp_path / "source")
+    other_timelines = OtherTimelines(shop.archive, tmp_path / "source")
     other("aa", "08:00")
-    neighbours.refresh(shop.timeline.name, at("12:00"))
-    assert (neighbours.shared_archive_problem, neighbours.empty_cluster_problem) == ("", "")
+    other_timelines.refresh(shop.timeline.name, at("12:00"))
+    assert (other_timelines.shared_archive_problem, other_timelines.empty_cluster_problem) == (
+        "",
+        "",
+    )
     staging = other("ee", "11:00")
-    neighbours.refresh(shop.timeline.name, at("12:00"))
-    assert f", under {staging.timeline.path}. " in neighbours.shared_archive_problem
-    neighbours.refresh(shop.timeline.name, at("12:00") + ACTIVE_MS)
-    assert not neighbours.shared_archive_problem
+    other_timelines.refresh(shop.timeline.name, at("12:00"))
+    assert f", under {staging.timeline.path}. " in other_timelines.shared_archive_problem
+    other_timelines.refresh(shop.timeline.name, at("12:00") + ACTIVE_MS)
+    assert not other_timelines.shared_archive_problem
 
 
-def test_an_empty_cluster_is_a_problem_only_beside_a_full_timeline(shop, other, tmp_path):
+def test_empty_cluster_is_a_problem_only_if_another_timeline_has_data(shop, other, tmp_path):
     shutil.rmtree(shop.directory / shop.timeline.path)
     other("aa", "10:00", is_empty=True)
     new = other("bb", "12:00", is_empty=True)
     new.apply(Barrier()), new.flush()
-    neighbours = OtherTimelines(shop.archive, tmp_path / "bb" / "source")
-    neighbours.refresh(new.timeline.name, at("12:01"))
-    assert not neighbours.empty_cluster_problem
+    other_timelines = OtherTimelines(shop.archive, tmp_path / "bb" / "source")
+    other_timelines.refresh(new.timeline.name, at("12:01"))
+    assert not other_timelines.empty_cluster_problem
     other("ee", "11:00")
-    neighbours.refresh(new.timeline.name, at("12:01"))
-    assert "restore --all --as-of latest." in neighbours.empty_cluster_problem
+    other_timelines.refresh(new.timeline.name, at("12:01"))
+    assert "restore --all --as-of latest." in other_timelines.empty_cluster_problem
 
 
 def test_the_problem_of_an_empty_cluster_outlasts_migrate(shop, other, tmp_path):
     shop.flush()
     new = other("bb", "12:00", is_empty=True)
-    neighbours = OtherTimelines(shop.archive, tmp_path / "bb" / "source")
+    other_timelines = OtherTimelines(shop.archive, tmp_path / "bb" / "source")
     new.apply(MigrationLock(b"holder", 10**9))
     for table, fence in (("migrated", b"holder"), ("used", b"")):
         create = sql(f"CREATE TABLE {table} (id integer PRIMARY KEY)")
         new.apply(WriteSet(new.applier.state.schema_version, (create,), fence=fence)), new.flush()
-        neighbours.refresh(new.timeline.name, at("12:01"))
-        assert bool(neighbours.empty_cluster_problem) == bool(fence)
+        other_timelines.refresh(new.timeline.name, at("12:01"))
+        assert bool(other_timelines.empty_cluster_problem) == bool(fence)
 
 
-def test_names_with_control_characters_stay_text(shop, tmp_path):
+def test_control_characters_in_table_names_are_escaped(shop, tmp_path):
     name = "a\x1b[2J\n\x9b\u202e'\\é"
     shop.write(sql(f'CREATE TABLE "{name}" (id integer PRIMARY KEY)'))
     shop.write(sql(f'INSERT INTO "{name}" VALUES (1)'))
@@ -241,10 +244,10 @@ def test_names_with_control_characters_stay_text(shop, tmp_path):
     shop.flush()
     sqlite3.connect(tmp_path / "empty").close()
     told = raftctl("history", "--since", "2025-06-02")
-    with pytest.raises(CommandError) as refusal:
+    with pytest.raises(CommandError) as caught:
         raftctl("history", "--since", "2025-06-02", "--table", "b\x1b[2J")
     for text in (told, format_preview(preview(tmp_path / "source", tmp_path / "empty"))):
         assert r"a\x1b[2J\n\x9b\u202e'\é" in text
-    assert (told + str(refusal.value)).replace("\n", "").isprintable()
+    assert (told + str(caught.value)).replace("\n", "").isprintable()
     word = re.search(r"--missing-rows (.*)", told)[1]
     assert subprocess.check_output(["bash", "-c", f"printf %s {word}"]).decode() == name

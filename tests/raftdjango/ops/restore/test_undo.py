@@ -27,7 +27,7 @@ from tests.support.harness.damage import overwrite_page, root_page
 
 
 @pytest.mark.usefixtures("on_a_node")
-def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service(
+def test_corruption_found_by_restore_is_reported_and_leaves_no_marker(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     database, directory = tmp_path / "source", tmp_path / "raft" / "default"
@@ -44,7 +44,9 @@ def test_damage_that_a_restore_meets_is_named_and_leaves_the_raftnode_in_service
 
 
 @pytest.mark.usefixtures("on_a_node")
-def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkeypatch) -> None:
+def test_undo_backup_is_rejected_if_the_restore_needs_the_space(
+    tmp_path: Path, monkeypatch
+) -> None:
     (directory := tmp_path / "raft" / "default").mkdir(parents=True)
     disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
@@ -54,7 +56,7 @@ def test_no_backup_takes_the_space_that_the_restore_needs(tmp_path: Path, monkey
 
 
 @pytest.mark.usefixtures("on_a_node")
-def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_check(
+def test_undo_backup_includes_writes_made_during_the_check(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def write_meanwhile(connection: sqlite3.Connection, **options) -> str:
@@ -72,7 +74,7 @@ def test_the_backup_that_undoes_a_restore_has_the_writes_that_came_during_the_ch
 
 
 @pytest.mark.usefixtures("on_a_node")
-def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
+def test_cancelled_check_does_not_count_as_passed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(undo, "check_file", lambda path, progress: progress(1, 2))
@@ -84,7 +86,7 @@ def test_a_check_that_fails_or_is_given_up_does_not_count_as_passed(
 
 
 @pytest.mark.parametrize("has_archive", [False, True])
-def test_without_an_archive_the_database_is_checked_beside_the_new_file(
+def test_database_check_starts_early_only_without_an_archive(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings, has_archive: bool
 ) -> None:
     settings.RAFTDJANGO = {**settings.RAFTDJANGO, "ARCHIVE": shop.directory if has_archive else ""}

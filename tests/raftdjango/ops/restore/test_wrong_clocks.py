@@ -1,4 +1,4 @@
-"""In an archive with the times of a wrong clock, a time gives the right rows or a refusal."""
+"""If a wrong clock dated the archive's entries, a time selects the right entry or fails."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HOURS = 3 * 3_600_000
 
 @pytest.fixture(autouse=True)
 def _without_a_raftnode(monkeypatch):
-    """Each command would wait seconds for one."""
+    """Keep each command from waiting several seconds for a raftnode."""
     monkeypatch.setattr(local_cluster, "archive_status", lambda alias: None)
 
 
@@ -55,9 +55,7 @@ def listed(*arguments):
 
 
 @pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS, -(10**12)])
-def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_listed_and_its_index_offered(
-    shop, tmp_path, wrong_ms
-):
+def test_deletion_during_brief_clock_error_is_listed_and_suggested(shop, tmp_path, wrong_ms):
     orders(shop, 5, 60)
     shop.clock_ms = wrong_ms
     *_, before = orders(shop, 3, 2)
@@ -65,9 +63,9 @@ def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_listed_and_its_index_
     deletion = shop.write(sql("DELETE FROM shop_order"))
     deleted_ms, shop.clock_ms = shop.last.time_ms - wrong_ms, 0
     orders(shop, 4, 2)
-    with pytest.raises(CommandError, match="pass a log index to --as-of") as refusal:
+    with pytest.raises(CommandError, match="pass a log index to --as-of") as caught:
         raftctl("backup", tmp_path / "then", "--as-of", format_time(deleted_ms - 3000))
-    assert before in offered(refusal.value)
+    assert before in offered(caught.value)
     for around in (format_time(deleted_ms), deletion):
         assert deletion in listed(around)
 
@@ -79,7 +77,9 @@ def test_a_deletion_while_a_clock_was_wrong_for_seconds_is_listed_and_its_index_
 )
 @pytest.mark.parametrize("is_merged", [False, True])
 @pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
-def test_no_true_time_gives_another_entry(shop, wrong_ms, pause_s, story, is_merged, holds_time):
+def test_true_time_selects_or_suggests_the_right_entry(
+    shop, wrong_ms, pause_s, story, is_merged, holds_time
+):
     shop.holds_time = holds_time
     times = orders(shop, 5, 5000)
     if story == "from a start":
@@ -111,9 +111,7 @@ def test_no_true_time_gives_another_entry(shop, wrong_ms, pause_s, story, is_mer
 
 
 @pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
-def test_a_clock_that_was_ahead_from_the_first_entry_puts_all_earlier_times_in_doubt(
-    tmp_path, holds_time
-):
+def test_clock_ahead_from_the_start_makes_earlier_times_ambiguous(tmp_path, holds_time):
     with closing(Shop(tmp_path)) as shop:
         shop.holds_time = holds_time
         times = {index: time_ms - HOURS for index, time_ms in orders(shop, 8, 5000).items()}
@@ -121,15 +119,15 @@ def test_a_clock_that_was_ahead_from_the_first_entry_puts_all_earlier_times_in_d
         later = {index: time_ms - HOURS for index, time_ms in orders(shop, 24, 5000).items()}
     choice = TimelineSelector(shop.archive.timelines())
     for index, time_ms in times.items():
-        with pytest.raises(ArchiveError) as refusal:
+        with pytest.raises(ArchiveError) as caught:
             choice.at_time(time_ms + 500)
-        assert index in offered(refusal.value)
+        assert index in offered(caught.value)
     assert choice.at_time(later[max(later)] + 500).index == max(later)
 
 
 @pytest.mark.parametrize("wrong_ms", [-HOURS, HOURS])
 @pytest.mark.parametrize("holds_time", [False, True], ids=["as 0.3", "held"])
-def test_history_omits_nothing_where_a_time_is_in_doubt(shop, tmp_path, wrong_ms, holds_time):
+def test_history_omits_nothing_if_a_time_is_ambiguous(shop, tmp_path, wrong_ms, holds_time):
     shop.holds_time = holds_time
     orders(shop, 2, 60)
     shop.clock_ms = wrong_ms
@@ -142,15 +140,15 @@ def test_history_omits_nothing_where_a_time_is_in_doubt(shop, tmp_path, wrong_ms
     assert "A machine's clock jumped after log index 5" in raftctl("history", format_time(time_ms))
 
     backup = ["backup", tmp_path / "then", "--as-of"]
-    with pytest.raises(CommandError, match="pass a log index to --as-of") as refusal:
+    with pytest.raises(CommandError, match="pass a log index to --as-of") as caught:
         raftctl(*backup, format_time(times[8]))
-    assert 8 in offered(refusal.value)
+    assert 8 in offered(caught.value)
     raftctl(*backup, 8)
     assert contents_of(tmp_path / "then") == shop.states[8]
 
 
 @pytest.mark.parametrize(("ahead_ms", "node_knows"), [(-HOURS, 0), (-HOURS, 1), (HOURS, 1)])
-def test_a_machine_whose_clock_differs_from_the_archives_does_not_guess(
+def test_relative_time_is_rejected_if_the_local_clock_is_off(
     shop, tmp_path, monkeypatch, ahead_ms, node_knows
 ):
     shop.idle(5 * 3600)
@@ -158,7 +156,7 @@ def test_a_machine_whose_clock_differs_from_the_archives_does_not_guess(
     monkeypatch.setattr(restore_points, "now_ms", lambda: at("14:24:30") + ahead_ms)
     status = {"timeline": shop.timeline.name, "clock_ahead_s": node_knows * ahead_ms // 1000}
     monkeypatch.setattr(local_cluster, "archive_status", lambda alias: status)
-    with pytest.raises(CommandError, match="This machine's clock shows") as refusal:
+    with pytest.raises(CommandError, match="This machine's clock shows") as caught:
         raftctl("backup", tmp_path / "then", "--as-of", "7 minutes ago")
-    assert wanted in offered(refusal.value)
+    assert wanted in offered(caught.value)
     assert {wanted, last} <= {*listed()}

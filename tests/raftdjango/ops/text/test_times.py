@@ -1,4 +1,4 @@
-"""`--as-of` takes times as people type them, and refuses those that it would have to guess."""
+"""`--as-of` parses common time formats and rejects ambiguous times."""
 
 from __future__ import annotations
 
@@ -79,9 +79,7 @@ def berlin(settings, monkeypatch) -> None:
         ("now", "2026-12-26 15:00:00+01:00"),
     ],
 )
-def test_a_time_is_understood_and_can_be_typed_again_as_it_is_shown(
-    typed: str, understood: str
-) -> None:
+def test_time_is_parsed_and_its_formatted_form_round_trips(typed: str, understood: str) -> None:
     assert format_time(parse_time(typed, NOW)) == understood
     assert parse_time(understood, NOW) == ms(understood)
 
@@ -111,12 +109,12 @@ def test_a_time_is_understood_and_can_be_typed_again_as_it_is_shown(
         ],
     ],
 )
-def test_an_unclear_time_is_refused(typed: str, why: str) -> None:
+def test_invalid_ambiguous_or_future_time_is_rejected(typed: str, why: str) -> None:
     with pytest.raises(OperationAborted, match=why):
         parse_time(typed, NOW)
 
 
-def test_a_repeated_hour_is_clear_while_its_second_time_is_yet_to_come() -> None:
+def test_repeated_hour_is_unambiguous_before_its_second_occurrence() -> None:
     assert parse_time("02:30", ms("2026-10-25 02:10+01:00")) == ms("2026-10-25 02:30+02:00")
 
 
@@ -126,10 +124,10 @@ def test_only_a_whole_number_is_a_log_index() -> None:
 
 
 def readings(typed: str, now_ms: int = NOW) -> list[str]:
-    """Return the times that a refusal offers."""
-    with pytest.raises(OperationAborted, match="Specify which time you mean") as refusal:
+    """Return the interpretations that the error for an ambiguous time suggests."""
+    with pytest.raises(OperationAborted, match="Specify which time you mean") as error:
         parse_time(typed, now_ms)
-    return re.findall(r'"([^"]+)"', str(refusal.value))[1:]
+    return re.findall(r'"([^"]+)"', str(error.value))[1:]
 
 
 @pytest.mark.parametrize(
@@ -144,15 +142,15 @@ def readings(typed: str, now_ms: int = NOW) -> list[str]:
         ("4 listopada 2026", ["2026-10-04 00:00+02:00", "2026-11-04 00:00+01:00"]),
     ],
 )
-def test_a_time_with_several_readings_is_refused_with_them(typed: str, offered: list[str]) -> None:
+def test_ambiguous_time_error_lists_the_interpretations(typed: str, offered: list[str]) -> None:
     assert [parse_time(each, NOW) for each in readings(typed)] == list(map(ms, offered))
 
 
-def test_a_reading_counts_although_it_is_yet_to_come() -> None:
+def test_future_interpretation_still_makes_a_date_ambiguous() -> None:
     assert len(readings("12/11/2026 23:50", ms("2026-12-11 09:00+01:00"))) == 2
 
 
-def test_the_projects_language_settles_only_what_it_writes_in_one_way(settings) -> None:
+def test_project_language_resolves_only_its_own_date_formats(settings) -> None:
     settings.LANGUAGE_CODE = "pl"
     assert parse_time("03.04.2026", NOW) == ms("2026-04-03 00:00+02:00")
     assert parse_time("4 listopada 2026", NOW) == ms("2026-11-04 00:00+01:00")
@@ -162,14 +160,14 @@ def test_the_projects_language_settles_only_what_it_writes_in_one_way(settings) 
 @pytest.mark.parametrize(
     "typed", ["Dec 24 09:05:07", "2026/12/24 09:05:07", "[Thu Dec 24 09:05:07.000123 2026]"]
 )
-def test_a_time_of_the_machines_logs_is_unclear_if_the_project_has_another_zone(
+def test_log_timestamp_is_ambiguous_if_project_and_machine_zones_differ(
     typed: str, settings
 ) -> None:
     settings.TIME_ZONE = "UTC"
     assert [each[-6:] for each in readings(typed)] == ["+01:00", "+00:00"]
 
 
-def test_a_day_without_a_year_may_be_of_the_last() -> None:
+def test_date_without_a_year_can_refer_to_last_year() -> None:
     january = ms("2027-01-02 10:00+01:00")
     assert parse_time("Dec 31 23:59:59", january) == ms("2026-12-31 23:59:59+01:00")
 
@@ -185,7 +183,7 @@ def test_a_day_without_a_year_may_be_of_the_last() -> None:
         *["2026年  3月  3日 火曜日 21:05:07 CET", "2026年 03月 03日 星期二 21:05:07 CET"],
     ],
 )
-def test_what_date_prints_in_common_locales(printed: str, settings) -> None:
+def test_date_output_in_common_locales_is_parsed(printed: str, settings) -> None:
     settings.TIME_ZONE = "UTC"
     assert parse_time(printed, NOW) == ms("2026-03-03 21:05:07+01:00")
 
@@ -208,18 +206,18 @@ FEW = examples(
 
 
 def check(text: str, second: int, *, is_clear: bool) -> None:
-    """The text gives its moment, or else a refusal that offers it."""
+    """Check that the text parses to `second`, or that the error suggests that time."""
     try:
         assert parse_time(text, NOW) == 1000 * second
-    except OperationAborted as refusal:
-        offered = re.findall(r'"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d[+-][\d:]+)"', str(refusal))
-        assert 1000 * second in map(ms, offered), refusal
-        assert not is_clear or "twice" in str(refusal)
+    except OperationAborted as error:
+        offered = re.findall(r'"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d[+-][\d:]+)"', str(error))
+        assert 1000 * second in map(ms, offered), error
+        assert not is_clear or "twice" in str(error)
 
 
 @FEW
 @given(SECONDS, ZONES)
-def test_times_of_logs_and_headers_mean_what_was_written(second: int, zone: str) -> None:
+def test_log_and_header_timestamps_are_parsed(second: int, zone: str) -> None:
     here, there = (datetime.fromtimestamp(second, each) for each in (BERLIN, ZoneInfo(zone)))
     for text in [
         f"{there:[%d/%b/%Y:%H:%M:%S %z]}",  # access logs
@@ -244,7 +242,7 @@ def test_times_of_logs_and_headers_mean_what_was_written(second: int, zone: str)
 
 @examples(FEW, max_examples=15)
 @given(SECONDS, ZONES)
-def test_what_date_prints_means_that_moment(second: int, zone: str) -> None:
+def test_date_command_output_is_parsed(second: int, zone: str) -> None:
     for options in ([], ["-R"], ["-u"], ["-Iseconds"], ["--rfc-3339=ns"]):
         command, variables = ["date", "-d", f"@{second}", *options], {"TZ": zone, "LC_ALL": "C"}
         text = subprocess.check_output(command, env=variables, text=True)
@@ -257,7 +255,7 @@ def test_what_date_prints_means_that_moment(second: int, zone: str) -> None:
     st.sampled_from([60, 3600, 12 * 3600]),
     st.just("en-us") | st.sampled_from([code for code, _ in global_settings.LANGUAGES]),
 )
-def test_what_the_admin_shows_means_that_minute(second: int, unit: int, language: str) -> None:
+def test_admin_datetime_format_is_parsed(second: int, unit: int, language: str) -> None:
     second -= (second + 3600) % unit  # Round times have words, such as noon.
     with override_settings(LANGUAGE_CODE=language), translation.override(language):
         text = formats.date_format(datetime.fromtimestamp(second, BERLIN), "DATETIME_FORMAT")
@@ -267,6 +265,6 @@ def test_what_the_admin_shows_means_that_minute(second: int, unit: int, language
 
 @FEW
 @given(st.lists(st.sampled_from([*"0129:./-+, T@(", "Dec", "am", "2026", "Z", "UTC", "noon"])))
-def test_any_text_gives_a_time_or_a_refusal(pieces: list[str]) -> None:
+def test_arbitrary_text_gives_a_past_time_or_an_error(pieces: list[str]) -> None:
     with suppress(OperationAborted):
         assert parse_time("".join(pieces), NOW) <= NOW

@@ -2,6 +2,6 @@ from django.db import migrations
 
 
 class Migration(migrations.Migration):
-    """Each test gives it other operations."""
+    """Each test patches in its own operations."""
 
     dependencies = (("ledger", "0001_initial"),)

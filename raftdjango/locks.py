@@ -82,11 +82,11 @@ class HeldLock:
         connection = connections[self.using]
         if not connection.in_atomic_block:
             raise transaction.TransactionManagementError(
-                f"confirm() was called on the lock {self.name!r} outside an atomic() block for the "
-                f"database {self.using!r}. Call confirm() inside the block whose writes require "
-                "the lock. It cannot protect writes to another database, such as a shard. To "
-                "protect such writes, store the lock's token with the data and reject writes with "
-                "a lower token."
+                f"confirm() was called on the lock {self.name!r} outside an atomic() block for "
+                f"the database {self.using!r}. Call confirm() inside the block whose writes "
+                "require the lock. The call cannot protect writes to another database, such as a "
+                "shard. To protect such writes, store the lock's token with the data and reject "
+                "writes with a lower token."
             )
         self._renew()
 

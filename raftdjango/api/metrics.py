@@ -187,7 +187,7 @@ METRICS = (
     Metric(
         "archive_complete_since_timestamp_seconds",
         _archive(lambda archive: archive["complete_since"]),
-        "Unix time at which the archive's most recent gap-free period begins.",
+        "Unix time since which the archive has had no gaps.",
     ),
     Metric(
         "elections_total",
@@ -383,7 +383,7 @@ METRICS = (
     Metric(
         "turns_held",
         _locks(lambda locks: locks["held"]),
-        "Number of non-transactional writes that are waiting on the leader for a lock.",
+        "Number of non-transactional writes that are queued on the leader, waiting for a lock.",
     ),
     Metric(
         "turns_rows",

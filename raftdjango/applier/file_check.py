@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from raftdjango.system_tables.schema import AppliedState
 
 REMEDY = (
-    "Nothing has been written to the file since then. Restart the raftnode. It will either resume "
-    "from the file's current contents or report why it cannot. To load data from another "
-    "database, run: manage.py raftctl restore FILE."
+    "The raftnode has not written to the file since the change. Restart the raftnode, which will "
+    "either resume from the file's current contents or report an error. To load data from another "
+    "database, run 'manage.py raftctl restore FILE'."
 )
 
 

@@ -141,8 +141,8 @@ def decode_segment(segment: ArchiveFile, data: bytes) -> tuple[list[FeedEntry], 
         version, *content = msgpack.unpackb(gzip.decompress(data), use_list=False)
         if version != FORMAT:
             raise ArchiveError(
-                f"The archive file {segment.name} uses format {version}, but this version of "
-                f"raftdjango only supports format {FORMAT}. Upgrade raftdjango on this machine."
+                f"The archive file {segment.name} uses format {version}, but this release of "
+                f"raftdjango supports only format {FORMAT}. Upgrade raftdjango on this machine."
             )
         first, after_ms, rows = content
         entries = [FeedEntry(index, *row) for index, row in enumerate(rows, first)]

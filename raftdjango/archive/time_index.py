@@ -132,8 +132,8 @@ class TimeIndex:
         if ambiguity:
             raise ArchiveError(
                 f"{ambiguity} As a result, the time {local_time(time_ms)} is ambiguous and could "
-                f"refer to log index {' or '.join(map(str, indexes))}. Run manage.py raftctl "
-                "history to see what was written around that time, then pass a log index to "
+                f"refer to log index {' or '.join(map(str, indexes))}. Run 'manage.py raftctl "
+                "history' to see what was written around that time, then pass a log index to "
                 "--as-of."
             )
         if last is None:

@@ -256,10 +256,10 @@ class Timeline:
             return f"Entry {index} is missing from timeline {self.path}."
         if any(segment.last == index > segment.last_replayable for segment in self.segments):
             return (
-                f"Entry {index} is a restore, and its base backup is missing from timeline "
-                f"{self.path}."
+                f"Entry {index} restored the database, but the corresponding base backup is "
+                f"missing from timeline {self.path}."
             )
-        return f"Timeline {self.path} has no base backup from which entry {index} can be reached."
+        return f"Timeline {self.path} has no base backup from which entry {index} can be restored."
 
     def _segments_containing(self, index: int) -> list[ArchiveFile]:
         return [segment for segment in self.segments if segment.first <= index <= segment.last]

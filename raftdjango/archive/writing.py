@@ -154,7 +154,7 @@ def _save(timeline: Timeline, directory: str, file: ArchiveFile, content: IO[byt
         timeline.location.delete(saved_name)
         raise ArchiveError(
             f"Cannot write to {timeline.location.label} because the storage renamed "
-            f"{file.file_name} to {saved_name}. The archive requires a storage that preserves "
-            "file names."
+            f"{file.file_name} to {saved_name}. The archive requires a storage backend that "
+            "preserves file names."
         )
     return saved

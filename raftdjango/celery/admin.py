@@ -211,8 +211,8 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
         """Move the selected dead-lettered tasks back to their queues."""
         count = queues.send_again(queryset)
         text = ngettext(
-            "%(count)d task is back in its queue.",
-            "%(count)d tasks are back in their queues.",
+            "%(count)d task was returned to its queue.",
+            "%(count)d tasks were returned to their queues.",
             count,
         )
         self.message_user(request, text % {"count": count})

@@ -55,9 +55,9 @@ def check_broker_options(**kwargs: Any) -> list[CheckMessage]:
             warning(
                 "W083",
                 f"broker_transport_options configures Redis priorities ({', '.join(names)}), but "
-                "priorities are reversed with raftdjango://. On Redis, 0 is the most urgent "
-                "priority; here it is the least urgent. Workers also read their queues in turn, "
-                "not in the order listed.",
+                "the raftdjango:// broker uses the opposite order: 0 is the highest priority on "
+                "Redis and the lowest on this broker. Workers also consume their queues in "
+                "round-robin order, not in the order listed.",
                 "Assign higher numbers to more urgent tasks, for example by replacing each "
                 "priority p with 9 - p. Then remove these options.",
             )

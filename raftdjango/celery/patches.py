@@ -91,7 +91,7 @@ FEATURES = (
         guards_data=True,
     ),
     CeleryFeature(
-        "record that a task has begun before it runs, and how it ended",
+        "record the start and the outcome of each task",
         uses=(
             *_prefixed(
                 "celery.worker.state:",
@@ -122,13 +122,13 @@ FEATURES = (
         guards_data=True,
     ),
     CeleryFeature(
-        "keep a message that a worker cannot decode",
+        "preserve messages that a worker cannot decode",
         wraps_on_objects=("celery.worker.consumer.consumer:Consumer.on_decode_error",),
         when=_uses_our_broker,
         guards_data=True,
     ),
     CeleryFeature(
-        "acknowledge a task that begins just as its worker shuts down",
+        "acknowledge a task that starts while its worker is shutting down",
         wraps_on_objects=("celery.concurrency.base:BasePool.flush",),
         when=_uses_our_broker,
         guards_data=True,
@@ -139,14 +139,14 @@ FEATURES = (
         when=lambda: _uses_our_broker() and celery.VERSION[:2] >= (5, 7),
     ),
     CeleryFeature(
-        "queue all tasks of a group or chord, or none",
+        "queue the tasks of a group or chord atomically",
         patches={
             "celery.canvas:group.apply_async": sending.batch_group,
             "celery.canvas:chord.apply_async": sending.batch_chord,
         },
     ),
     CeleryFeature(
-        "let workers share revoked tasks and clocks",
+        "synchronize revoked tasks and logical clocks between workers",
         patches={
             "celery.worker.consumer:Gossip.compatible_transports": _with_our_transport,
             "celery.worker.consumer:Mingle.compatible_transports": _with_our_transport,

@@ -131,7 +131,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
                 return BROKER_WAIT_S if failing_s else TICK_S
             logger.info(
                 "This scheduler cannot reach the broker and is stepping down so that another "
-                "scheduler can try."
+                "scheduler can take over."
             )
             self._release_lock()
         except LockLost:

@@ -74,9 +74,9 @@ def wait_for_applied_indexes(task: Any = None, **kwargs: Any) -> None:
     for alias, index in sender_indexes.items():
         if alias in replicated_aliases() and not _catch_up(alias, index, deadline):
             logger.warning(
-                "The task %s may read stale data because this machine did not catch up in time "
-                "with the task's sender (log index %d of the database %r). To find the cause, run: "
-                "manage.py raftctl status",
+                "The task %s may read stale data because this machine timed out waiting for the "
+                "writes made by the task's sender (log index %d of the database %r). To find the "
+                "cause, run: manage.py raftctl status",
                 task.name,
                 index,
                 alias,

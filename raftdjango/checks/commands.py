@@ -83,7 +83,10 @@ def _not_a_subclass_warning(name: str, other_app: str) -> CheckMessage:
         "without the safeguards that raftdjango adds."
     )
     if name == "migrate":
-        message += " If several machines run it at the same time, a migration may be applied twice."
+        message += (
+            " If several machines run the command at the same time, a migration may be applied "
+            "twice."
+        )
     return warning(
         "W095",
         message,

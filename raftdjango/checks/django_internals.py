@@ -39,6 +39,6 @@ def check_django(**kwargs: Any) -> list[CheckMessage]:
                 messages.append(warning("W091", message, hint))
     if django.VERSION[:2] > NEWEST_TESTED:
         version = ".".join(map(str, django.VERSION[:2]))
-        message = f"This version of raftdjango has not been tested with Django {version}."
+        message = f"This release of raftdjango has not been tested with Django {version}."
         messages.append(warning("W092", message, hint))
     return messages

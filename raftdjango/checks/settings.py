@@ -89,7 +89,8 @@ def _check_node_id(settings: LenientSettings) -> Iterator[CheckMessage]:
             f"({node_ids}).",
             f"Set NODE_ID or the {conf.NODE_ID_VARIABLE} environment variable to this machine's "
             "id in NODES, or add the id to NODES on all machines. If this machine is a replica, "
-            "do not add it to NODES. Instead, first start its raftnode with --follow URL.",
+            "do not add it to NODES. Instead, start its raftnode with --follow URL before you run "
+            "other commands.",
         )
 
 

@@ -178,7 +178,7 @@ def _check_relation_targets() -> Iterator[CheckMessage]:
                 f"{field} is the target of a relation, but its values may not be unique across "
                 "shards. An object in one shard could be mistaken for an object in another.",
                 hint="Use an auto-increment primary key or a UUIDField as the target. If each "
-                "value identifies the same thing in every shard, add this check to "
+                "value refers to the same object in every shard, add this check to "
                 "SILENCED_SYSTEM_CHECKS.",
                 obj=field,
                 id="raftdjango.W024",

@@ -531,8 +531,8 @@ class SocketClient:
     def _no_raftnode_message(self) -> str:
         if self._starter is not None:
             return (
-                f"No raftnode is listening at {self._path}. A raftnode starts automatically when a "
-                f"write needs it, and logs to {self._starter.log}. To keep it running "
+                f"No raftnode is listening at {self._path}. A raftnode starts automatically when "
+                f"a write needs it, and logs to {self._starter.log}. To keep the raftnode running "
                 "permanently, run 'manage.py raftnode'."
             )
         return f"No raftnode is listening at {self._path}. Start it with 'manage.py raftnode'."
@@ -569,7 +569,8 @@ class SocketClient:
                 return result.kind is ApplyResultKind.APPLIED
             if uncertain.cluster_id and _cluster_id(state) != uncertain.cluster_id:
                 raise ValueError(
-                    "The token belongs to a write in another cluster. Resolve it in that cluster."
+                    "The token belongs to a write in another cluster and can only be resolved "
+                    "there."
                 )
             time_ms = state.time_ms if state else 0
             if time_ms > uncertain.expires_at_ms:

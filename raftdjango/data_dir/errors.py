@@ -41,7 +41,7 @@ class LogLost(SnapshotNeeded):
                 f"This node cannot continue. {reason} No other member is available to provide a "
                 "snapshot, so this node's files were left unchanged. If the cluster has other "
                 "members, add them to RAFTDJANGO['NODES']. Otherwise, to continue with the data "
-                "on this machine, run: manage.py raftctl recover. If that command cannot read the "
-                f"log, move {group_dir / layout.LOG_DIR} elsewhere and try again."
+                "on this machine, run 'manage.py raftctl recover'. If that command cannot read "
+                f"the log, move {group_dir / layout.LOG_DIR} elsewhere and try again."
             ),
         )

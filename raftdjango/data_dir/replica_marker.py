@@ -30,7 +30,7 @@ def check_not_replica(data_dir: Path) -> None:
     """Raise `StartupError` if the data directory belongs to a replica."""
     if is_replica(data_dir):
         raise StartupError(
-            f"{data_dir} is the DATA_DIR of a replica. Start the replica with: manage.py raftnode "
-            "--follow URL. To make this machine a member instead, move DATA_DIR and the "
-            "database files elsewhere."
+            f"{data_dir} is the DATA_DIR of a replica. Start the replica with 'manage.py raftnode "
+            "--follow URL'. To make this machine a member instead, move DATA_DIR and the database "
+            "files elsewhere."
         )

@@ -143,7 +143,7 @@ def _encode_run(run: Sequence[Any], message: pb.Operation) -> None:
 def _decode_run(message: pb.Operation, tables: Sequence[Table]) -> Iterator[Operation]:
     """Decode a run lazily, because it may contain millions of operations."""
     if message.table >= len(tables) or message.kind not in _RUN_KINDS.values():
-        raise MalformedCommand("A run of operations has an unsupported kind or an unknown table.")
+        raise MalformedCommand("A batch of operations has an unsupported kind or an unknown table.")
     table = tables[message.table]
     columns = _decode_positions(message.columns, table)
     if message.kind == INSERT:
@@ -161,8 +161,8 @@ def _decode_update_or_delete_run(
     before = message.before
     if len(before) != DIGEST_BYTES * count:
         raise MalformedCommand(
-            f"A run of operations on table {table.name!r} does not have exactly one before-image "
-            "digest per row."
+            f"A batch of operations on table {table.name!r} does not have exactly one "
+            "before-image digest per row."
         )
     digests = (
         before[offset : offset + DIGEST_BYTES] for offset in range(0, len(before), DIGEST_BYTES)

@@ -47,8 +47,8 @@ if TYPE_CHECKING:
 ATTEMPTS_MAX = 3
 """Maximum number of attempts if a migration loses the write lock, e.g. after a leader change."""
 ROLLED_BACK_HINT = (
-    "The migrations reported as OK above are complete. Any migration without an OK was rolled "
-    "back, unless it sets atomic = False. Run migrate again."
+    "The migrations reported as OK above are complete. Any unfinished migration was rolled back, "
+    "unless it sets atomic = False. Run migrate again."
 )
 LOCK_LOST_HINT = (
     "The migrations reported as OK above are complete. The interrupted migration was rolled back, "
@@ -56,8 +56,8 @@ LOCK_LOST_HINT = (
     "effect. Run migrate again to complete the remaining migrations."
 )
 UNCERTAIN_HINT = (
-    "The migrations reported as OK above are complete. The nodes may still apply a migration "
-    "without an OK. In that case they will also record it, unless it sets atomic = False. When "
+    "The migrations reported as OK above are complete. The interrupted migration may still be "
+    "committed. If so, it will also be recorded as applied, unless it sets atomic = False. When "
     "this machine's raftnode is ready, run migrate again to complete the remaining migrations."
 )
 RETRY_MESSAGE = (

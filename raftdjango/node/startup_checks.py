@@ -71,9 +71,9 @@ def check_permissions(group_dir: Path, database: Path) -> None:
         if inaccessible := first_inaccessible(path, for_creation=True):
             raise StartupError(
                 f"{inaccessible_reason(inaccessible)} The raftnode runs as {current_user_name()}, "
-                f"who must own everything in {group_dir.parent} as well as {database} and its "
-                "directory. Change their owner with chown, or start the raftnode as the user who "
-                "owns them."
+                f"and this user must own everything in {group_dir.parent} as well as {database} "
+                "and its directory. Change their owner with chown, or start the raftnode as the "
+                "user who owns them."
             )
 
 
@@ -125,10 +125,10 @@ def check_state(
         raise StartupError(
             f"Database file {path} has been replaced with an older copy: it is at log index "
             f"{index}, but it was at index {stop_index} when this node stopped. To restore the "
-            "whole cluster to that copy, move the file elsewhere, start the raftnodes, and run: "
-            f"{raftctl('restore', identity.group)} FILE. If only this machine's database was lost, "
-            "remove the copy, and the node will rebuild the database from the log or download it "
-            "from another node. To apply the log to the copy instead, remove "
+            "whole cluster to that copy, move the file elsewhere, start the raftnodes, and run "
+            f"'{raftctl('restore', identity.group)} FILE'. If only this machine's database was "
+            "lost, remove the copy, and the node will rebuild the database from the log or "
+            "download it from another node. To apply the log to the copy instead, remove "
             f"{group_dir / layout.STOP_INDEX}."
         )
     index_min = log.first_index - 1
@@ -141,9 +141,10 @@ def check_state(
             f"{log.first_index}, so the entries in between are missing. Replace the file with a "
             f"copy made at index {index_min} or later and restart the raftnode, which will apply "
             "the remaining entries. If you only have a backup made by raftctl backup, move the "
-            f"database file and {group_dir} elsewhere, restart the raftnode, and run: "
-            f"{raftctl('adopt', identity.group)} FILE. If the cluster has other members, add them "
-            "to RAFTDJANGO['NODES'] instead, and this node will download a snapshot from them.",
+            f"database file and {group_dir} elsewhere, restart the raftnode, and run "
+            f"'{raftctl('adopt', identity.group)} FILE'. If the cluster has other members, add "
+            "them to RAFTDJANGO['NODES'] instead, and this node will download a snapshot from "
+            "them.",
             index_min,
         )
     if index > log.last_index and not identity.cluster_id:
@@ -151,9 +152,9 @@ def check_state(
             f"Database file {path} is at log index {index}, but the log ends at index "
             f"{log.last_index}. {group_dir} is new, so either the log was lost or DATA_DIR points "
             "to the wrong directory. Restore the log if you can. If it is permanently lost and no "
-            "other machine has the data, recover from the database file with: manage.py raftctl "
-            f"recover. If other members have the data, move {path} and {group_dir} elsewhere and "
-            "run: manage.py raftnode --join. If the file was merely copied from another machine, "
+            "other machine has the data, recover from the database file with 'manage.py raftctl "
+            f"recover'. If other members have the data, move {path} and {group_dir} elsewhere and "
+            "run 'manage.py raftnode --join'. If the file was merely copied from another machine, "
             "such as a development machine, move the file and the directory elsewhere and restart "
             "the raftnode."
         )

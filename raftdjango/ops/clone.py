@@ -67,8 +67,8 @@ if TYPE_CHECKING:
 
 QUARANTINE_LABEL = "before-clone"
 INTERRUPTED_MESSAGE = (
-    "The command raftctl clone or raftctl restore --all was interrupted on this machine. Run it "
-    "again."
+    "A 'raftctl clone' or 'raftctl restore --all' command was interrupted on this machine. Run "
+    "that command again."
 )
 PENDING_WORK_TABLES = (LockPlace._meta.db_table, *TASK_TABLES)
 """Tables that a clone must empty, because their locks and tasks belong to the original site."""

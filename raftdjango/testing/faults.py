@@ -108,7 +108,8 @@ def _check_triggered(injection: Injection, using: str) -> None:
     expected = "at least once" if injection.times is None else f"{injection.times} time(s)"
     raise FaultNotMet(
         f"Expected the {injection.fault.name.lower()} fault to occur {expected} on database "
-        f"{using!r}, but it occurred {injection.happened} time(s). The test made too few commits."
+        f"{using!r}, but it occurred {injection.happened} time(s). The test did not commit enough "
+        "transactions."
     )
 
 

@@ -91,8 +91,9 @@ def _check_outermost(connection: BaseDatabaseWrapper) -> None:
     # Ignore blocks opened by a `TestCase`, as Django does for `atomic(durable=True)`.
     if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
         raise transaction.TransactionManagementError(
-            "serializable() must be the outermost block, but it was used inside an atomic block on "
-            f"database {connection.alias!r}. Use transaction.atomic(), which is also serializable."
+            "serializable() must be the outermost block, but it was used inside an atomic block "
+            f"on database {connection.alias!r}. For a nested block, use transaction.atomic(), "
+            "which is also serializable."
         )
     if not connection.in_atomic_block and not connection.get_autocommit():
         raise transaction.TransactionManagementError(

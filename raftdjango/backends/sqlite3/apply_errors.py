@@ -24,8 +24,8 @@ RETRY_ADVICE = "Nothing was written. Retry the transaction."
 SCHEMA_CHANGED = "The database schema changed while this transaction was running."
 GENERIC_CONFLICT = f"A conflicting transaction committed first. {RETRY_ADVICE}"
 MIGRATION_LOCK_LOST = (
-    "This migrate command was paused or unreachable for too long, and another migrate command has "
-    "acquired the migration lock. The current transaction was rolled back."
+    "This migrate command was paused or disconnected from the cluster for too long, and another "
+    "migrate command has acquired the migration lock. The current transaction was rolled back."
 )
 _ERROR_NAME_SUFFIXES = {
     "UNIQUE": "_UNIQUE",

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
 READ_ONLY = "-readonly"
 NOTICE = (
-    "This is a read-only shell for this machine's database file. To make changes, use "
-    "`manage.py shell`.\n"
+    "This is a read-only shell for this machine's database file. To make changes, use 'manage.py "
+    "shell'.\n"
 )
 
 

@@ -27,13 +27,13 @@ USE_IMMEDIATE_ADVICE = (
     "then wait unless this transaction is idle for longer than OPTIONS['timeout']."
 )
 YIELDED_ADVICE = (
-    'Although its mode is "IMMEDIATE", this transaction had yielded the write lock, because it was '
-    "idle for longer than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for "
-    "row locks or for another database."
+    'This transaction yielded the write lock despite its "IMMEDIATE" mode, because it was idle '
+    "for longer than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for row "
+    "locks or for another database."
 )
 OUTAGE_ADVICE = (
-    "This transaction ran without the write lock for a while, because the leader or the raftnode "
-    'was unavailable or this process was paused. Normally, the "IMMEDIATE" mode makes other '
+    "This transaction temporarily ran without the write lock. Either the leader or the raftnode "
+    'was unavailable, or this process was paused. Normally, the "IMMEDIATE" mode makes other '
     "transactions wait."
 )
 

@@ -60,13 +60,13 @@ class DatabaseFile:
             if is_replica(get_settings().data_dir):
                 raise ClusterUnavailable(
                     f"The database file {self._path} is empty because this replica has not yet "
-                    "downloaded a snapshot from its source. To check the progress, run manage.py "
-                    "raftctl status."
+                    "downloaded a snapshot from its source. To check the progress, run 'manage.py "
+                    "raftctl status'."
                 )
             raise ClusterUnavailable(
-                f"The database file {self._path} was lost or corrupted, and the raftnode on this "
-                "machine has not rebuilt it yet. To check the progress, run manage.py raftctl "
-                "status."
+                f"The database file {self._path} is missing or corrupt, and the raftnode on this "
+                "machine has not rebuilt it yet. To check the progress, run 'manage.py raftctl "
+                "status'."
             )
 
     def pin(self, connection: sqlite3.Connection) -> None:

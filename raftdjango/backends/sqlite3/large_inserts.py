@@ -182,9 +182,9 @@ def stage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
             result = proposer.propose_auxiliary(body, get_settings().commit_timeout_s)
         except CommitUncertain as error:
             raise ClusterUnavailable(
-                f"Nothing was written: the cluster did not confirm chunk {number} of {len(chunks)} "
-                "of a large transaction before the timeout. Check `manage.py raftctl status`, then "
-                "retry the transaction."
+                f"Nothing was written: The cluster did not confirm chunk {number} of "
+                f"{len(chunks)} of a large transaction before the timeout. Run 'manage.py raftctl "
+                "status' to check the cluster, then retry the transaction."
             ) from error
         if result.kind is not ApplyResultKind.APPLIED:
             raise TransactionConflict(result.message)

@@ -27,7 +27,7 @@ Otherwise, a ROLLBACK from the application would hit the statement cache and byp
 """
 NOT_SET_UP = (
     "This database has not been set up for replication yet. To set it up, start the raftnode with "
-    "manage.py raftnode."
+    "'manage.py raftnode'."
 )
 SPILL = f"PRAGMA main.cache_spill = -{8 * 1024}"
 """Allows dirty pages beyond 8 MiB to spill to disk. Used from a migration's first DDL statement."""

@@ -85,7 +85,7 @@ def _check_key(field: Any, value: Any, alias: str) -> None:
     key = field.get_prep_value(value)
     if key >= KEYS_PER_SHARD and key not in key_range:
         raise ValueError(
-            f"The primary key {key} for {field.model._meta.label} is in the range of another "
+            f"The primary key {key} for {field.model._meta.label} is in the key range of another "
             f"shard. The auto-increment keys of {alias!r} are between {key_range.start:,} and "
             f"{key_range.stop:,}. Let the shard generate the key, or give the model a primary key "
             "that is not auto-incremented."
@@ -102,7 +102,7 @@ def explain_missing_table(message: str, alias: str) -> str | None:
     if model is None:
         return None
     if is_shard(alias) and router.allow_migrate_model(alias, model):
-        return f"{message}. The shard {alias!r} has unapplied migrations. Run `manage.py migrate`."
+        return f"{message}. The shard {alias!r} has unapplied migrations. Run 'manage.py migrate'."
     is_sharded = model._meta.app_label in sharded_apps
     if is_sharded == is_shard(alias):
         return None

@@ -30,7 +30,7 @@ def check_replicable(
             "this machine's database file."
         )
         if keyword == "VACUUM":
-            message += " Run `manage.py raftctl vacuum` on each machine instead."
+            message += " Run 'manage.py raftctl vacuum' on each machine instead."
         raise NotReplicable(message)
     if kind is Kind.TRANSACTION:
         raise NotReplicable(

@@ -127,5 +127,6 @@ def _cancel(app: Celery, rows: QuerySet[QueuedTask], *, confirm: bool) -> None:
     click.echo(f"Tasks cancelled: {cancelling.cancel(app, rows)}")
     if remaining_count := rows.count():
         click.echo(
-            f"Tasks not cancelled (already started, or sent in the meantime): {remaining_count}"
+            "Tasks not cancelled (already started, or queued after the selection was made): "
+            f"{remaining_count}"
         )

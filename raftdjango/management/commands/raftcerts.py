@@ -20,8 +20,8 @@ DAYS_MAX = 100 * 365
 class Command(OperatorCommand):
     help = (
         "Creates a certificate authority in a directory, along with a key and a certificate for "
-        "each node in NODES. Run it again to renew the certificates or to add a node. Existing "
-        "keys are never replaced."
+        "each node in NODES. Run the command again to renew the certificates or to add a node. "
+        "Existing keys are never replaced."
     )
     # The system checks would fail on a CA_FILE that this command has not created yet.
     requires_system_checks = ()
@@ -65,8 +65,8 @@ class Command(OperatorCommand):
             raise CommandError(str(error)) from None
         self.stdout.write(
             "On each machine, set CA_FILE to ca.crt, and set CERT_FILE and KEY_FILE to that "
-            "machine's .crt and .key files. The nodes do not need ca.key. Store it securely, "
-            "because you will need it to renew certificates and to add nodes."
+            "machine's .crt and .key files. The nodes do not need ca.key. Store that file "
+            "securely, because you will need it to renew certificates and to add nodes."
         )
 
 

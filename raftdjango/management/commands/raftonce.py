@@ -27,8 +27,8 @@ EXIT_NOT_FOUND = 127
 
 class Command(BaseCommand):
     help = (
-        "Runs a program once per scheduled time, even if several machines invoke this command. "
-        "Example: raftonce --name report --every 1d -- python manage.py send_report"
+        "Runs a program only once for each scheduled time, even if several machines invoke this "
+        "command. Example: raftonce --name report --every 1d -- python manage.py send_report"
     )
     # A failing system check in an unrelated app must not block a job such as a backup.
     requires_system_checks = ()

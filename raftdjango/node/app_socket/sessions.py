@@ -38,8 +38,8 @@ logger = logging.getLogger("raftdjango.node")
 
 PROTOCOL_VERSION = 1
 NO_MAJORITY = (
-    "There has been no leader for some time, probably because a majority of the nodes is "
-    "unreachable."
+    "The cluster has been without a leader for some time, probably because a majority of the "
+    "nodes is unreachable."
 )
 WAIT_S_MAX = 3600.0
 """Maximum timeout that a client can request."""

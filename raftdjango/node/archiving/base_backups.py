@@ -119,8 +119,8 @@ class BaseBackupStaging:
                 check_stop()
             if not is_equal.result():
                 raise ArchiveError(
-                    "The base backup was discarded because no other member could verify it "
-                    "in a database comparison."
+                    "The base backup was discarded because it could not be verified against "
+                    "another member's database."
                 )
             yield index, path
         finally:

@@ -77,8 +77,8 @@ class OtherTimelines:
         latest_ms = max(timeline.end.latest_ms for timeline in restorable)
         sentences = [
             f"This cluster has no data, but the archive in {self._archive.location.label} "
-            f"contains a site's data up to {local_time(latest_ms)}. To restore it, run "
-            "manage.py raftctl restore --all --as-of latest."
+            f"contains a site's data up to {local_time(latest_ms)}. To restore it, run 'manage.py "
+            "raftctl restore --all --as-of latest'."
         ]
         if len(replicated_aliases()) > 1 and not has_tables:
             sentences.append(

@@ -145,7 +145,9 @@ class Comparer(Component, ABC):
         context = self._context
         if index in self._failures:
             # Quote the error verbatim, because peers search it for the text of `CorruptionFound`.
-            raise Declined(with_reason("The node's comparison failed.", self._failures[index]))
+            raise Declined(
+                with_reason("The database comparison failed on the node.", self._failures[index])
+            )
         if index in self._digests:
             return encode_digests(self._digests[index])
         if check := self._checks.get(index):
@@ -297,7 +299,10 @@ class Comparer(Component, ABC):
     def _set_marker(self, marker: DivergenceMarker) -> None:
         self._marker = marker
         if marker.has_lost_commits:
-            detail = "The database has lost commits and is being compared with the other nodes."
+            detail = (
+                "The database is missing committed transactions and is being compared with the "
+                "other nodes."
+            )
         elif marker.is_suspect:
             detail = (
                 "Another program or a disk fault may have modified the database, so it is being "

@@ -91,7 +91,7 @@ class CorruptionMonitor(Component):
             return
         detail = f"SQLite reports the same corruption on most members ({finding})."
         context.problems[Kind.SHARED_DAMAGE] = detail
-        logger.error("Group %s: %s The node stays in service.", context.name, detail)
+        logger.error("Group %s: %s The node remains in service.", context.name, detail)
 
     def on_check_passed(self) -> None:
         """Clear the warning about shared corruption after a comparison finds the file intact."""

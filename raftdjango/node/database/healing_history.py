@@ -40,8 +40,9 @@ class HealingHistory:
         delay_s = DELAY_STEP_S * (len(self._attempt_times) - UNDELAYED_ATTEMPTS_MAX)
         if delay_s > 0:
             logger.warning(
-                "Group %s: Node %s has needed %d snapshots within an hour to heal itself. The next "
-                "download will be delayed by %.0f s. Check this machine's disk and memory.",
+                "Group %s: Node %s has downloaded %d snapshots within an hour to heal its "
+                "database. The next download will be delayed by %.0f s. Check this machine's disk "
+                "and memory.",
                 self._group,
                 self._machine,
                 len(self._attempt_times),

@@ -113,7 +113,7 @@ class IntegrityCheck:
 
     def _on_progress(self, done: int, total: int) -> None:
         if self._is_stopped:
-            raise InterruptedError("The comparison was canceled.")
+            raise InterruptedError("The comparison was cancelled.")
         self.progress = done, total
 
     def _read_child_output(self, child: subprocess.Popen[bytes]) -> Digests | None:

@@ -198,8 +198,8 @@ async def _check_for_original(caller: Caller, urls: Sequence[str]) -> None:
             message = (
                 f"The raftnode cannot start because this machine is a clone of {name}, which is "
                 f"running at {url}. {CLONE_ADVICE} To replace {name} with this machine instead, "
-                "permanently stop the original raftnode and run manage.py raftctl replace "
-                f"{name} on another member. Then, on this machine, move {settings.data_dir} and "
+                "permanently stop the original raftnode and run 'manage.py raftctl replace "
+                f"{name}' on another member. Then, on this machine, move {settings.data_dir} and "
                 "the database files elsewhere and start the raftnode again."
             )
             mark_as_clone(settings.data_dir, identity.cluster, message)

@@ -116,7 +116,7 @@ def _terms_differ_at(left: History, right: History, index: int) -> bool:
 def describe_row_recovery(group: str, file: str) -> str:
     """Return instructions for recovering rows from a file that contains lost writes."""
     return (
-        "To recover the missing rows, run this command for each table: "
-        f"{raftctl('restore', group)} {shlex.quote(file)} --missing-rows TABLE. The command does "
-        "not recover updates, deletions, or rows whose primary keys have since been reused."
+        f'To recover the missing rows, run "{raftctl("restore", group)} {shlex.quote(file)} '
+        '--missing-rows TABLE" for each table. The command does not recover updates, deletions, '
+        "or rows whose primary keys have since been reused."
     )

@@ -82,7 +82,7 @@ class LostWrites(Component):
             logger.critical(
                 "Group %s: %s and %s have committed different entries, starting at index %d. A "
                 "disk may have been rolled back to an earlier state. Do not wipe either machine. "
-                "For instructions, run: manage.py raftctl status.",
+                "For instructions, run 'manage.py raftctl status'.",
                 state.name,
                 state.machine,
                 member_name(sender),
@@ -139,8 +139,8 @@ class LostWrites(Component):
         state.problems[Kind.LOST_WRITES] = join_sentences(
             f"The node has writes that the cluster has lost, starting at entry {diverged_at}.",
             resync_failure,
-            "Do not wipe this machine. To save the writes to a file from which you can recover "
-            f"them, run: {raftctl('resync', state.name)} {state.machine}.",
+            "Do not wipe this machine. To save these writes to a file for later recovery, run "
+            f"'{raftctl('resync', state.name)} {state.machine}'.",
         )
 
     async def _save_and_resync(self) -> None:

@@ -96,7 +96,7 @@ def describe_conflict(staying: ClusterInfo, yielding: ClusterInfo, group: str) -
     sentences = [
         _describe_clusters(staying, yielding),
         reason,
-        f"Cluster {staying_id} stays in service, and cluster {yielding_id} rejects writes.",
+        f"Cluster {staying_id} remains in service, and cluster {yielding_id} rejects writes.",
     ]
     is_single_node = len(yielding.names) == 1 and yielding.has_tables
     if not yielding.has_leader and not is_single_node:
@@ -107,9 +107,9 @@ def describe_conflict(staying: ClusterInfo, yielding: ClusterInfo, group: str) -
     if yielding.has_tables or not yielding.has_leader:
         sentences.append(
             f"Data that was written only to cluster {yielding_id} exists nowhere else, so back it "
-            f"up by running this command on {yielding.url}: {raftctl('backup', group)} FILE. If "
-            f"you want to keep that data instead, run {raftctl('restore', group)} FILE on "
-            f"{staying.url}, which replaces the data of cluster {staying_id}."
+            f"up by running '{raftctl('backup', group)} FILE' on {yielding.url}. To replace the "
+            f"data of cluster {staying_id} with that backup, run '{raftctl('restore', group)} "
+            f"FILE' on {staying.url}."
         )
     else:
         sentences.append(f"Cluster {yielding_id} has no tables, so nothing is lost by removing it.")
@@ -125,9 +125,10 @@ def describe_conflict(staying: ClusterInfo, yielding: ClusterInfo, group: str) -
 def describe_leaderless(staying: ClusterInfo, other: ClusterInfo, group: str) -> str:
     """Return a warning that the other cluster would take precedence if it had a leader."""
     return (
-        f"{_describe_clusters(staying, other)} Cluster {_short_id(staying)} stays in service only "
-        f"while cluster {_short_id(other)} has no leader. Before you wipe either cluster, back up "
-        f"the data on {other.url}, which may exist nowhere else: {raftctl('backup', group)} FILE."
+        f"{_describe_clusters(staying, other)} Cluster {_short_id(staying)} remains in service "
+        f"only while cluster {_short_id(other)} has no leader. The node at {other.url} may hold "
+        f"the only copy of some data, so run '{raftctl('backup', group)} FILE' there before you "
+        "wipe either cluster."
     )
 
 

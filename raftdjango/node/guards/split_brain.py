@@ -124,7 +124,7 @@ class SplitBrainGuard(Component):
                 del self._conflicts[cluster_id]
                 self._logged_outcomes.pop(cluster_id, None)
                 logger.info(
-                    "Group %s: The conflict with cluster %s is over.",
+                    "Group %s: The conflict with cluster %s has been resolved.",
                     state.name,
                     cluster_id.hex()[:8],
                 )

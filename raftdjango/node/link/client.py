@@ -432,7 +432,7 @@ def probe_address(url: str, process: str, ca_file: str) -> str | None:
         return _describe_proxy_error(response.status_code)
     if process and response.headers.get(PROCESS_HEADER) == process:
         return None
-    return "A different process is listening at that address."
+    return "A different process is listening at the node's address."
 
 
 class PostClient:

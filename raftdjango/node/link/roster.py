@@ -53,7 +53,7 @@ LEADERSHIP_MESSAGES = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNo
 
 JOIN_AGAIN = (
     "To add this machine as a new member, move its DATA_DIR and database file elsewhere and start "
-    "it with manage.py raftnode --join."
+    "it with 'manage.py raftnode --join'."
 )
 
 NOTHING_TO_DO = "nothing needs to be done."
@@ -120,18 +120,18 @@ def _describe_other_incarnation(peer: PeerIdentity) -> str:
     if not peer.cluster and not peer.logged:
         return (
             f"Node {node_id!r} has a new, empty DATA_DIR, so it will ask to join the cluster. If "
-            "it is an additional machine, give it its own NODE_ID. If the previous DATA_DIR still "
-            "exists, restore it together with the database file. If the node replaces the previous "
-            f"machine at a different address, run manage.py raftctl replace {node_id}. If the "
-            f"address is the same, {NOTHING_TO_DO}"
+            "this is an additional machine, assign it a unique NODE_ID. If the previous DATA_DIR "
+            "still exists, restore it together with the database file. If the node replaces the "
+            f"previous machine at a different address, run 'manage.py raftctl replace {node_id}'. "
+            f"If the address is the same, {NOTHING_TO_DO}"
         )
     return (
         f"A machine that identifies itself as {node_id!r} is not a member, because its DATA_DIR "
-        "differs from that of the member with this name. If it is an additional machine, give it "
-        "its own NODE_ID. If the previous DATA_DIR still exists, restore it together with the "
-        "database file. If the previous DATA_DIR is lost, the machine joins automatically as long "
-        "as it has the member's address. If it has a different address, first run manage.py "
-        f"raftctl replace {node_id}."
+        "is not the directory that the member with this name was using. If this is an additional "
+        "machine, assign it a unique NODE_ID. If the previous DATA_DIR still exists, restore it "
+        "together with the database file. If the previous DATA_DIR is lost, the machine joins "
+        "automatically as long as it has the member's address. If the machine has a different "
+        f"address, first run 'manage.py raftctl replace {node_id}'."
     )
 
 
@@ -195,8 +195,8 @@ class Roster:
         if {name for name, _ in formed} != {name for name, _ in self.nodes}:
             logger.warning(
                 "The members of group %r are %s, but RAFTDJANGO['NODES'] lists %s. The cluster's "
-                "membership takes precedence. Correct NODES or, if the membership is wrong, change "
-                "it with manage.py raftctl.",
+                "membership takes precedence. Correct NODES or, if the membership is wrong, "
+                "change it with 'manage.py raftctl'.",
                 self.group,
                 format_nodes(formed),
                 format_nodes(self.nodes),
@@ -351,7 +351,7 @@ class Roster:
                 "wrong_cluster",
                 f"Node {identity.node_id!r} belongs to cluster {identity.cluster.hex()}, but node "
                 f"{peer.node_id!r} belongs to cluster {peer.cluster.hex()}. Nodes from different "
-                "clusters cannot work together. Run manage.py raftctl status to find out which "
+                "clusters cannot work together. Run 'manage.py raftctl status' to find out which "
                 "nodes to wipe.",
             )
 

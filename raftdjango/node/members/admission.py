@@ -244,8 +244,8 @@ _UNSUPPORTED_FORMAT_VERSION = (
 _NOT_AT_ADDRESS = (
     "Node {name} is already a member and may just be restarting. This machine could not be "
     "reached at that member's address, {probe.member.url}. {probe.failure} If this is an "
-    "additional machine, give it its own NODE_ID and address. If {name} is permanently lost, run "
-    "this command on a member: manage.py raftctl replace {name}."
+    "additional machine, assign it a unique NODE_ID and address. If {name} is permanently lost, "
+    "run 'manage.py raftctl replace {name}' on a member."
 )
 
 RULES = (
@@ -316,8 +316,8 @@ RULES = (
         "The cluster uses format version {cluster.format_version}, but joining requires version "
         f"{MEMBERS_FORMAT_VERSION}. Install the latest release on every member and keep all "
         "members running for a few seconds. If a member has lost its DATA_DIR, the format version "
-        "cannot be raised. In that case, stop all raftnodes and run this command on one machine: "
-        "manage.py raftctl recover.",
+        "cannot be raised. In that case, stop all raftnodes and run 'manage.py raftctl recover' "
+        "on one machine.",
     ),
     Rule(
         "format_version_too_low",
@@ -331,7 +331,8 @@ RULES = (
         "outdated_addresses",
         lambda case: case.cluster.has_outdated_addresses,
         Outcome.REJECT,
-        "The cluster has moved and has not recorded its new addresses yet.",
+        "The members' addresses have changed, and the cluster has not recorded the new addresses "
+        "yet.",
     ),
     # An incarnation that was removed or has lost the record of its votes must never rejoin.
     Rule(
@@ -339,14 +340,14 @@ RULES = (
         lambda case: case.applicant.member_id in case.cluster.removed_ids,
         Outcome.REJECT,
         "This machine ({name}) was removed from the cluster. Move its DATA_DIR elsewhere so that "
-        "it can join as a new machine.",
+        "the machine can join as a new member.",
     ),
     Rule(
         "voter_without_log",
         lambda case: case.applicant.member_id in case.cluster.voter_ids,
         Outcome.REJECT,
-        "Node {name} is a voting member but has lost its log and the record of its votes. Move its "
-        "DATA_DIR and database file elsewhere so that it can join as a new machine.",
+        "Node {name} is a voting member but has lost its log and the record of its votes. Move "
+        "its DATA_DIR and database file elsewhere so that the machine can join as a new member.",
     ),
     # A running member is never replaced, even if an operator has announced a replacement.
     Rule(
@@ -369,7 +370,7 @@ RULES = (
         "rejoin_not_caught_up",
         lambda case: case.applicant.is_rejoining and not case.cluster.has_caught_up,
         Outcome.REJECT,
-        "The contacted member has not caught up with a leader since it started.",
+        "The member that received the join request has not caught up with a leader since startup.",
     ),
     Rule(
         "rejoin_no_longer_member",
@@ -384,7 +385,8 @@ RULES = (
             case.is_unannounced and not (case.cluster.has_caught_up and case.cluster.has_leader)
         ),
         Outcome.REJECT,
-        "The contacted member has no leader or has not caught up with the leader yet.",
+        "The member that received the join request has no leader or has not caught up with the "
+        "leader yet.",
     ),
     Rule(
         "self_join_after_removal",

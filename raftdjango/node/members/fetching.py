@@ -52,7 +52,7 @@ T = TypeVar("T")
 RESPONSE_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 0.5
 """Delay before trying again after a request has failed on every member."""
-_WRONG_CLUSTER = "That node belongs to a different cluster."
+_WRONG_CLUSTER = "The node belongs to a different cluster."
 
 
 @dataclass(frozen=True, slots=True)

@@ -191,7 +191,7 @@ class Healer(CorruptionMonitor):
         """Recreate a single-node cluster's database from the deleted files that are still open."""
         state = self._state
         state.problems[Kind.DAMAGED] = join_sentences(
-            reason, "The node is recreating the database from the files that it still has open."
+            reason, "The node is recreating the database from its open file handles."
         )
         self._database.runner.stop()
         try:

@@ -95,8 +95,8 @@ class MemberComparer(Comparer):
         if disputed_tables := diverging_tables(own_digests, peer_digests, suspect=True):
             logger.critical(
                 "Group %s: At entry %d, the nodes have different data in %s, and there is no "
-                "majority to determine which version is correct. Run this command on each machine "
-                "whose database is incorrect: %s.",
+                "majority to determine which version is correct. Run '%s' on each machine whose "
+                "database is incorrect.",
                 state.name,
                 index,
                 ", ".join(disputed_tables),
@@ -139,7 +139,7 @@ class MemberComparer(Comparer):
         if marker.has_lost_commits:
             # `on_corruption` puts this finding in parentheses, so it is not a complete sentence.
             self._corruption_monitor.on_corruption(
-                f"it has lost commits and has diverged in {tables}"
+                f"the database has lost commits and has diverged in {tables}"
             )
             return
         resync_times = marker.copied_at
@@ -164,14 +164,14 @@ class MemberComparer(Comparer):
         if not state.settings.auto_resync:
             reason = join_sentences(
                 marker.differs,
-                f"To resync the database from another node, run: {resync_command}.",
+                f"To resync the database from another node, run '{resync_command}'.",
             )
         elif len(marker.recent_resyncs(state.cluster_time_ms())) > RESYNCS_MAX:
             reason = join_sentences(
                 marker.differs,
                 f"This node has already been resynced {RESYNCS_MAX} times in the last 24 hours. "
-                "Find the program that is writing to the database, or replace the disk. Then run: "
-                f"{resync_command}.",
+                "Find the program that is writing to the database, or replace the disk. Then run "
+                f"'{resync_command}'.",
             )
         else:
             reason = join_sentences(

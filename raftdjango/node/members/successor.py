@@ -94,10 +94,10 @@ class Successor:
         except LogLost as error:
             if row is None or not row.incarnation or applied.group_name != context.name:
                 raise StartupError(
-                    f"This node cannot start. {error.reason} "
-                    f"The node's former identity cannot be determined from {context.database}. "
-                    f"Move that file and {context.directory} elsewhere, and then join the cluster "
-                    "again by running: manage.py raftnode --join."
+                    f"This node cannot start. {error.reason} The node's former identity cannot be "
+                    f"determined from {context.database}. Move that file and {context.directory} "
+                    "elsewhere, and then join the cluster again by running 'manage.py raftnode "
+                    "--join'."
                 ) from error
             return row.incarnation, applied.cluster_id or b""
         check_owner(context.database, applied, identity, context.directory)

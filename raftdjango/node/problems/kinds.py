@@ -127,11 +127,11 @@ _ALL_PROGRESS = Blocks.READINESS | Blocks.APPLYING | Blocks.FEEDING
 
 _DETAIL_ONLY = "{detail}"
 """The `text` of a kind whose detail needs no introduction."""
-_READ_THE_LOG = "If the problem persists, check the raftnode's log on that machine."
-_FREE_SPACE = "Free up disk space on that machine."
+_READ_THE_LOG = "If the problem persists, check the raftnode's log on the affected machine."
+_FREE_SPACE = "Free up disk space on the affected machine."
 CLONE_ADVICE = (
-    "To turn the clone into an independent site, give it its own SECRET and ARCHIVE settings and "
-    "run manage.py raftctl clone on each of its machines."
+    "To turn the clone into an independent site, configure separate SECRET and ARCHIVE settings "
+    "and run 'manage.py raftctl clone' on each of its machines."
 )
 
 
@@ -152,8 +152,8 @@ class Kind(Enum):
     STOPPED_APPLYING = Row(
         Severity.NOT_READY,
         _ALL_PROGRESS | Blocks.SERVICE,
-        next_step="Fix the cause and restart the raftnode, or resync the node with: "
-        "{resync} {machine}.",
+        next_step="Fix the cause and restart the raftnode, or resync the node with '{resync} "
+        "{machine}'.",
     )
     LACKS_RESTORED_FILE = Row(
         Severity.NOT_READY,
@@ -172,8 +172,8 @@ class Kind(Enum):
         Severity.NOT_READY,
         Blocks.READINESS,
         next_step="Check the machine's disk and CPU. If the machine remains slow and the other "
-        "members form a majority, stop the slow raftnode and run this command on another machine: "
-        "manage.py raftctl replace {machine}.",
+        "members form a majority, stop the slow raftnode and run 'manage.py raftctl replace "
+        "{machine}' on another machine.",
     )
     SQLITE_LOCKED = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
     REBUILDING_INDEXES = Row(
@@ -198,12 +198,12 @@ class Kind(Enum):
         Severity.WARNING,
         text=_DETAIL_ONLY,
         next_step="If the entry is a large migration, wait for it to finish. If no member will "
-        "ever be able to apply the entry, run: {reject}.",
+        "ever be able to apply the entry, run '{reject}'.",
         is_cluster_wide=True,
     )
     SHARED_DAMAGE = Row(
         Severity.WARNING,
-        next_step="Restore a backup that predates the corruption, and then run: {verify}.",
+        next_step="Restore a backup that predates the corruption, and then run '{verify}'.",
     )
     STALE_INDEX = Row(
         Severity.WARNING,
@@ -240,15 +240,15 @@ class Kind(Enum):
     OTHER_HISTORY = Row(
         Severity.DATA_AT_RISK,
         text="{machine} and {peer} each have writes that are missing on the other machine.",
-        next_step="Do not wipe either machine. Start all raftnodes, and then run manage.py "
-        "raftctl status for instructions on saving the writes.",
+        next_step="Do not wipe either machine. Start all raftnodes, and then run 'manage.py "
+        "raftctl status' for instructions on saving the writes.",
     )
     NO_STATUS = Row(Severity.OUTAGE, text=_DETAIL_ONLY)
     NO_MAJORITY = Row(
         Severity.OUTAGE,
         text=_DETAIL_ONLY,
         next_step="Start the missing raftnodes or repair the network. If those machines are "
-        "permanently lost, run: manage.py raftctl recover.",
+        "permanently lost, run 'manage.py raftctl recover'.",
     )
     DISKS_HANG = Row(
         Severity.OUTAGE, text=_DETAIL_ONLY, next_step="Check the disks of the affected machines."
@@ -272,8 +272,8 @@ class Kind(Enum):
     AWAITED = Row(
         Severity.NOTICE,
         text="{peer} has not joined the cluster yet.",
-        next_step="Start its raftnode. If the machine is no longer needed, run: "
-        "manage.py raftctl remove {peer}.",
+        next_step="Start the machine's raftnode. If the machine is no longer needed, run "
+        "'manage.py raftctl remove {peer}'.",
     )
 
     # -- Notes. `ops/health/status.py` derives them from the status. ----------------------------

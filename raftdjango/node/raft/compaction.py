@@ -189,7 +189,7 @@ class LogCompactor(Component):
             self._task = None
             return
         meta = self._core.snapshot_meta(index)
-        assert meta is not None, "The core already has a newer snapshot."
+        assert meta is not None, "The Raft core already has a newer snapshot."
         self._core.snapshot_taken(meta, monotonic_ms(), through=self._discardable_index(index))
         self._synced_index = index
         self._raft_loop.touch()

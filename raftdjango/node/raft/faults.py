@@ -56,14 +56,14 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
         state.problems[Kind.DAMAGED] = (
             f"The database cannot be rebuilt from the log because entry {error.index} restores a "
             f"file that no longer exists. Stop the raftnode, move {state.database} and "
-            f"{state.directory} elsewhere, and start the raftnode again. Then load a backup with: "
-            f"{raftctl('adopt', state.name)} FILE."
+            f"{state.directory} elsewhere, and start the raftnode again. Then load a backup with "
+            f"'{raftctl('adopt', state.name)} FILE'."
         )
     else:
         logger.critical(
-            "Group %s: Node %s has stopped applying entries at index %d: %s No data has been lost. "
-            "Fix the cause and restart the raftnode. If all nodes have stopped at this index, "
-            "run: %s.",
+            "Group %s: Node %s has stopped applying entries at index %d: %s No data has been "
+            "lost. Fix the cause and restart the raftnode. If all nodes have stopped at this "
+            "index, run '%s'.",
             state.name,
             state.machine,
             state.applied_index,
@@ -102,7 +102,9 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
             state.problems[Kind.MAY_BE_DAMAGED] = "The log is corrupt."
             state.reopen()  # Reopening reads the entire log and reports the exact problem.
             return
-    state.process.fail(f"Group {state.name} had to stop: {type(error).__name__}: {error}")
+    state.process.fail(
+        f"Group {state.name} stopped because of an error: {type(error).__name__}: {error}"
+    )
 
 
 def check_free_space(state: GroupState) -> None:

@@ -153,7 +153,7 @@ class IndexReads:
     def _timeout_failure(self) -> RequestFailure:
         return RequestFailure(
             FailureReason.UNAVAILABLE,
-            f"Node {self._state.node_id} could not be brought up to date in time. "
+            f"Node {self._state.node_id} could not catch up before the timeout. "
             f"{self._describe_timeout_cause()}",
         )
 

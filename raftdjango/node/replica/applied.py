@@ -187,5 +187,5 @@ class Tail:
 
     def _entry(self, index: int) -> FeedEntry:
         if index not in self._entries:
-            raise FeedGap(f"This replica only has the entries after index {self._base.index}.")
+            raise FeedGap(f"This replica has only the entries after index {self._base.index}.")
         return self._entries[index]

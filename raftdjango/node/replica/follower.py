@@ -346,7 +346,7 @@ class Follower(Component):
         if info.format_version > FORMAT_VERSION:
             self._record_fault(
                 f"The cluster uses format version {info.format_version}, but this release of "
-                f"raftdjango only supports versions up to {FORMAT_VERSION}. Upgrade this node."
+                f"raftdjango supports only versions up to {FORMAT_VERSION}. Upgrade this node."
             )
             return "The source is running a newer release of raftdjango."
         own_id = self._state.cluster_id

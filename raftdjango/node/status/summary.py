@@ -256,7 +256,8 @@ class _Cluster:
             yield replace(
                 self._create(Kind.BEHIND, machine=name),
                 text=f"{name} is behind.",
-                next_step="If its lag does not decrease, check its disk, CPU and network.",
+                next_step="If the lag does not decrease, check the machine's disk, CPU and "
+                "network.",
             )
 
     def _member_down(self, member: MemberStatus, *, can_commit: bool) -> Problem:
@@ -272,7 +273,7 @@ class _Cluster:
             return problem
         subcommand = "remove" if member.get("wanted") == "observer" else "replace"
         last_resort = (
-            f"If the machine is permanently lost, run: manage.py raftctl {subcommand} {name}."
+            f"If the machine is permanently lost, run 'manage.py raftctl {subcommand} {name}'."
         )
         return replace(problem, next_step=f"{problem.next_step} {last_resort}")
 

@@ -134,8 +134,8 @@ def _abort_on_file_error(source: Path) -> Iterator[None]:
         yield
     except CorruptCopy as error:
         message = gettext(
-            "%(path)s is corrupt: %(error)s. Use a different backup, or run manage.py raftctl "
-            "backup FILE on a machine whose database is intact to create a new backup."
+            "%(path)s is corrupt: %(error)s. Use a different backup, or run 'manage.py raftctl "
+            "backup FILE' on a machine whose database is intact to create a new backup."
         ) % {"path": source, "error": error}
         if advice := _reindex_advice(str(error)):
             message = f"{message} {advice}"
@@ -204,7 +204,7 @@ def _find_problems(copy: sqlite3.Connection, app_connection: LockedConnection) -
     if encoding != "UTF-8":
         yield gettext(
             "The database encoding is %(encoding)s, but only UTF-8 is supported. Move the data to "
-            "a new file with manage.py dumpdata and loaddata."
+            "a new file with the dumpdata and loaddata commands."
         ) % {"encoding": encoding}
     for name in reserved_names_in_use(copy):
         yield gettext(

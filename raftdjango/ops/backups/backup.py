@@ -197,7 +197,7 @@ def _report_corrupt_database(database: Path, corruption: str) -> OperationAborte
         gettext(
             "This machine's database is corrupt: %(error)s. The raftnode has been notified and "
             "will resync from another member if one is available. Make the backup on another "
-            "machine, or wait until manage.py raftctl status shows that this machine is ready "
+            "machine, or wait until 'manage.py raftctl status' shows that this machine is ready "
             "again."
         )
         % {"error": corruption}

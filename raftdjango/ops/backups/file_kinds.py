@@ -43,8 +43,8 @@ UNSUPPORTED_TYPE_MESSAGES = {
         "has the same name without the -wal suffix."
     ),
     rb"PGDMP|.*?-- (PostgreSQL database( cluster)?|MySQL|MariaDB) dump": gettext_lazy(
-        "%(path)s is a PostgreSQL or MySQL dump, not a SQLite database. Use manage.py dumpdata and "
-        "loaddata to transfer the data."
+        "%(path)s is a PostgreSQL or MySQL dump, not a SQLite database. Use the dumpdata and "
+        "loaddata commands to transfer the data."
     ),
     rb"(\xef\xbb\xbf)?\s*(--|/\*|(?i:PRAGMA|BEGIN|CREATE|INSERT|DROP)\b)": gettext_lazy(
         "%(path)s is an SQL dump, not a SQLite database. Load it into a new database with the "
@@ -53,7 +53,7 @@ UNSUPPORTED_TYPE_MESSAGES = {
         '.executescript(sys.stdin.buffer.read().decode())" < UNCOMPRESSED_DUMP'
     ),
     rb'\s*\[?\s*\{\s*"model"|- model:|.*?<django-objects': gettext_lazy(
-        "%(path)s is a Django fixture, not a SQLite database. Load it with manage.py loaddata."
+        "%(path)s is a Django fixture, not a SQLite database. Load it with 'manage.py loaddata'."
     ),
 }
 """Error messages for unsupported file types, keyed by a regular expression for the file header."""
@@ -71,7 +71,7 @@ def check_file_type(source: Path) -> bool:
     raise OperationAborted(
         gettext(
             "%(path)s is not a SQLite database, or it is encrypted. Specify a backup created by "
-            "manage.py raftctl backup, or the database file of a Django project."
+            "'manage.py raftctl backup', or the database file of a Django project."
         )
         % {"path": source}
     )

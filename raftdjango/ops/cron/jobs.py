@@ -73,8 +73,8 @@ class Job:
                 ) from None
             except ReplicationError as error:
                 raise JobNotRun(
-                    f"The job {self._name!r} was skipped until its next scheduled time, because "
-                    f"its lock could not be acquired: {error}"
+                    f"The job {self._name!r} was skipped and will not run until its next "
+                    f"scheduled time, because its lock could not be acquired: {error}"
                 ) from error
             self._report_unfinished_run(run)
             status = work()

@@ -52,9 +52,9 @@ BY_EVENT = {
         "ATOMIC_REQUESTS, GET requests read without the lock."
     ),
     "conflict_no_mode": _(
-        "While a transaction did not hold the write lock, another write changed data that it had "
-        'read. Use transaction_mode("IMMEDIATE") to make other writers wait, or atomic_retry to '
-        "retry the transaction."
+        "A transaction was running without the write lock when another write changed data that "
+        'the transaction had read. Use transaction_mode("IMMEDIATE") to make other writers wait, '
+        "or atomic_retry to retry the transaction."
     ),
     "conflict_immediate": _(
         'An "IMMEDIATE" transaction had to yield the write lock, and data that it had read was '

@@ -119,7 +119,7 @@ def describe_scope(aliases: Sequence[str]) -> str:
     names = join_names(others)
     if len(others) > OTHER_ALIASES_MAX:
         names = gettext("%d others") % len(others)
-    return gettext("This applies to database %(first)s, and similarly to %(others)s.") % {
+    return gettext("This applies to database %(first)s. Similar problems affect %(others)s.") % {
         "first": first,
         "others": names,
     }

@@ -75,7 +75,7 @@ def _start_node(alias: str) -> None:
 
 def _describe_unreachable(error: Exception) -> str:
     """Return a message that explains why the status is unavailable and what to try next."""
-    start_advice = gettext("If the raftnode is not running, start it with: %(command)s.") % {
+    start_advice = gettext("If the raftnode is not running, start it with '%(command)s'.") % {
         "command": START_COMMAND
     }
     if exit_reason := last_exit_reason(get_settings().data_dir):
@@ -144,14 +144,14 @@ def _describe_cannot_commit(status: Status, format_version: int) -> str:
     if status["leader"] is None:
         return gettext(
             "Nothing can be changed, because no leader is known. A majority of the members is "
-            "probably unreachable. To see which members need to be started, run: "
-            "manage.py raftctl status."
+            "probably unreachable. To see which members need to be started, run 'manage.py "
+            "raftctl status'."
         )
     return gettext(
         "The cluster uses format version %(current)d, but this command requires format version "
         "%(required)d. Install the latest release on all members, start them all, and try again "
         "after a few seconds. If a member has lost its DATA_DIR, the format version cannot be "
-        "upgraded. In that case, stop all raftnodes and run manage.py raftctl recover on one "
+        "upgraded. In that case, stop all raftnodes and run 'manage.py raftctl recover' on one "
         "machine."
     ) % {"current": status["level"], "required": format_version}
 

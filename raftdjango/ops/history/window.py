@@ -175,8 +175,8 @@ def _notes(
         }
     if ambiguity:
         consequence = gettext(
-            "This list therefore includes every transaction that may fall within the time range, "
-            "whichever clock was correct."
+            "The list includes every transaction that may fall within the time range, regardless "
+            "of which clock was correct."
         )
         yield f"{ambiguity} {consequence}"
     spans = timeline.spans()

@@ -199,7 +199,7 @@ def _check_keys_unchanged(effect: Effect, source_tables: set[str], parent_tables
 def manual_migration_advice() -> str:
     """Return instructions for restoring rows that cannot be migrated automatically."""
     return gettext(
-        "Write the earlier database to a file with manage.py raftctl backup FILE --as-of TIME. "
+        "Write the earlier database to a file with 'manage.py raftctl backup FILE --as-of TIME'. "
         "Update the tables, primary keys and django_migrations in that file to match the current "
         "database, and then restore from the file instead of using --as-of."
     )

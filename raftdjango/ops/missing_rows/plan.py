@@ -251,9 +251,9 @@ class Plan:
                 gettext(
                     "Nothing was changed, because the columns of the table %(table)s were altered "
                     "without a migration (removed: %(removed)s; added: %(added)s). Write the "
-                    "earlier database to a file with manage.py raftctl backup FILE --as-of TIME, "
-                    "update the table in that file to have the current columns, and then restore "
-                    "from the file instead of using --as-of."
+                    "earlier database to a file with 'manage.py raftctl backup FILE --as-of "
+                    "TIME', update the table in that file to have the current columns, and then "
+                    "restore from the file instead of using --as-of."
                 )
                 % {
                     "table": self._display_name(table),
@@ -377,7 +377,7 @@ class Plan:
             where = self._in_copy_sql(link.child, self._is_orphan_sql(link))
             if link.kind is LinkKind.MANY_TO_MANY:
                 return self._exclude_many_to_many(link.child, where)
-            message = gettext("%(row)s: The row that it references in %(parent)s does not exist.")
+            message = gettext("%(row)s: The referenced row in %(parent)s does not exist.")
             if self._exclude_children(link, where, message):
                 return True
         if not (self._keys_were_reset and self.missing.current_tables[link.parent].has_rowid_key):
@@ -391,8 +391,8 @@ class Plan:
             f" WHERE {link.join_sql('g', 'o')} AND {_differ_sql(columns)})"
         )
         message = gettext(
-            "%(row)s: The key that it references in %(parent)s may now belong to a different row, "
-            "because the database's auto-increment counters have been reset."
+            "%(row)s: The referenced key in %(parent)s may now belong to a different row, because "
+            "the database's auto-increment counters have been reset."
         )
         return self._exclude_children(link, where, message)
 

@@ -122,8 +122,8 @@ class RowWriter:
             "error": str(error).rstrip(".") or gettext("The command was interrupted"),
         }
         advice = gettext(
-            "Run the command again. If the command then reports that children of the restored rows "
-            "are also missing, add the child tables to --missing-rows."
+            "Run the command again. If the command then reports that child rows of the restored "
+            "rows are also missing, add the child tables to --missing-rows."
         )
         return f"{message % values} {advice}"
 

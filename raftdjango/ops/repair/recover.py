@@ -177,9 +177,10 @@ def node_stopped(error_message: str | None = None) -> Iterator[None]:
             error_message
             or gettext(
                 "Nothing was changed, because the raftnode or another raftctl recover command is "
-                "running on this machine. Run manage.py raftctl status to check whether the "
-                "cluster has a leader. If it does, there is nothing to recover. If the majority of "
-                "the machines is permanently lost, stop the raftnode and run this command again."
+                "running on this machine. Run 'manage.py raftctl status' to check whether the "
+                "cluster has a leader. If it does, there is nothing to recover. If the majority "
+                "of the machines is permanently lost, stop the raftnode and run this command "
+                "again."
             )
         ) from error
     try:
@@ -233,7 +234,7 @@ def _read_database(
         raise OperationAborted(
             gettext(
                 "%(path)s is not the database of a cluster. To create a cluster from an ordinary "
-                "SQLite file, run: manage.py raftctl adopt FILE."
+                "SQLite file, run 'manage.py raftctl adopt FILE'."
             )
             % {"path": database}
         )

@@ -51,7 +51,7 @@ def find_stuck_entry(
     if entry is None:
         raise OperationAborted(
             "Nothing was changed, because this machine is not stuck on any entry. To check the "
-            "other machines, run: manage.py raftctl status."
+            "other machines, run 'manage.py raftctl status'."
         )
     if index not in {0, entry["index"]}:
         raise OperationAborted(
@@ -69,8 +69,8 @@ def _check_not_applied(alias: str, entry: StuckEntryStatus) -> None:
     if applied_by:
         raise OperationAborted(
             f"Entry {entry['index']} cannot be rejected, because {' and '.join(applied_by)} "
-            "already applied it. To download a snapshot that includes the entry instead, run: "
-            f"{raftctl('resync', group_of(alias))}."
+            "already applied it. To download a snapshot that includes the entry instead, run "
+            f"'{raftctl('resync', group_of(alias))}'."
         )
 
 
@@ -109,12 +109,12 @@ def format_stuck_entry(entry: StuckEntryStatus, lost: Sequence[str]) -> str:
     if entry["restarted"]:
         lines.append(
             "These members have restarted since they received the entry: "
-            f"{', '.join(entry['restarted'])}. If any of them lost power or lost its database, it "
-            "may have applied and acknowledged the entry before the restart."
+            f"{', '.join(entry['restarted'])}. A member that lost power or lost its database may "
+            "have applied and acknowledged the entry before the restart."
         )
     lines.extend(
-        f"{name} will be removed from the cluster. If it has applied the entry, an acknowledged "
-        "write will be lost."
+        f"{name} will be removed from the cluster. If that member has applied the entry, an "
+        "acknowledged write will be lost."
         for name in lost
     )
     return "\n".join(lines)
@@ -154,7 +154,7 @@ def reject(
                     f"Entry {index} was not rejected, because it was applied in the meantime."
                 )
     raise OperationAborted(
-        f"The members have not agreed to reject entry {index}. A member may have applied the entry "
-        "in the meantime or stopped responding. To check their progress, run: "
-        "manage.py raftctl status."
+        f"The members have not agreed to reject entry {index}. A member may have applied the "
+        "entry in the meantime or stopped responding. To check the members' progress, run "
+        "'manage.py raftctl status'."
     )

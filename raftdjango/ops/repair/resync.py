@@ -73,7 +73,7 @@ def resync(
         done_bytes, total_bytes = copied_bytes or (0, 0)
         progress(done_bytes, total_bytes)
     statement = gettext("Node %(node)s has not finished resyncing.") % {"node": node}
-    advice = gettext("To follow its progress, run: manage.py raftctl status.")
+    advice = gettext("To follow its progress, run 'manage.py raftctl status'.")
     raise OperationAborted(join_sentences(with_reason(statement, reason), advice))
 
 

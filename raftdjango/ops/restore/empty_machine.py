@@ -44,7 +44,7 @@ def check_no_cluster_runs() -> None:
         raise Unreachable(
             gettext(
                 "Nothing was changed, because other machines in NODES have already formed a "
-                "cluster. Run manage.py raftnode on this machine to join that cluster. If the "
+                "cluster. Run 'manage.py raftnode' on this machine to join that cluster. If the "
                 "cluster does not have the data, run this command again after this machine has "
                 "joined."
             )

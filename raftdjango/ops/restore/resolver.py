@@ -333,7 +333,7 @@ def _choose_for_database(
         raise OperationAborted(
             gettext(
                 "The archive contains no data from this machine's cluster. To find out why, run "
-                "manage.py raftctl status. Available timelines: %(others)s. To use another "
+                "'manage.py raftctl status'. Available timelines: %(others)s. To use another "
                 "cluster's data, specify its timeline, for example: --timeline %(name)s"
             )
             % {"others": describe_timelines(timelines), "name": timelines[-1].name}

@@ -82,7 +82,7 @@ def find_restore_point(
         if not (others := other_timelines(archive, newest)):
             raise
         raise OperationAborted(
-            gettext("%(reason)s With --timeline you can choose another timeline: %(others)s.")
+            gettext("%(reason)s Use --timeline to choose another timeline: %(others)s.")
             % {"reason": error, "others": describe_timelines(others)}
         ) from error
     resolver.check_entries(alias, position.timeline, position.index)

@@ -48,7 +48,7 @@ def check_source_shard(alias: str, new: Path) -> None:
         raise OperationAborted(
             gettext(
                 "Nothing was changed, because the file is not a backup of %(alias)s. To import "
-                "rows from another database into a shard, use manage.py loaddata."
+                "rows from another database into a shard, use 'manage.py loaddata'."
             )
             % {"alias": alias}
         )

@@ -85,19 +85,19 @@ def format_tasks(tasks: RestoredTasks) -> list[str]:
     groups = [
         (
             tasks.repeated,
-            "Tasks that will run again if they have already run since the backup",
-            "To restore without running them, add --hold-tasks.",
+            "Tasks in the backup that may have already run and will be queued again",
+            "To restore without running these tasks, add --hold-tasks.",
         ),
         (
             tasks.held,
             "Tasks in the backup that will be held back",
-            "To run any of them, use the 'Send again' action under 'Queued tasks' or 'Tasks to be "
-            "sent' in the admin.",
+            "To run any of these tasks, use the 'Send again' action under 'Queued tasks' or "
+            "'Tasks to be sent' in the admin.",
         ),
         (
             tasks.lost,
             "Tasks that will be lost because they were queued after the backup",
-            "If you still need them, send them again after the restore.",
+            "If you still need these tasks, send them again after the restore.",
         ),
         (
             tasks.kept,

@@ -228,7 +228,7 @@ class Backup(FileOperation):
         effect=_(
             "Your browser will download a verified backup of the database on the machine that "
             "serves this page. The backup is an ordinary SQLite file that contains all data, "
-            "including sessions and password hashes. To restore it, run: %(restore)s."
+            "including sessions and password hashes. To restore it, run '%(restore)s'."
         ),
         position=90,
         permission="backup_cluster",
@@ -426,7 +426,7 @@ class Backup(FileOperation):
             raise OperationAborted(
                 gettext(
                     "The database is too large to download from the admin (the limit is "
-                    "%(size)s). Run this command on the machine instead: %(backup)s."
+                    "%(size)s). Run '%(backup)s' on the machine instead."
                 )
                 % {
                     "size": filesizeformat(DOWNLOAD_BYTES_MAX),
@@ -567,8 +567,8 @@ class History(Operation):
         has_log_index = any(index is not None for index in indexes)
         if self.options.all and (self.options.timeline or has_log_index):
             raise UsageError(
-                "--all cannot be combined with a timeline or a log index, because they apply to "
-                "a single database."
+                "--all cannot be combined with a timeline or a log index, because timelines and "
+                "log indexes are specific to one database."
             )
 
     def _summarize(

@@ -48,8 +48,8 @@ class Clone(FileOperation):
         Argument(
             "--first",
             metavar="ID",
-            help="Node that provides the data to the other nodes. Defaults to the lowest ID in "
-            "NODES.",
+            help="Node that provides the data to the other nodes. Defaults to the node with the "
+            "lowest ID in NODES.",
         ),
         AS_OF,
         ARCHIVE,
@@ -184,7 +184,7 @@ class Clone(FileOperation):
             if error := clone.copy_cloned_database(
                 alias, cloned_file, source, dialog.step("Copying")
             ):
-                dialog.warn(f"The last writes to {alias} may be missing: {error}")
+                dialog.warn(f"The most recent writes to {alias} may be missing: {error}")
             progress = dialog.step("Checking the file")
             new_files[alias] = clone.make_database(alias, source, directory, progress)
             remove_database(source)

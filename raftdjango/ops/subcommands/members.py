@@ -184,8 +184,8 @@ class Add(MemberChange):
         if name in member_addresses:
             raise NothingToChange(
                 gettext(
-                    "Node %(name)s is already a member. If that machine is permanently lost, run: "
-                    "manage.py raftctl replace %(name)s."
+                    "Node %(name)s is already a member. If that machine is permanently lost, run "
+                    "'manage.py raftctl replace %(name)s'."
                 )
                 % {"name": name}
             )
@@ -383,7 +383,7 @@ class Transfer(MemberChange):
             raise OperationAborted(
                 gettext(
                     "Node %(name)s cannot become the leader because it is not a voter. To promote "
-                    "it, run: manage.py raftctl promote %(name)s."
+                    "it, run 'manage.py raftctl promote %(name)s'."
                 )
                 % {"name": name}
             )
@@ -398,7 +398,7 @@ class Transfer(MemberChange):
             raise OperationAborted(
                 gettext(
                     "Timed out waiting for node %(name)s to become the leader. To investigate, "
-                    "run: manage.py raftctl status."
+                    "run 'manage.py raftctl status'."
                 )
                 % {"name": name}
             )
@@ -437,7 +437,7 @@ def _removal_problem(status: Status, name: str) -> str | None:
     return gettext(
         "Removing %(name)s would leave the cluster without a majority, because these voters are "
         "unreachable or behind: %(unavailable)s. Start or replace them first, or wait until "
-        "manage.py raftctl status shows that they are in sync."
+        "'manage.py raftctl status' shows that they are in sync."
     ) % {"name": name, "unavailable": ", ".join(unavailable)}
 
 

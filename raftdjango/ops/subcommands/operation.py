@@ -161,7 +161,7 @@ class Operation:
     needs_settings: ClassVar[bool] = True
     """Whether the operation requires complete settings. If False, system checks are skipped."""
     interrupt_message: ClassVar[str] = (
-        "The operation may still complete. To check, run: manage.py raftctl status."
+        "The operation may still complete. To check, run 'manage.py raftctl status'."
     )
     """The message to display if the operator interrupts the operation with Ctrl-C."""
     button: ClassVar[Button | None] = None
@@ -218,7 +218,7 @@ class Operation:
         if database_count == 1 or command is None or self.options.verbosity < 1:
             return
         if command:
-            advice = f"To include all of them, run: manage.py raftctl {command}"
+            advice = f"To include all databases, run: manage.py raftctl {command}"
         else:
             advice = "Use --database to select a different database."
         self.dialog.warn(

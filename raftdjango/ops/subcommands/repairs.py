@@ -90,11 +90,11 @@ class Verify(Operation):
             raise OperationAborted(
                 "The databases have diverged, most likely because a program other than Django "
                 f"wrote to the database on {' or '.join(diverged)}. To replace a diverged "
-                f"database with a snapshot from another member, run: {command}."
+                f"database with a snapshot from another member, run '{command}'."
             )
         if any(comparison.error for comparison in comparisons):
             raise OperationAborted(
-                "Some members could not be compared. Try again when manage.py raftctl status "
+                "Some members could not be compared. Try again when 'manage.py raftctl status' "
                 "shows that all members are in sync."
             )
 
@@ -257,7 +257,7 @@ class Reject(Operation):
 
 class Recover(Operation):
     name = "recover"
-    help = "Create a new cluster from this machine's data after losing the majority."
+    help = "Create a new cluster from this machine's data after a majority of the members is lost."
     description = (
         "Creates a new cluster from this machine's data, with this machine as its only member. "
         "Use this command when a majority of the members is permanently lost. Stop this machine's "
@@ -288,9 +288,9 @@ class Recover(Operation):
                 f"The old log was moved to {path}. Delete it once you have verified the recovery."
             )
         self.dialog.say(
-            "Now start the raftnode with: manage.py raftnode. To add another machine, make sure "
-            "that it has an empty DATA_DIR and no database file, and run this command on it: "
-            "manage.py raftnode --join."
+            "Now start the raftnode with 'manage.py raftnode'. To add another machine, make sure "
+            "that it has an empty DATA_DIR and no database file, and run 'manage.py raftnode "
+            "--join' on that machine."
         )
 
     def _confirm_recovery(self, states: Sequence[SurvivingState]) -> None:

@@ -104,7 +104,8 @@ class RestorePrinter(SourcePrinter):
         migrations = escape_unprintable(", ".join(names))
         self._dialog.say(f"These migrations have been applied since the backup: {migrations}.")
         self._dialog.confirm(
-            "Apply them to a copy of the backup, so that its rows match the current schema?"
+            "Apply these migrations to a copy of the backup, so that its rows match the current "
+            "schema?"
         )
 
     def rows_previewed(self, alias: str, rows: RowPlan) -> None:
@@ -199,8 +200,8 @@ class RestorePrinter(SourcePrinter):
     def undo_is_in_archive(self, alias: str, undo: ArchiveUndo) -> None:
         if not undo.is_archived:
             self._dialog.say(
-                "The most recent entries have not been archived yet. For details, run: "
-                "manage.py raftctl status."
+                "The most recent entries have not been archived yet. For details, run 'manage.py "
+                "raftctl status'."
             )
         self._print_undo_command(alias, "--as-of", undo.index, timeline=undo.timeline_name)
 
@@ -228,7 +229,7 @@ class RestorePrinter(SourcePrinter):
         )
         if plan.has_other_nodes:
             self._dialog.say(
-                "The other machines will join the cluster when they start. If a machine might "
-                "start before this one, run this command there too, so that it waits for the "
-                "restored cluster instead of forming a new one."
+                "The other machines will join the cluster when they start. If another machine "
+                "might start first, run this command there too, so that it waits for the restored "
+                "cluster instead of forming a new cluster."
             )

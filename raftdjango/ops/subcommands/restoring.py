@@ -155,14 +155,14 @@ class Adopt(Operation):
         if self.options.database:
             command += f" --database {shell_quote(self.alias)}"
         self.dialog.say(
-            f"Next, apply any pending migrations by running this on any machine: {command}."
+            f"Next, apply any pending migrations by running '{command}' on any machine."
         )
 
     def _adopt_in_place(self, aliases: list[str]) -> None:
         if self.options.hold_tasks:
             raise UsageError(
                 "--hold-tasks can be used only when the database is replaced with another file. "
-                "Omit the option, and cancel unwanted tasks with `celery queues --cancel` before "
+                "Omit the option, and cancel unwanted tasks with 'celery queues --cancel' before "
                 "you start the workers."
             )
         dialog = self.dialog
@@ -180,5 +180,5 @@ class Adopt(Operation):
             files = ", ".join(str(database_path(alias)) for alias in aliases)
             dialog.say(
                 f"There is nothing to adopt in {files}. The database is empty or has already been "
-                "adopted. To adopt a different file, run: manage.py raftctl adopt FILE."
+                "adopted. To adopt a different file, run 'manage.py raftctl adopt FILE'."
             )

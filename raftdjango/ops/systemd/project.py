@@ -111,7 +111,7 @@ def _default_user() -> str:
 def _node_ids(raft_settings: LenientSettings) -> list[str]:
     is_valid = not raft_settings.raw.get("NODES") or "NODES" in raft_settings.valid
     if not is_valid or not all(NAME_PATTERN.fullmatch(str(node)) for node in raft_settings.nodes):
-        raise OperationAborted("RAFTDJANGO['NODES'] is invalid. Run manage.py check for details.")
+        raise OperationAborted("RAFTDJANGO['NODES'] is invalid. Run 'manage.py check' for details.")
     return [str(node) for node in raft_settings.nodes]
 
 
@@ -124,7 +124,7 @@ def _data_directories(raft_settings: LenientSettings) -> list[Path]:
     data_dir = raft_settings.data_dir()
     if data_dir is None or not all(map(database_file, replicated_aliases())):
         raise OperationAborted(
-            "DATA_DIR or the NAME of a database is invalid. Run manage.py check for details."
+            "DATA_DIR or the NAME of a database is invalid. Run 'manage.py check' for details."
         )
     directories = {database_path(alias).resolve().parent for alias in replicated_aliases()}
     directories.add(data_dir.resolve())

@@ -124,7 +124,9 @@ def test_a_restore_is_reached_only_by_its_own_base(source, tmp_path):
     source.applier.find_file = lambda digest: file
     source.apply(Restore(bytes(32)))
     source.flush()
-    with pytest.raises(PointInTimeUnreachable, match=r"Entry 12 is a restore.* is entry 11 at"):
+    with pytest.raises(
+        PointInTimeUnreachable, match=r"Entry 12 restored the database.* is entry 11 at"
+    ):
         any_of(source.archive).at_index(12)
     source.base()
     add(source, 2)

@@ -110,7 +110,7 @@ def test_send_again_needs_the_permission_to_delete() -> None:
     assert staff().get(PAGE).status_code == 403
     assert "it died" in staff("view").post(PAGE, form, follow=True).text
     page = staff("view", "delete").post(PAGE, form, follow=True).text
-    assert "1 task is back in its queue." in page
+    assert "1 task was returned to its queue." in page
     assert "it died" not in page
     states = ROWS.order_by("pk").values_list("state", "deaths")
     assert list(states) == [(State.READY, 0), (State.ASIDE, 4), (State.RUNNING, 0)]

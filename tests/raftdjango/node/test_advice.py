@@ -65,7 +65,7 @@ NOT_SHOWN = {
     Kind.EVICTED: "the raftnode exits at once: see test_removal.py",
     Kind.UNKNOWN: "it only stands for the codes of newer releases",
 }
-READ_THE_LOG = "If the problem persists, check the raftnode's log on that machine."
+READ_THE_LOG = "If the problem persists, check the raftnode's log on the affected machine."
 
 
 def case(*kinds):
@@ -86,7 +86,7 @@ def a_disk_is_put_back(cluster, patch):
     lose_writes(cluster)
     cluster.kill("n1")
     cluster.start("n1")
-    yield "n1", "manage.py raftctl resync n1."
+    yield "n1", "'manage.py raftctl resync n1'."
     raftctl_resync(cluster, "n1")
     take_kept_rows(cluster)
 
@@ -105,14 +105,14 @@ def a_member_with_lost_writes_is_resynced(cluster, patch):
 def the_disk_is_full(cluster, patch):
     free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 0
     write(cluster, cluster.client("n1"), 1)
-    yield "n2", "Free up disk space on that machine."
+    yield "n2", "Free up disk space on the affected machine."
     cluster["n2"].free_bytes = free
 
 
 @case(Kind.DISK_LOW)
 def the_disk_is_nearly_full(cluster, patch):
     free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 1 << 20
-    yield "n2", "Free up disk space on that machine."
+    yield "n2", "Free up disk space on the affected machine."
     cluster["n2"].free_bytes = free
 
 
@@ -276,7 +276,7 @@ def a_new_machine_is_at_another_address(cluster, patch):
     wipe(cluster, "n2")
     cluster["n2"].move("http://elsewhere")
     cluster.start("n2")
-    yield "n2", "on a member: manage.py raftctl replace n2"
+    yield "n2", "run 'manage.py raftctl replace n2' on a member"
     expect(cluster, "n2", "http://n2")
 
 
@@ -311,7 +311,7 @@ def a_restarted_member_applies_slowly(cluster, patch):
 @case(Kind.STUCK_ENTRY)
 def an_entry_never_ends(cluster, patch):
     endless = stuck.begin_statement(cluster, "n1", stuck.ENDLESS)
-    yield "n2", "to apply it, run: manage.py raftctl reject."
+    yield "n2", "to apply the entry, run 'manage.py raftctl reject'."
     stuck.stuck_entry(cluster, "n2", n1="applying", n3="applying")
     stuck.raftctl_reject(cluster, "n2")
     endless.result()

@@ -159,7 +159,7 @@ def test_clone_keeps_entries_only_in_the_log_unless_it_is_corrupt(cluster):
     segment = min(log_folder(cluster, "s2").glob("*.wal"))
     segment.write_bytes(b"\xff" * 200 + segment.read_bytes()[200:])
     assert "missing" not in run_clone(cluster, "s1")
-    assert "The last writes to default may be missing" in run_clone(cluster, "s2")
+    assert "The most recent writes to default may be missing" in run_clone(cluster, "s2")
     assert cluster.rows("s2") == [(1, "note 1")]
     cluster.start("s1")
     assert_independent(cluster, ["s1"], [1, 2], [1, 2])

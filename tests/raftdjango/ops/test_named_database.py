@@ -21,11 +21,13 @@ from tests.raftdjango.management.commands.test_raftctl import raftctl
 
 def test_backup_download_advice_names_the_database() -> None:
     (offer,) = backups.Backup.offers(Overview("other", status(), "n1"))
-    assert offer.effect.endswith("raftctl restore FILE --database other.")
+    assert offer.effect.endswith("raftctl restore FILE --database other'.")
     fakes = {"check_not_diverged": mock.DEFAULT, "_is_too_large_to_download": lambda alias: True}
     with (
         mock.patch.multiple(backups, **fakes),
-        pytest.raises(OperationAborted, match=r"raftctl backup FILE --database other\.$"),
+        pytest.raises(
+            OperationAborted, match=r"raftctl backup FILE --database other' on the machine"
+        ),
     ):
         backups.Backup("other", Dialog(), timeout=1).run_in_admin()
 

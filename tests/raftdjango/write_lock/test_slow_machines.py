@@ -129,7 +129,7 @@ def test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced(clust
 
     advice = await_problem(Kind.SLOW_DISK, lambda: cluster.status("n1"))
     assert "stop the slow raftnode" in advice
-    assert advice.endswith("raftctl replace n3.")
+    assert advice.endswith("raftctl replace n3'.")
     cluster.stop("n3")
     raftctl(cluster, "n1", "replace", node="n3")
     cluster.lose_disk("n3")

@@ -310,7 +310,7 @@ def probe_address(url: str, process: str, ca_file: str) -> str | None:
         return "not reachable"
     is_there = machine.node is not None and machine.node.id == process
     sleep(network.delay_s())
-    return None if is_there else "A different process is listening at that address."
+    return None if is_there else "A different process is listening at the node's address."
 
 
 def _reject_unless_served(node, name: str) -> None:

@@ -164,7 +164,7 @@ def test_cluster_page(demo: Demo, new_page: NewPage) -> None:
     page.click("text=Cluster overview")
     page.click("[data-key=verify]")
     page.click("[name=sure]")
-    assert "and similarly to" in page.inner_text(".messagelist .success")
+    assert "Similar problems affect" in page.inner_text(".messagelist .success")
 
 
 def test_admin_edits_show_on_another_node(demo: Demo, new_page: NewPage) -> None:

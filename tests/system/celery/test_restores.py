@@ -32,7 +32,7 @@ def test_restored_tasks_run_at_once_unless_they_are_held(tmp_path: Path) -> None
         site.raftctl("n1", "backup", backups, "--all")
     with one_machine(tmp_path / "new") as site:
         said = site.raftctl("n1", "restore", backups, "--all", "--yes")
-        assert "already run since the backup: 3" in said
+        assert "will be queued again: 3" in said
         site.start()
         site.run("worker", options=("--pool=solo",))
         wait_until(lambda: len(site.runs("mail")) == 3, "the restored tasks")

@@ -35,7 +35,7 @@ def test_copied_disks_stop_beside_a_production_that_writes(bare_cluster, tmp_pat
         staging.start()
         for name in staging.names:
             assert staging.nodes[name].wait(TIMEOUT_S) != 0
-            assert "run manage.py raftctl clone" in staging.log_of(name)
+            assert "run 'manage.py raftctl clone'" in staging.log_of(name)
             assert f"A clone of {name} tried to start at {staging.urls[name]}" in cluster.log_of(
                 name
             )

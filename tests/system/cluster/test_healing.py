@@ -126,7 +126,7 @@ def test_the_file_is_lost_while_the_node_is_down(
     worker.call("create_item", f"{case} before")
     cluster.kill(victim)
     harm(cluster.database(victim))
-    with pytest.raises(WorkerError, match="was lost or corrupted"):
+    with pytest.raises(WorkerError, match="is missing or corrupt, and"):
         cluster.worker(victim).call("count_items")
     cluster.worker(other).call("create_item", f"{case} meanwhile")
     cluster.start(victim)

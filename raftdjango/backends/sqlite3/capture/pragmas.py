@@ -68,7 +68,7 @@ _CURRENT_VALUES = {
     "temp_store": frozenset({"2", "memory"}),
     "writable_schema": _OFF,
 }
-_VACUUM_HINT = "To reclaim free pages, run `manage.py raftctl vacuum` on each machine."
+_VACUUM_HINT = "To reclaim free pages, run 'manage.py raftctl vacuum' on each machine."
 _IGNORED_HINTS = {
     "auto_vacuum": _VACUUM_HINT,
     "cache_spill": "Connections keep a transaction's modified pages in memory.",
@@ -76,7 +76,7 @@ _IGNORED_HINTS = {
     "incremental_vacuum": _VACUUM_HINT,
     "journal_mode": "The raftnode keeps the database in WAL mode.",
     "locking_mode": "The raftnode also needs write access to the database file.",
-    "optimize": "Run ANALYZE instead, which is replicated.",
+    "optimize": "Use ANALYZE instead, because its results are replicated.",
     "page_size": "The page size is fixed when the database file is created.",
     "secure_delete": "Only the raftnode deletes data from the database file.",
     "synchronous": "The raftnode writes the database file and syncs it to disk as needed.",

@@ -41,7 +41,8 @@ _REMEDIES = {
 }
 """Advice for each certificate verification error, keyed by OpenSSL's `X509_V_ERR_` code."""
 _DEFAULT_REMEDY = (
-    "Create a new certificate authority and new certificates, for example with manage.py raftcerts."
+    "Create a new certificate authority and new certificates, for example with 'manage.py "
+    "raftcerts'."
 )
 _NOT_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"}
 """The errors that different OpenSSL versions report if the server responds in plain text."""

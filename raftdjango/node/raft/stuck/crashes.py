@@ -63,7 +63,8 @@ class CrashCounter:
         if crashes >= CRASHES_MAX:
             raise CrashLoop(
                 f"The raftnode has crashed {crashes} times in a row while applying entry {index}, "
-                f"possibly for lack of memory. The entry will be retried in {PAUSE_S:.0f} seconds."
+                "possibly because it ran out of memory. The entry will be retried in "
+                f"{PAUSE_S:.0f} seconds."
             )
 
     def close(self) -> None:

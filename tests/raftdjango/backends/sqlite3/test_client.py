@@ -60,7 +60,7 @@ def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
     assert done.stdout.splitlines() == ["id|text", "1|kept"]
     assert done.stderr.splitlines() == [
         "This is a read-only shell for this machine's database file. To make changes, use "
-        "`manage.py shell`.",
+        "'manage.py shell'.",
         "Only the database 'default' is open. To open another database, use the --database "
         "option, for example: manage.py dbshell --database files",
     ]

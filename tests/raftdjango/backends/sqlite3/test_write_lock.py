@@ -340,7 +340,7 @@ def test_a_reader_that_yields_keeps_its_snapshot(mode):
 @pytest.mark.parametrize(
     ("mode", "advice"),
     [
-        ("IMMEDIATE", "had yielded the write lock"),
+        ("IMMEDIATE", "yielded the write lock despite"),
         (None, 'make other transactions wait instead.*"IMMEDIATE"'),
     ],
 )

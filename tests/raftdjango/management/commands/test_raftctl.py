@@ -73,8 +73,8 @@ def test_status_shows_problems_log_and_members() -> None:
     with raftnode_says(LEADER_STATUS):
         down, behind, manual, _, *lines = raftctl("status", "--database=default").splitlines()
     assert down == (
-        "Degraded: n3 is down. Start its raftnode. If the machine is permanently lost, run: manage.py "
-        "raftctl replace n3."
+        "Degraded: n3 is down. Start its raftnode. If the machine is permanently lost, run 'manage.py "
+        "raftctl replace n3'."
     )
     assert behind.startswith("n2 is behind.")
     assert manual == "Documentation: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
@@ -208,7 +208,7 @@ def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
             hanging.bind(str(path))
             hanging.listen()
             assert complaint().endswith(
-                "time. If the raftnode is not running, start it with: manage.py raftnode."
+                "time. If the raftnode is not running, start it with 'manage.py raftnode'."
             )
 
 
@@ -240,7 +240,7 @@ def test_the_resync_that_reject_advises_is_of_the_same_database() -> None:
     entry = {"index": 9, "members": {"n1": "failed", "n2": "applied"}}
     with (
         mock.patch.object(reject, "wait_for_leader", return_value={"stuck_entry": entry}),
-        pytest.raises(CommandError, match=r"raftctl resync --database other\.$"),
+        pytest.raises(CommandError, match=r"raftctl resync --database other'\.$"),
     ):
         raftctl("reject", "--database=other")
 
@@ -248,7 +248,7 @@ def test_the_resync_that_reject_advises_is_of_the_same_database() -> None:
 def test_members_says_that_it_shows_one_database(capsys: Any) -> None:
     with raftnode_says(LEADER_STATUS):
         raftctl("members")
-    assert "all of them, run: manage.py raftctl status" in capsys.readouterr().err
+    assert "all databases, run: manage.py raftctl status" in capsys.readouterr().err
 
 
 def test_interrupt_reports_whether_the_change_may_still_complete(

@@ -125,10 +125,7 @@ def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answ
     node = Node()
     node.answer(cluster_info(Y, 3, has_leader=False, rows=9))
     assert not node.problems[Kind.YIELDS]
-    assert (
-        "has no leader. Before you wipe either cluster, back up"
-        in node.problems[Kind.OTHER_CLUSTER]
-    )
+    assert "FILE' there before you wipe either cluster" in node.problems[Kind.OTHER_CLUSTER]
     node.answer(cluster_info(Y, 3, rows=9))
     sleep(CONFLICT_EXPIRY_S - 1)
     node.answer(cluster_info(Y, 3, has_leader=False, rows=9))

@@ -76,7 +76,9 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
     cluster.start(victim, behind)
     cluster.pass_time(10)
     reason = await_reason(
-        cluster, victim, f"{behind} failed. The contacted member has not caught up"
+        cluster,
+        victim,
+        f"{behind} failed. The member that received the join request has not caught up",
     )
     assert f"{leader} failed" in reason
     assert "The log is truncated" in reason

@@ -143,7 +143,7 @@ def test_timed_out_read_reports_the_cause(view, state, why):
     assert got == []
     view.pass_time(0.2)
     assert got[0].reason is FailureReason.UNAVAILABLE
-    assert got[0].message.startswith("Node me could not be brought up to date in time")
+    assert got[0].message.startswith("Node me could not catch up before the timeout")
     assert why in got[0].message
     view.ready(5)
     assert len(got) == 1, "an outcome that comes later is ignored"
@@ -234,7 +234,7 @@ def test_partitioned_leader_serves_no_stale_consistent_read(cluster):
     cluster.network.isolate(isolated)
     cluster.leader(*rest)
     write(cluster, cluster.client(rest[0]), 1)
-    with pytest.raises(ClusterUnavailable, match="could not be brought up to date"):
+    with pytest.raises(ClusterUnavailable, match="could not catch up before the timeout"):
         client.refresh(timeout_s=0.2)
     assert cluster.rows(isolated) == []
     cluster.network.mend()

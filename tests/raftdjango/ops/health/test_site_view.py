@@ -78,7 +78,10 @@ def test_problems_that_differ_only_in_numbers_are_combined() -> None:
     shown = view({alias: status(DOWN, low("n2", n)) for n, alias in enumerate(ALIASES)})
     assert [(each.text, each.scope) for each in shown.problems] == [
         ("n3 is down.", ""),
-        ("n2: 0 MiB are free.", "This applies to database default, and similarly to 33 others."),
+        (
+            "n2: 0 MiB are free.",
+            "This applies to database default. Similar problems affect 33 others.",
+        ),
     ]
 
 
@@ -88,7 +91,7 @@ def test_the_archive_has_one_alarm_whichever_machine_writes_it() -> None:
         return status(member(name, problems=[problem]))
 
     (alarm,) = view(site(files=unarchived("n1"), shard_3=unarchived("n2"))).problems
-    assert alarm.scope == "This applies to database files, and similarly to shard_3."
+    assert alarm.scope == "This applies to database files. Similar problems affect shard_3."
 
 
 @pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 reports no codes.
@@ -136,7 +139,7 @@ def test_problems_without_a_code_are_combined_by_their_text() -> None:
 
 def test_next_step_names_the_database() -> None:
     problem = Problems("n2", "shard_5").record(Kind.STOPPED_APPLYING, "stopped applying")
-    assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2.")
+    assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2'.")
 
 
 def test_a_site_is_as_safe_as_its_weakest_database() -> None:
@@ -280,7 +283,7 @@ class PageTests(OperatorTestCase):
         alarm, _, cards = self.get(statuses).partition("raft-members")
         answer = self.click(statuses, alarm, "resync")
         self.assertContains(
-            answer, "It copies. This applies to database files, and similarly to shard_1."
+            answer, "It copies. This applies to database files. Similar problems affect shard_1."
         )
         answer = self.click(statuses, self.get(statuses, "?database=shard_4"), "resync")
         assert answer.redirect_chain == [(f"{PAGE}?database=shard_4", 302)]
@@ -337,6 +340,6 @@ class PageTests(OperatorTestCase):
     def test_a_confirmation_shows_the_first_problem_with_its_next_step(self) -> None:
         form = text_of(self.get(site(files=status(low("n1", 9))), "?verb=resync&node=n2"))
         assert (
-            "Degraded: n1: 9 MiB are free. Free up disk space on that machine. This applies to database files."
+            "Degraded: n1: 9 MiB are free. Free up disk space on the affected machine. This applies to database files."
             in form
         )

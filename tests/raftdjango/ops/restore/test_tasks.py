@@ -82,7 +82,7 @@ def test_preview_lists_repeated_and_lost_tasks(files) -> None:
         "kept": {"renewal": 1, "invoice": 1},
     }
     repeated, lost, _ = format_tasks(tasks)
-    assert "run again if they have already run since the backup: 12\n  * mail: 10\n" in repeated
+    assert "may have already run and will be queued again: 12\n  * mail: 10\n" in repeated
     assert "queued after the backup: 6\n  * reminder\\x1b: 5\n" in lost
     assert runnable(files[1]) == {"mail", "report", "webhook", "renewal", "invoice"}
     assert rows(files[1], "SELECT * FROM raft_notice") == []

@@ -165,7 +165,7 @@ def test_site_recovered_from_a_cloned_disk_shares_only_earlier_entries(
     use_database(tmp_path / "cc" / "source", monkeypatch)
     assert taken(shared) == (shop.timeline.name, shared)
     for text in ("10:30", later[-1]):
-        with pytest.raises(CommandError, match="With --timeline you can choose"):
+        with pytest.raises(CommandError, match="Use --timeline to choose another"):
             taken(text)
     assert history("--until", "2025-06-02 10:55")["changes"][-1]["index"] == shared
 
@@ -221,7 +221,7 @@ def test_empty_cluster_is_a_problem_only_if_another_timeline_has_data(shop, othe
     assert not other_timelines.empty_cluster_problem
     other("ee", "11:00")
     other_timelines.refresh(new.timeline.name, at("12:01"))
-    assert "restore --all --as-of latest." in other_timelines.empty_cluster_problem
+    assert "restore --all --as-of latest'." in other_timelines.empty_cluster_problem
 
 
 def test_the_problem_of_an_empty_cluster_outlasts_migrate(shop, other, tmp_path):

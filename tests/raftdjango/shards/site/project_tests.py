@@ -206,11 +206,11 @@ class Routing(TestCase):
                 (Order.objects.create, Order.objects.update), (other.pk, 2e12)
             ):
                 with (
-                    self.assertRaisesMessage(ValueError, "in the range of another shard"),
+                    self.assertRaisesMessage(ValueError, "in the key range of another shard"),
                     transaction.atomic(using="shard_0"),
                 ):
                     write(id=key)
-        with shard("b"), self.assertRaisesMessage(ValueError, "in the range of another shard"):
+        with shard("b"), self.assertRaisesMessage(ValueError, "in the key range of another shard"):
             Order.objects.update_or_create(pk=mine.pk)
 
     def test_a_data_migration_has_run_in_each_shard(self) -> None:

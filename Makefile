@@ -8,7 +8,7 @@ DEV := $(VENV)/.dev
 LOWEST := .venv-lowest
 OLD_SQLITE := .cache/sqlite-3.34
 EVERY_KIND_OF_WRITE := \
-	tests/system/cluster/test_everyday.py::test_every_kind_of_write_on_every_node_shows_on_the_others
+	tests/system/cluster/test_everyday.py::test_every_kind_of_write_is_replicated_from_every_node
 USE_SQLITE_FEATURES := backends events testing transaction test_exceptions.py test_locks.py \
 	storage/test_backend.py management/test_migration_lease.py \
 	$(addprefix ops/restore/test_,as_of.py rehearsal.py undo.py) \

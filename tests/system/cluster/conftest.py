@@ -31,7 +31,7 @@ def bare_cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(bare_cluster: Cluster) -> Iterator[Cluster]:
-    """Three running nodes with the project's tables, whose databases must be equal in the end."""
+    """Three running nodes with the project's tables. Their databases must end up equal."""
     bare_cluster.start_and_migrate()
     yield bare_cluster
     bare_cluster.assert_equal()
@@ -42,7 +42,7 @@ def cluster(bare_cluster: Cluster) -> Iterator[Cluster]:
 def running(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Cluster]:
-    """Three nodes with a module's `SETTINGS` for all its tests, which have to leave them healthy."""
+    """Three nodes with a module's `SETTINGS`, shared by its tests. They must stay healthy."""
     settings = {"COMMIT_TIMEOUT_S": 30} | getattr(request.module, "SETTINGS", {})
     with Cluster(tmp_path_factory.mktemp("running"), **settings) as cluster:
         cluster.start_and_migrate()
@@ -52,7 +52,7 @@ def running(
 
 @pytest.fixture
 def shared(running: Cluster) -> Iterator[Cluster]:
-    """The module's cluster for one test, with new workers but with the rows of earlier tests."""
+    """The module's cluster, with new application processes but with the rows of earlier tests."""
     yield running
     running.assert_equal()
     running.dismiss_workers()
@@ -77,11 +77,12 @@ def running_site(
 
 @pytest.fixture
 def site(request: pytest.FixtureRequest, running_site: Site) -> Iterator[Site]:
-    """The module's site for one test, whose databases must be equal in the end."""
+    """The module's site. Its databases must be equal after the test."""
     failed = request.session.testsfailed
     yield running_site
     if request.session.testsfailed > failed:
-        running_site.dismiss_workers()  # They may still be busy, and would answer the next test.
+        # A process that is still busy would send its result to the next test.
+        running_site.dismiss_workers()
     running_site.cluster.assert_equal()
 
 
@@ -93,9 +94,9 @@ def case() -> str:
 
 @pytest.fixture
 def traffic(request: pytest.FixtureRequest, site: Site, case: str) -> Iterator[None]:
-    """A process on the leader's machine creates ten rows a second, and none of them fails.
+    """Create ten rows a second on the leader's machine, and assert that no write fails.
 
-    The fixture's parameter, if it has one, is that process's `OPTIONS`.
+    The fixture's optional parameter is the database `OPTIONS` of the writing process.
     """
     stop, options = site.directory / f"{case} stops", getattr(request, "param", {})
     writer = site.worker(2, number=-1, **options).begin("traffic", str(stop), f"{case} traffic")

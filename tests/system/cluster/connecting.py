@@ -1,4 +1,4 @@
-"""Worker scripts that use database connections in threads, child processes and coroutines."""
+"""Scripts that use database connections in threads, child processes and coroutines."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.project.models import Account, Item
 
 
 def in_child(work: Callable[[], Any]) -> Callable[[], Any]:
-    """Fork, have the child do it; a function that awaits its answer."""
+    """Run `work` in a forked child, and return a function that waits for its result."""
     reading, writing = os.pipe()
     child = os.fork()
     if not child:
@@ -52,8 +52,8 @@ def create(prefix: str, count: int) -> list[int]:
 
 
 def forked(prefix: str, children: int) -> dict[str, Any]:
-    """Use everything, fork, and have parent and children write at once."""
-    before = create(f"{prefix} before", 3)  # A block of keys is at hand, and the channel is open.
+    """Use the connection, fork, and then write in the parent and the children concurrently."""
+    before = create(f"{prefix} before", 3)  # This opens the connection to the raftnode.
     rows = list(Item.objects.iterator(chunk_size=1))
     assert rows
     ours = connection.connection
@@ -80,7 +80,7 @@ def forked(prefix: str, children: int) -> dict[str, Any]:
 
 
 def forked_in_a_block(name: str) -> dict[str, Any]:
-    """The block is the parent's: the child can do nothing in it, and does it no harm."""
+    """Fork inside a transaction, which the child must be unable to use or disturb."""
     with transaction.atomic():
         Item.objects.create(name=f"{name} parent")
 
@@ -93,16 +93,16 @@ def forked_in_a_block(name: str) -> dict[str, Any]:
 
 
 def forked_amid_work(name: str) -> dict[str, Any]:
-    """While rows are iterated over, and while other threads read and write."""
+    """Fork during an iteration, and while another thread is reading or writing."""
 
     def locks() -> int:
-        """How many the kernel knows of this process, while it reads."""
+        """Return the number of file locks that this process holds during a read."""
         with transaction.atomic():
             assert Item.objects.exists()
             return sum(f" {os.getpid()} " in line for line in Path("/proc/locks").open())
 
     def beside(work: Callable[[], object]) -> int:
-        """Of a child that another thread forks while this one is in a block."""
+        """Count the locks of a child that another thread forks during this thread's transaction."""
         with transaction.atomic(), ThreadPoolExecutor(1) as pool:
             work()
             return pool.submit(lambda: in_child(locks)()).result()
@@ -123,7 +123,7 @@ def forked_amid_work(name: str) -> dict[str, Any]:
 
 
 def closed_in_a_block(name: str) -> list[str]:
-    """Nothing of the block is written; the connection is a new one behind it."""
+    """Close the connection inside a transaction, write again afterwards, and return the errors."""
     errors = []
     try:
         with transaction.atomic():
@@ -141,7 +141,7 @@ def closed_in_a_block(name: str) -> list[str]:
 
 
 def thread_ends_in_a_block(name: str) -> None:
-    """Without a word: the write lock must not stay with it."""
+    """Let a thread exit with an open transaction, and then write, which needs the write lock."""
 
     def work() -> None:
         connection.set_autocommit(False)
@@ -153,8 +153,8 @@ def thread_ends_in_a_block(name: str) -> None:
     Item.objects.create(name=f"{name} behind")
 
 
-def persistent(requests: int) -> list[Any]:
-    """Requests with CONN_MAX_AGE: one connection serves all, unless it is too old or broken."""
+def persistent(requests: int) -> dict[str, Any]:
+    """Serve several requests with `CONN_MAX_AGE = None`, and then one with `CONN_MAX_AGE = 0`."""
     seen = set()
     settings = connection.settings_dict
     before, settings["CONN_MAX_AGE"] = settings["CONN_MAX_AGE"], None
@@ -171,13 +171,17 @@ def persistent(requests: int) -> list[Any]:
         request_started.send(None)
         Item.objects.create(name="last request")
         request_finished.send(None)
-        return [len(seen), kept, connection.connection is None]
+        return {
+            "connections": len(seen),
+            "kept_open": kept,
+            "closed_when_expired": connection.connection is None,
+        }
     finally:
         settings["CONN_MAX_AGE"] = before
 
 
 def many_threads(prefix: str, count: int) -> list[list[int]]:
-    """Each with a connection of its own, in blocks and out of them, all at once."""
+    """Write concurrently from threads with separate connections, and return each thread's keys."""
     made: list[list[int]] = [[] for _ in range(count)]
     start = threading.Barrier(count)
 
@@ -199,7 +203,7 @@ def many_threads(prefix: str, count: int) -> list[list[int]]:
 
 
 def asynchronous(prefix: str) -> list[Any]:
-    """Django's asynchronous ORM, and synchronous code in the one thread or in any."""
+    """Write through the async ORM, and through `sync_to_async()` in both of its thread modes."""
 
     def block(name: str) -> int:
         try:

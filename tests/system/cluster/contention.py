@@ -1,4 +1,4 @@
-"""Worker scripts that get in each other's way: long transactions, hot counters, steady writers."""
+"""Scripts that contend for the write lock: long transactions, counters and steady writers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.project.models import Account, Item
 
 
 def long_block(name: str, seconds: float, exclusive_after: int | None) -> None:
-    """Run a block that reads, writes, dawdles and writes again, without a second attempt."""
+    """Run a transaction that reads, writes, sleeps and writes again, without retrying it."""
 
     @atomic_retry(attempts=1, exclusive_after=exclusive_after)
     def book() -> None:
@@ -27,7 +27,7 @@ def long_block(name: str, seconds: float, exclusive_after: int | None) -> None:
 
 
 def write_steadily_until(stop_file: str, prefix: str) -> dict[str, Any]:
-    """Create and change items one after another until a file appears; how many, the slowest wait."""
+    """Create and update items until `stop_file` exists. Return the count and the worst latency."""
     created, slowest = 0, 0.0
     while not Path(stop_file).exists():
         created += 1
@@ -43,6 +43,6 @@ def create_account(name: str) -> int:
 
 
 def count_up(name: str, times: int) -> None:
-    """Add one to a shared row, so many times."""
+    """Increment a shared row `times` times."""
     for _ in range(times):
         Item.objects.filter(name=name).update(value=F("value") + 1)

@@ -1,4 +1,4 @@
-"""Worker scripts for `test_first_day.py`."""
+"""Scripts that application processes run for `test_first_day.py`."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ URLS = "tests.system.cluster.first_day_urls"
 
 
 def become_nobody() -> None:
-    """Go on as another user, with connections of its own."""
-    # Imports what is imported at first use: the interpreter may be closed to the other user.
+    """Switch to the user `nobody`, and discard the existing connection."""
+    # Trigger the lazy imports now, because `nobody` may be unable to read the modules.
     create_in_block("warm")
     connections.close_all()
     del connections["default"]
@@ -37,7 +37,7 @@ def create_in_block(name: str) -> None:
 
 
 def failure(script: str, *arguments: str) -> tuple[str, str]:
-    """What a script raises."""
+    """Run a script, and return the class name and the message of its exception."""
     try:
         globals()[script](*arguments)
     except Exception as error:
@@ -58,7 +58,10 @@ def ask_status() -> None:
 
 
 def remember(value: str, cookie: str = "") -> tuple[int, str, str, str]:
-    """A request that writes into its session: status, `Retry-After`, body, and the session's cookie."""
+    """Make a request that writes to its session.
+
+    Return the status code, the `Retry-After` header, the body and the session cookie.
+    """
     client = Client(raise_request_exception=False)
     if cookie:
         client.cookies[settings.SESSION_COOKIE_NAME] = cookie
@@ -70,7 +73,7 @@ def remember(value: str, cookie: str = "") -> tuple[int, str, str, str]:
 
 
 def serve_asgi(at_once: int, rounds: int) -> tuple[list[int], int]:
-    """Answer requests as an asynchronous server does; all statuses, and the files open at the end."""
+    """Serve ASGI requests. Return the distinct status codes and the number of open files."""
     connections.settings["default"]["CONN_MAX_AGE"] = None
     handler = ASGIHandler()
     statuses: set[int] = set()
@@ -81,7 +84,7 @@ def serve_asgi(at_once: int, rounds: int) -> tuple[list[int], int]:
         async def receive() -> Any:
             for message in body:
                 return message
-            return await asyncio.Event().wait()  # The client stays.
+            return await asyncio.Event().wait()  # The client never disconnects.
 
         async def send(message: Any) -> None:
             if message["type"] == "http.response.start":
@@ -94,7 +97,9 @@ def serve_asgi(at_once: int, rounds: int) -> tuple[list[int], int]:
         for _ in range(rounds):
             await asyncio.gather(*(request() for _ in range(at_once)))
 
-    gc.disable()  # As it may well be for long: objects in cycles keep their files.
+    # Objects in reference cycles keep their files open until a collection, which may not happen for
+    # a long time.
+    gc.disable()
     with override_settings(ROOT_URLCONF=URLS):
         asyncio.run(serve())
     return sorted(statuses), len(list(Path("/proc/self/fd").iterdir()))

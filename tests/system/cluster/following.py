@@ -1,4 +1,4 @@
-"""What the workers of `test_replicas.py` run."""
+"""Scripts that application processes run for `test_replicas.py`."""
 
 from __future__ import annotations
 

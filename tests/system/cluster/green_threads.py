@@ -1,4 +1,4 @@
-"""Workers write under gevent and eventlet. `make test-lowest` has both installed, and runs this."""
+"""Writes work under gevent and eventlet. `make test-lowest` installs both and runs this file."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ print(Item.objects.filter(name__startswith=sys.argv[1]).count())
 
 
 @pytest.mark.parametrize("library", PATCHES)
-def test_green_threads_write_side_by_side(shared: Cluster, library: str) -> None:
+def test_green_threads_write_concurrently(shared: Cluster, library: str) -> None:
     name = shared.followers()[0]
     done = subprocess.run(
         [sys.executable, "-c", PATCHES[library] + SITE, library],

@@ -1,4 +1,4 @@
-"""What workers do while their machine's files are damaged and replaced."""
+"""Scripts that application processes run while their machine's files are corrupted and replaced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Worker scripts that leave a transaction or a named lock open, so that a test sets the order."""
+"""Scripts that keep a transaction or a named lock open, so that a test controls the order."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ _held: dict[str, HeldLock] = {}
 
 
 def enter(mode: str = "", timeout: float | None = None) -> None:
-    """Begin a block, in the mode of the settings unless one is given."""
+    """Begin a transaction in `mode`, or by default in the configured transaction mode."""
     if mode:
         _open.enter_context(transaction_mode(mode, timeout=timeout))
     _open.enter_context(transaction.atomic())
 
 
 def leave() -> None:
-    """Commit the block, or give the named lock back."""
+    """Commit the transaction, or release the named lock."""
     _open.close()
 
 
 def begin_by_statement() -> None:
-    """Begin blocks as projects did before Django had `transaction_mode`."""
+    """Begin transactions with `BEGIN IMMEDIATE`, as projects did before `transaction_mode`."""
     connection._start_transaction_under_autocommit = lambda: connection.cursor().execute(
         "BEGIN IMMEDIATE"
     )
@@ -49,7 +49,7 @@ def set_value(name: str, value: int) -> None:
 
 
 def save_until(stop_file: str, name: str) -> int:
-    """Count an account up with `save()` until a file appears, and return its balance."""
+    """Increment a balance with `save()` until `stop_file` exists, and return the balance."""
     account = Account.objects.get(name=name)
     while not Path(stop_file).exists():
         account.balance += 1
@@ -68,7 +68,7 @@ def confirm_named_lock(name: str) -> None:
 
 
 def count_places(name: str) -> int:
-    """Count the processes that have a named lock or wait for it."""
+    """Count the processes that hold a named lock or are waiting for it."""
     return LockPlace.objects.filter(lock=name).count()
 
 
@@ -78,7 +78,7 @@ def raise_balances(prefix: str) -> list[str]:
     encode = proposer.encode
 
     def note(body: Any, proposal_id: bytes) -> bytes:
-        sent[:] = [type(each).__name__ for each in body.operations]
+        sent[:] = [type(operation).__name__ for operation in body.operations]
         return encode(body, proposal_id)
 
     with patch.object(proposer, "encode", note):

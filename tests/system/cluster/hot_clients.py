@@ -1,4 +1,4 @@
-"""The clients of `tests.system.cluster.hot_rows`: threads that write the same few rows by ordinary code."""
+"""The clients of `hot_rows.py`: threads that write the same few rows with ordinary ORM code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.project.models import Account, Item, Tag
 
 SLOW_S = 0.3
 yields_as_by_default = modes.override(modes.Mode(idle_s=Settings.lock_yield_ms / 1000), None)
-"""The slow blocks yield the write lock, also where the settings let the others keep it."""
+"""Makes a slow transaction yield the write lock after the default delay, whatever the settings."""
 
 
 def hot_name(rng: random.Random, rows: int) -> str:
@@ -26,11 +26,11 @@ def hot_name(rng: random.Random, rows: int) -> str:
 
 
 def fresh_name() -> str:
-    """A row that is not there yet, the same one for all clients of half a second."""
+    """Return a row name that all clients share and that changes every half second."""
     return f"fresh-{int(time.monotonic() * 2)}"
 
 
-# What clients do. That which counts (see OPERATIONS) adds one to the row.
+# The clients' operations. `OPERATIONS` records which of them increment the row.
 
 
 def lock_and_save(name: str) -> None:
@@ -99,11 +99,11 @@ OPERATIONS: dict[str, tuple[int, bool, Callable[[str], None]]] = {
     "update_or_create()": (4, True, update_or_create_fresh),
     "atomic(): update_or_create()": (4, True, in_block(update_or_create_fresh)),
 }
-"""How often, whether it counts, and what it does."""
+"""Each operation's weight, whether it increments the row, and its function."""
 
 
 def write_hot_rows(numbers: list[int], seed: int, rows: int, seconds: float) -> dict[str, Any]:
-    """Run these clients for some time, each in a thread; what was acknowledged, and what was not."""
+    """Run each client in a thread for `seconds`. Return latencies, errors and increments."""
     waits: dict[str, list[float]] = defaultdict(list)
     errors: dict[str, Counter[str]] = defaultdict(Counter)
     examples: dict[str, str] = {}
@@ -157,7 +157,7 @@ def make_hot_rows(rows: int) -> None:
 
 
 def hot_counters() -> dict[str, int]:
-    """What has been counted, by row."""
+    """Return the value of each counter, keyed by row name."""
     return {
         **dict(Account.objects.filter(name__startswith="hot-").values_list("name", "balance")),
         **dict(Item.objects.filter(name__startswith="fresh-").values_list("name", "value")),

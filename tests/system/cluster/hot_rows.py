@@ -26,10 +26,10 @@ UNCERTAIN = "CommitUncertain"
 
 @dataclass
 class Report:
-    """What clients were told, and what the rows say."""
+    """The results that the clients saw, and the final values of the rows."""
 
     waits: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
-    """Seconds, by kind of operation."""
+    """Latencies in seconds, keyed by kind of operation."""
     errors: dict[str, Counter[str]] = field(default_factory=lambda: defaultdict(Counter))
     examples: dict[str, str] = field(default_factory=dict)
     acknowledged: Counter[str] = field(default_factory=Counter)
@@ -38,7 +38,7 @@ class Report:
     kills: int = 0
 
     def add(self, part: dict[str, Any]) -> None:
-        """What one process answered."""
+        """Merge the results of one process into the report."""
         for kind, waits in part["waits"].items():
             self.waits[kind] += waits
         for kind, errors in part["errors"].items():
@@ -56,7 +56,7 @@ class Report:
 
     @property
     def miscounted(self) -> list[str]:
-        """Rows that have lost increments, or have some that were refused."""
+        """Descriptions of the rows that lost an increment or include a failed increment."""
         wrong = []
         for name in sorted(self.acknowledged.keys() | self.uncertain.keys()):
             if name in self.acknowledged and name not in self.counted:
@@ -96,7 +96,7 @@ def run(
     kill_every_s: float | None = None,
     **settings: Any,
 ) -> Report:
-    """Have clients at it on a new cluster; its databases are equal in the end."""
+    """Run the clients on a new cluster, and assert that its databases end up equal."""
     with Cluster(
         directory,
         COMMIT_TIMEOUT_S=30,
@@ -124,7 +124,7 @@ def run(
 
 
 def kill_leaders(cluster: Cluster, seconds: float, every_s: float, rng: random.Random) -> int:
-    """Kill the leader now and then, and start it again a moment later; how often."""
+    """Kill and restart the leader at random intervals, and return the number of kills."""
     until = time.monotonic() + seconds
     kills = 0
     while (pause_s := every_s * rng.uniform(0.5, 1.5)) < until - time.monotonic():
@@ -146,7 +146,9 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=30, help="on all three machines together")
     parser.add_argument("--rows", type=int, default=10)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
-    parser.add_argument("--kill-every", type=float, metavar="S", help="kill -9 the leader so often")
+    parser.add_argument(
+        "--kill-every", type=float, metavar="S", help="kill -9 the leader about every S seconds"
+    )
     options = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="hot-rows-"))
     tell(f"seed {options.seed}, in {directory}")

@@ -1,4 +1,4 @@
-"""Worker scripts that create rows in every way, and report their keys and log indexes."""
+"""Scripts that create rows in many ways, and report their primary keys and log indexes."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ retrying = atomic_retry(attempts=50)
 
 
 def given(prefix: str, count: int) -> list[int]:
-    """Create rows one after another; their keys."""
+    """Create rows one at a time, and return their keys."""
     return [Item.objects.create(name=f"{prefix}-{n}").pk for n in range(count)]
 
 
 def given_in_blocks(prefix: str, count: int) -> list[int]:
-    """The same, each in a block of its own."""
+    """Create each row in its own transaction, and return the keys."""
     keys = []
     for n in range(count):
         with transaction.atomic():
@@ -46,12 +46,12 @@ def given_in_blocks(prefix: str, count: int) -> list[int]:
 
 
 def behind(key: int) -> list[tuple[int, str]]:
-    """Keys and names of the rows with larger keys, in order."""
+    """Return the key and name of each row whose key is greater than `key`, in key order."""
     return list(Item.objects.filter(pk__gt=key).order_by("pk").values_list("pk", "name"))
 
 
 def follow(key: int, count: int) -> int:
-    """Ask for what is new again and again, until so many rows were seen or nothing comes any more."""
+    """Poll for higher keys until `count` rows were seen or none arrive. Return the number seen."""
     seen, quiet_since = 0, time.monotonic()
     while seen < count and time.monotonic() < quiet_since + TIMEOUT_S / 2:
         if rows := behind(key):
@@ -60,7 +60,7 @@ def follow(key: int, count: int) -> int:
 
 
 def raw(name: str, count: int) -> list[int]:
-    """Rows of a query, whose keys are left to SQLite."""
+    """Insert rows with `INSERT ... SELECT`, and return the keys that SQLite generated."""
     with connection.cursor() as cursor:
         cursor.execute(QUERY, [count, name])
     return list(Item.objects.filter(name__startswith=f"{name}:").values_list("pk", flat=True))
@@ -90,23 +90,23 @@ def highest_key() -> int:
 
 
 class Life:
-    """One worker's random doings with the keys of one table."""
+    """A random sequence of operations by one process on the primary keys of one table."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.prefix = str(seed)
         self.names = 0
         self.given: list[tuple[int, int]] = []
-        """(log index, key) of the keys that were given, not chosen."""
+        """The (log index, key) pair of each generated key. Explicit keys are omitted."""
         self.resets: list[int] = []
 
     def live(self, steps: int) -> None:
-        doings = [self.one, self.one, self.in_a_block, self.many, self.mixed, self.chosen]
-        doings += [self.raw, self.raw_in_a_block, self.raw_query, self.forget, self.reset]
-        doings += [self.beside_chosen, self.upsert, self.undone, self.forget_all, self.rebuild]
+        operations = [self.one, self.one, self.in_a_block, self.many, self.mixed, self.chosen]
+        operations += [self.raw, self.raw_in_a_block, self.raw_query, self.forget, self.reset]
+        operations += [self.beside_chosen, self.upsert, self.undone, self.forget_all, self.rebuild]
         weights = [6, 6, 4, 3, 3, 2, 2, 2, 2, 3, 0.7, 2, 2, 2, 1, 0.3]
-        for doing in self.random.choices(doings, weights, k=steps):
-            doing()
+        for operation in self.random.choices(operations, weights, k=steps):
+            operation()
 
     def name(self) -> str:
         self.names += 1
@@ -133,13 +133,13 @@ class Life:
         self.note(*self.bulk_create(count))
 
     def mixed(self) -> None:
-        """Keys chosen in the middle of what is being given, and others beside them."""
+        """Insert an explicit key near the highest key, together with generated keys."""
         chosen = highest_key() + self.random.randrange(-20, 20)
         with suppress(IntegrityError):  # The key is taken.
             self.note(*self.bulk_create(3, max(chosen, 1)))
 
     def bulk_create(self, count: int, *chosen: int) -> list[int]:
-        """The keys given; those chosen are not among them."""
+        """Insert `count` rows plus rows with the `chosen` keys. Return only the generated keys."""
 
         @retrying
         def create() -> list[int]:
@@ -167,7 +167,7 @@ class Life:
         self.note(*raw(self.name(), self.random.randrange(1, 60)))
 
     def beside_chosen(self) -> None:
-        """SQLite counts on from a key that a row before has chosen."""
+        """Insert rows whose generated keys follow an explicit key in the same statement."""
         names = [self.name() for _ in range(4)]
         chosen = max(highest_key() + self.random.randrange(-5, 50), 1)
         keys = [chosen, None, None, chosen + self.random.randrange(1, 90)]
@@ -182,7 +182,7 @@ class Life:
             self.given.extend((index, key) for key in mine)
 
     def upsert(self) -> None:
-        """Rows that are there already use keys up as well."""
+        """Upsert three rows. A row that already exists also consumes a key."""
         old = Item.objects.order_by("?").values_list("name", flat=True).first()
         names = [self.name(), old or self.name(), self.name()]
 
@@ -196,7 +196,7 @@ class Life:
         self.note(*insert())
 
     def undone(self) -> None:
-        """Rows of a savepoint that is rolled back."""
+        """Insert rows before, inside and after a savepoint that is rolled back."""
 
         @retrying
         def insert() -> list[int]:
@@ -214,36 +214,36 @@ class Life:
         retrying(delete_items)()
 
     def rebuild(self) -> None:
-        """As a migration would: SQLite's counter begins anew with the rows that are left."""
+        """Rebuild the table as a migration does. This resets the counter to the highest key."""
         for _ in range(50):
             with suppress(TransactionConflict), connection.schema_editor() as editor:
                 editor._remake_table(Item)
                 return
 
     def forget(self) -> None:
-        """A key of a row that is gone must not be given again either."""
+        """Delete this process's rows. Their keys must not be reused."""
         retrying(Item.objects.filter(name__startswith=f"{self.prefix}-").delete)()
 
     def reset(self) -> None:
         @retrying
-        def begin_anew() -> None:
+        def reset_sequence() -> None:
             with connection.cursor() as cursor:
                 cursor.execute("DELETE FROM project_item WHERE true")
                 cursor.execute("UPDATE sqlite_sequence SET seq = 0 WHERE name = %s", [SEQUENCE])
 
-        begin_anew()
+        reset_sequence()
         self.resets.append(last_write())
 
 
 def live(seed: int, steps: int) -> dict[str, Any]:
-    """(log index, key) of keys that were given, not chosen, and log indexes of resets."""
+    """Run random operations. Return the generated keys and the log indexes of sequence resets."""
     life = Life(seed)
     life.live(steps)
     return {"given": life.given, "resets": life.resets}
 
 
 def keys_of_migrations() -> list[list[int]]:
-    """Of rows that migrations, and what Django does behind them, have made."""
+    """Return the keys of the content types and permissions that `migrate` created."""
     return [
         list(model.objects.order_by("pk").values_list("pk", flat=True))
         for model in (ContentType, Permission)

@@ -1,6 +1,6 @@
-"""Large transactions of many kinds, as scripts for the workers of tests and benchmarks.
+"""Scripts that run many kinds of large transactions, for tests and benchmarks.
 
-Each kind is a generator: it prepares its rows, yields, and then runs the one transaction.
+Each kind is a generator that prepares its rows, yields, and then runs the transaction.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftdjango.transaction import transaction_mode
 
 NUMBERS = "WITH RECURSIVE n(i) AS (SELECT %s UNION ALL SELECT i + 1 FROM n WHERE i < %s)"
 FILLED_BYTES = 900_000
-"""One statement fills in so many bytes, which is below the smallest limit of these tests."""
+"""Bytes that `fill()` inserts per statement. This is below the smallest limit in these tests."""
 
 
 class Base(models.Model):
@@ -76,7 +76,7 @@ def execute(sql: str, *parameters: Any) -> int:
 
 
 def insert(model: type[Base], first: int, last: int, values: str = "") -> None:
-    """Insert rows with one statement. `values` is SQL for the other columns, of the key `i`."""
+    """Insert rows in one statement. `values` is SQL for the other columns; `i` is the key."""
     table, columns = model._meta.db_table, f"i, {values}" if values else "i"
     execute(f"{NUMBERS} INSERT INTO {table} SELECT {columns} FROM n", first, last)
 
@@ -255,7 +255,7 @@ _prepared: list[Iterator[None]] = []
 
 
 def prepare(kind: str, *arguments: int) -> None:
-    """Make the tables anew, with the rows that a kind of transaction begins with."""
+    """Recreate the tables, and insert the initial rows for this kind of transaction."""
     existing = connection.introspection.table_names()
     with connection.schema_editor() as editor:
         for model in MODELS:
@@ -277,7 +277,7 @@ def run() -> None:
 
 
 def cap_memory(more_bytes: int) -> None:
-    """Have the system refuse this process more than so much further memory."""
+    """Limit this process to its current memory use plus `more_bytes`."""
     status = Path("/proc/self/status").read_text()
     used = 1024 * int(status.partition("VmData:")[2].split()[0])
     resource.setrlimit(resource.RLIMIT_DATA, (used + more_bytes, resource.RLIM_INFINITY))

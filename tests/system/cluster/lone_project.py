@@ -1,7 +1,7 @@
 """A project without `NODES`, as a script that calls `settings.configure()`.
 
-    python lone_project.py FOLDER COMMAND...    runs a management command
-    python lone_project.py FOLDER               evaluates each line of its input, and prints JSON
+    python lone_project.py DIRECTORY COMMAND...    runs a management command
+    python lone_project.py DIRECTORY               evaluates each line of its input, and prints JSON
 
 It runs from a file and not as a module of the tests, as a user's script would.
 """
@@ -29,10 +29,12 @@ from django.conf import settings
 from django.core.management import call_command, execute_from_command_line
 from django.db import Error, connection, connections, transaction
 
-FOLDER = Path(sys.argv.pop(1))
-STEPS = {"_keep_original", "replacing", "start_new_cluster", "_replace_content"}
-TURNING_POINT = re.compile(r"copyfileobj|rename\(|part\.replace|sync_directory|backup\(|= WAL")
-"""The lines of those functions before and after which other files are on the disk."""
+DIRECTORY = Path(sys.argv.pop(1))
+STEPS = {"_back_up_original", "replacing", "start_new_cluster", "_replace_content"}
+TURNING_POINT = re.compile(
+    r"copyfileobj|rename\(|temporary_path\.replace|sync_directory|backup\(|= WAL"
+)
+"""Matches the lines of the `STEPS` functions that change the files on disk."""
 
 
 def sql(statement: str, alias: str = "default") -> list[Any]:
@@ -59,7 +61,7 @@ def count() -> int:
 def write_until(name: str) -> int:
     """Write in and outside of transactions until this file exists. Return the number of rows."""
     rows = 0
-    while not (FOLDER / name).exists():
+    while not (DIRECTORY / name).exists():
         write()
         with transaction.atomic():
             write()
@@ -74,7 +76,7 @@ def manage(*arguments: str) -> str:
 
 
 def adopt_and_die(point: int) -> int:
-    """Adopt in a child that is killed at this turning point. Return its exit code."""
+    """Adopt in a child that is killed at turning point number `point`. Return its exit status."""
     points = itertools.count(1)
 
     def trace(frame: FrameType, event: str, argument: object) -> Any:
@@ -108,7 +110,7 @@ def adopt_beside_requests() -> str:
 
     def prepare_and_serve(*arguments: Any, **options: Any) -> None:
         prepare_file(*arguments, **options)
-        subprocess.run([sys.executable, "-c", program, FOLDER / "db.sqlite3"], check=True)
+        subprocess.run([sys.executable, "-c", program, DIRECTORY / "db.sqlite3"], check=True)
 
     with mock.patch.object(adopt_in_place, "prepare_file", prepare_and_serve):
         return manage("raftctl", "adopt")
@@ -117,7 +119,7 @@ def adopt_beside_requests() -> str:
 def leave_in_wal() -> None:
     """Commit a row to an ordinary database, and die before it has reached the file."""
     if not (child := os.fork()):
-        with closing(sqlite3.connect(FOLDER / "db.sqlite3", isolation_level=None)) as plain:
+        with closing(sqlite3.connect(DIRECTORY / "db.sqlite3", isolation_level=None)) as plain:
             plain.execute("PRAGMA journal_mode = WAL")
             plain.execute("INSERT INTO note (text) VALUES ('late')")
             os._exit(0)
@@ -134,7 +136,7 @@ def main() -> None:
             "raftdjango",
         ],
         DATABASES={
-            alias: {"ENGINE": "raftdjango.backends.sqlite3", "NAME": FOLDER / name}
+            alias: {"ENGINE": "raftdjango.backends.sqlite3", "NAME": DIRECTORY / name}
             for alias, name in json.loads(os.environ["LONE_FILES"]).items()
         },
         RAFTDJANGO=json.loads(os.environ["LONE_SETTINGS"]),

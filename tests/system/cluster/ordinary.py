@@ -1,7 +1,7 @@
-"""Worker scripts and views in ordinary Django code, which knows neither conflicts nor retries.
+"""Scripts and views in ordinary Django code, which does not handle conflicts or retry.
 
-The functions under "actions" are written as for any other database. Workers call them through
-`at_once`, which begins each round at the same moment in all workers.
+The functions under "actions" are written as they would be for any other database. Application
+processes call them through `at_once()`, which starts each round simultaneously in all processes.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from tests.system.cluster.racing import *  # noqa: F403
 from tests.system.cluster.scripts import *  # noqa: F403
 
 MEET_S_MAX = 150.0
-"""Longer than any write may take, shorter than the harness waits for a script."""
+"""Timeout for a `Meeting`: longer than any write, but shorter than the harness's script timeout."""
 
 
 class Meeting:
-    """Where processes wait for each other, so that they do the next thing at the same moment."""
+    """A barrier that releases several processes at the same moment."""
 
     def __init__(self, file: str, number: int, processes: int) -> None:
         with Path(file).open("r+b") as shared:
@@ -44,7 +44,7 @@ class Meeting:
     def wait(self) -> None:
         self._rounds[self._number] += 1
         mine = self._rounds[self._number]
-        # `wait_until` polls too seldom to let the processes go on at the same moment.
+        # `wait_until()` polls too slowly to release the processes simultaneously.
         deadline = time.monotonic() + MEET_S_MAX
         while min(self._rounds) < mine:
             if time.monotonic() > deadline:
@@ -53,7 +53,7 @@ class Meeting:
 
 
 def catch_up() -> None:
-    """Have this machine show what others have written before."""
+    """Wait until this machine has applied all committed writes."""
     with linearizable():
         Account.objects.exists()
 
@@ -61,7 +61,7 @@ def catch_up() -> None:
 def at_once(
     action: str, case: str, rounds: int, file: str, number: int, processes: int
 ) -> dict[str, Any]:
-    """Do something in every round, when all have come to it; what it gave, and what reached the code."""
+    """Run an action once per round, in sync with the other processes. Return results and errors."""
     meeting = Meeting(file, number, processes)
     errors: Counter[str] = Counter()
     examples: dict[str, str] = {}
@@ -78,7 +78,7 @@ def at_once(
 
 
 def traffic(stop_file: str, prefix: str) -> dict[str, Any]:
-    """Ten new rows a second until a file appears; how many, and what went wrong."""
+    """Create ten rows a second until `stop_file` exists. Return the count and the errors."""
     created, errors = 0, []
     while not Path(stop_file).exists():
         began = time.monotonic()
@@ -91,12 +91,12 @@ def traffic(stop_file: str, prefix: str) -> dict[str, Any]:
     return {"created": created, "errors": errors}
 
 
-# -- what tests prepare, and look at afterwards ---------------------------------------------------
+# -- test setup and inspection --------------------------------------------------------------------
 
 
 @atomic_retry
 def prepare_accounts(case: str, count: int, tags: list[str]) -> None:
-    """Accounts that have these of the case's two tags."""
+    """Create the tags "first" and "second", and `count` accounts that have the listed tags."""
     both = {name: Tag.objects.create(name=f"{case}-{name}") for name in ("first", "second")}
     accounts = Account.objects.bulk_create(Account(name=f"{case}-{n}") for n in range(count))
     Account.tags.through.objects.bulk_create(
@@ -120,7 +120,7 @@ def balance(name: str) -> int:
 
 @atomic_retry
 def add_sessions(case: str, start: int, stop: int) -> None:
-    """Sessions that ran out long ago."""
+    """Create expired sessions."""
     long_ago = timezone.now() - timedelta(days=30)
     Session.objects.bulk_create(
         Session(session_key=f"{case}-{n}", session_data="x" * 200, expire_date=long_ago)
@@ -173,31 +173,32 @@ def delete_items(case: str) -> int:
 
 
 def delete_accounts(case: str) -> dict[str, int]:
-    """With what hangs on them."""
+    """Delete the case's accounts with their related rows, and return the counts by model."""
     return Account.objects.filter(name__startswith=f"{case}-").delete()[1]
 
 
 def import_rows(case: str, rows: int) -> None:
-    """As libraries for imports do: each row is looked at and saved, and all of it is one block."""
+    """Look up and save each row inside a single transaction, as import libraries do."""
     with transaction.atomic():
         for n in range(rows):
             item = Item.objects.filter(name=f"{case}-{n}").first() or Item(name=f"{case}-{n}")
             item.value = n
-            time.sleep(0.01)  # Reads its cells, validates them.
+            time.sleep(0.01)  # Simulates parsing and validating the row.
             item.save()
 
 
 def update_regardless(case: str, n: int) -> list[str]:
-    """Run a block on a new connection that goes on after every error, and return the errors.
+    """Run a transaction on a new connection, continue after every error, and return the errors.
 
-    Twice it is idle for about `LOCK_YIELD_MS`, so that it loses the lock just as it goes on.
+    The transaction is twice idle for about `LOCK_YIELD_MS`, so it loses the write lock just as it
+    resumes.
     """
     errors = []
     connection.close()
     with transaction_mode("DEFERRED"), transaction.atomic():
         Item.objects.create(name=f"{case} round {n}")
-        for place, item in enumerate(Item.objects.filter(name__startswith=f"{case}-")):
-            time.sleep(0.196 + n * 0.002 if place in {5, 15} else 0.002)
+        for position, item in enumerate(Item.objects.filter(name__startswith=f"{case}-")):
+            time.sleep(0.196 + n * 0.002 if position in {5, 15} else 0.002)
             try:
                 Item.objects.filter(name=item.name).update(value=F("value") + 1)
             except Exception as error:
@@ -206,7 +207,7 @@ def update_regardless(case: str, n: int) -> list[str]:
 
 
 def change_schema(times: int) -> None:
-    """Make and undo changes that running code can live with, as migrations do."""
+    """Apply and revert backward-compatible schema changes, as migrations do."""
     field = models.IntegerField(null=True)
     field.set_attributes_from_name("more")
     index = models.Index(fields=["balance"], name="by_balance")
@@ -300,7 +301,7 @@ def next_job(case: str) -> str:
 
 
 def take_next(case: str, _: int) -> str | None:
-    """The next job of a queue; None where there is none that another worker does not have."""
+    """Claim the next job of a queue. Return None if every job is finished or locked."""
     with transaction.atomic():
         jobs = Item.objects.filter(name__startswith=f"{case}-", value=0).order_by("name")
         for job in jobs.select_for_update(skip_locked=True)[:1]:
@@ -311,7 +312,7 @@ def take_next(case: str, _: int) -> str | None:
 
 
 def try_to_take(name: str) -> int:
-    """Lock an account unless another has it, and return its balance."""
+    """Lock an account with `nowait=True`, and return its balance."""
     with transaction.atomic():
         return read_for_update(name, {"nowait": True})
 
@@ -338,7 +339,7 @@ def take_one_with_a_lock(case: str, key: int) -> None:
 # -- the site -------------------------------------------------------------------------------------
 
 ran: list[str] = []
-"""Each time that the body of a view ran here."""
+"""The name passed to each run of the `order` view in this process."""
 
 
 def count(request: HttpRequest, name: str) -> HttpResponse:

@@ -1,4 +1,4 @@
-"""The cluster tests' settings, with the apps that a test has written beside the nodes' folders."""
+"""The cluster tests' settings, plus the apps that a test has written to its `apps` directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages of `test_outage.py`, and what its workers run."""
+"""Views and scripts for `test_outage.py`."""
 
 from __future__ import annotations
 

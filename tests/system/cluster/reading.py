@@ -1,4 +1,4 @@
-"""Worker scripts that read what other nodes have written."""
+"""Scripts that read what other nodes have written."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def write_value(name: str, value: int) -> None:
 
 
 def read_value(name: str, level: str, *, block: bool = False) -> int:
-    """What a read of this level shows; 0 where there is no such row."""
+    """Read a row's value at a consistency level. Return 0 if the row does not exist."""
     with LEVELS[level]():
         if block:
             with transaction.atomic():
@@ -35,7 +35,7 @@ def read_value(name: str, level: str, *, block: bool = False) -> int:
 
 
 def count_up_writing_down(stop_file: str, name: str, told_file: str) -> int:
-    """Write 1, 2, ...; each is told in a file once it is acknowledged."""
+    """Write 1, 2, 3 and so on, and record each acknowledged value in `told_file`."""
     value = 0
     told = Path(told_file)
     while not Path(stop_file).exists():
@@ -48,7 +48,7 @@ def count_up_writing_down(stop_file: str, name: str, told_file: str) -> int:
 
 
 def read_after(stop_file: str, name: str, told_file: str) -> list[list[int]]:
-    """Linearizable reads: what had been told before each, and what it showed."""
+    """Repeat a linearizable read. Return (last acknowledged value, value read) pairs."""
     seen = []
     told = Path(told_file)
     while not Path(stop_file).exists():
@@ -58,7 +58,7 @@ def read_after(stop_file: str, name: str, told_file: str) -> list[list[int]]:
 
 
 def request(method: str, name: str, token: str) -> list[Any]:
-    """A request to this machine's site: status, body and the token that comes back."""
+    """Make a request on this machine, and return the status, the body and the position token."""
 
     def view(request: HttpRequest) -> HttpResponse:
         if request.method == "POST":

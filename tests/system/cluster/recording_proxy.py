@@ -36,7 +36,7 @@ class _Connection(socketserver.BaseRequestHandler):
         try:
             node = socket.create_connection(self.server.target, 10)
         except OSError:
-            return  # The node is down, and so its address is silent.
+            return  # The node is down, so close the connection without a response.
         node.settimeout(None)
         self._heard = bytearray()
         with node:
@@ -65,7 +65,7 @@ class _Connection(socketserver.BaseRequestHandler):
 def send_again(request: bytes, address: tuple[str, int]) -> int:
     """Send a recorded request again, and return the HTTP status of the response."""
     with socket.create_connection(address, 10) as connection:
-        with suppress(ConnectionError):  # The node need not listen to the end.
+        with suppress(ConnectionError):  # The node may close the connection early.
             connection.sendall(request)
         answer = b""
         while not (status := STATUS.match(answer)):

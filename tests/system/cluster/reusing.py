@@ -1,4 +1,4 @@
-"""Worker scripts that serve requests with Django's default of a new connection for each."""
+"""Scripts that serve requests with Django's default of one connection per request."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _latest: Callable[[], object] = object
 
 
 def request(view: Callable[[], Any], handler: type | None = None) -> list[Any]:
-    """Serve a request in a new thread. Return whether it got the last one's connection, and more."""
+    """Serve a request in a new thread. Return whether it reused a connection, and its result."""
 
     def serve() -> list[Any]:
         global _latest
@@ -60,7 +60,7 @@ def requests_that_write(prefix: str) -> dict[str, Any]:
     @transaction.atomic
     def many() -> int:
         Item.objects.bulk_create(Item(name=f"{prefix} many {n}") for n in range(1100))
-        gc.collect()  # The earlier requests' parts of the connection are gone now.
+        gc.collect()  # Frees the objects that earlier requests attached to the connection.
         return Item.objects.filter(name__startswith=f"{prefix} many").update(value=1)
 
     connection_created.connect(note)
@@ -108,7 +108,7 @@ LEFT_BEHIND: dict[str, Callable[[], object]] = {
 
 
 def reused_after() -> list[str]:
-    """Return what a request may leave behind without costing the next one the connection."""
+    """Return the names of the `LEFT_BEHIND` cases after which the connection is still reused."""
     found = []
     for name, view in LEFT_BEHIND.items():
         result = request(view)
@@ -125,7 +125,7 @@ def reused_with_other_options() -> bool:
 
 
 def reused_under_asgi() -> list[Any]:
-    """With a PRAGMA in `init_command`, and a `CONN_MAX_AGE` that ASGI cannot honour."""
+    """Serve two ASGI requests with an `init_command`, and a `CONN_MAX_AGE` that ASGI ignores."""
     connection.settings_dict["CONN_MAX_AGE"] = None
     connection.settings_dict["OPTIONS"]["init_command"] = "PRAGMA cache_size = 77;"
     return [request(lambda: rows("PRAGMA cache_size"), ASGIHandler) for _ in range(2)]

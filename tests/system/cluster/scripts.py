@@ -1,4 +1,4 @@
-"""The scripts that a test can have a worker run. Their arguments and results must be JSON."""
+"""Scripts that a test can run in an application process. Arguments and results must be JSON."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def command(name: str, *arguments: str) -> None:
 
 
 def make_trigger() -> str:
-    """Why not; empty if it was made."""
+    """Try to create a trigger. Return the error message, or "" on success."""
     with connection.cursor() as cursor:
         try:
             cursor.execute("CREATE TRIGGER t AFTER INSERT ON auth_group BEGIN SELECT 1; END")
-        except NotReplicable as refused:
-            return str(refused)
+        except NotReplicable as error:
+            return str(error)
     return ""
 
 
@@ -65,7 +65,7 @@ def count_items() -> int:
 
 
 def write_until(stop_file: str, prefix: str) -> dict[str, list[Any]]:
-    """Create items one after another until a file appears; what was acknowledged, what failed."""
+    """Create items until `stop_file` exists. Return the acknowledged names and the failures."""
     acknowledged: list[str] = []
     failed: list[list[str]] = []
     n = 0
@@ -82,7 +82,7 @@ def write_until(stop_file: str, prefix: str) -> dict[str, list[Any]]:
 
 
 def count_up_until(stop_file: str, name: str) -> int:
-    """Add one to a shared row, again and again; how often it was acknowledged."""
+    """Increment a shared row until `stop_file` exists, and return the number of increments."""
     done = 0
     while not Path(stop_file).exists():
         Item.objects.filter(name=name).update(value=F("value") + 1)
@@ -91,7 +91,7 @@ def count_up_until(stop_file: str, name: str) -> int:
 
 
 def transfer_until(stop_file: str, names: list[str], seed: int) -> int:
-    """Move money between accounts in blocks; the sum never changes."""
+    """Transfer money between accounts in transactions until `stop_file` exists."""
     import random
 
     rng = random.Random(seed)
@@ -121,10 +121,11 @@ def balances(prefix: str = "") -> list[int]:
 
 
 def tour(prefix: str) -> None:
-    """Every kind of write that the ORM has, once."""
+    """Perform each kind of ORM write once."""
     names = [f"{prefix}-{n}" for n in range(5)]
     Tag.objects.bulk_create([Tag(name=name) for name in names])
-    tags = list(Tag.objects.filter(name__in=names).order_by("name"))  # Old SQLite tells no keys.
+    # Query the tags, because `bulk_create()` does not set primary keys on old SQLite versions.
+    tags = list(Tag.objects.filter(name__in=names).order_by("name"))
     for tag in tags:
         tag.name += "!"
     Tag.objects.bulk_update(tags, ["name"])
@@ -167,7 +168,7 @@ def tour(prefix: str) -> None:
 
 
 def toured(prefix: str) -> dict[str, Any]:
-    """What `tour` leaves, as this node sees it."""
+    """Return the data that `tour()` wrote, as this node sees it."""
     account = Account.objects.get(name=prefix)
     return {
         "balance": account.balance,
@@ -227,7 +228,7 @@ def stop_in_block(name: str) -> None:
 
 
 def swallow_everything(started_file: str, go_file: str) -> list[str]:
-    """A block that is lost midway, in code that catches all errors."""
+    """Run a transaction that conflicts midway, in code that catches all errors."""
     errors = []
     with transaction.atomic():
         for step in ("first", "second", "third"):
@@ -252,20 +253,20 @@ def bulk(prefix: str, rows: int, size: int) -> None:
 @mock.patch.object(large_inserts, "CHUNKS_MIN", 10**9)
 @atomic_retry
 def large_block(name: str, notes: int, size: int) -> None:
-    """One entry of a little more than `notes * size` bytes."""
+    """Commit one entry of slightly more than `notes * size` bytes."""
     account = Account.objects.create(name=name)
     Note.objects.bulk_create(Note(account=account, text="x" * size) for _ in range(notes))
 
 
 def in_pieces(name: str, notes: int, size: int, pause: str) -> None:
-    """After its second piece it makes the file `pause`, and waits until that is removed."""
+    """Insert notes in chunks. After two chunks, create `pause` and wait for its removal."""
     account, stage = Account.objects.create(name=name), large_inserts.stage
 
-    def with_pause(client, staged) -> None:
-        stage(client, staged[:2])
+    def with_pause(proposer, chunks) -> None:
+        stage(proposer, chunks[:2])
         Path(pause).touch()
         wait_until(lambda: not Path(pause).exists(), "the test to let it go on")
-        stage(client, staged[2:])
+        stage(proposer, chunks[2:])
 
     with mock.patch.object(large_inserts, "stage", with_pause):
         Note.objects.bulk_create(Note(account=account, text="x" * size) for _ in range(notes))
@@ -277,7 +278,7 @@ def large_blocks(names: list[str], notes: int, size: int) -> None:
 
 
 def hooks() -> list[str]:
-    """`on_commit` hooks run once, after the commit; those of a rolled back block never."""
+    """Commit one transaction and roll back another. Return the `on_commit()` hooks that ran."""
     ran: list[str] = []
     with transaction.atomic():
         Item.objects.create(name=f"hook-{threading.get_ident()}-{time.monotonic_ns()}")

@@ -1,4 +1,4 @@
-"""A cluster whose workers run ordinary Django code, and stay for all tests of a file."""
+"""A cluster whose application processes run ordinary Django code and are shared between tests."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ machines = pytest.mark.parametrize("machines", [ONE, TWO], ids=["one machine", "
 
 
 class Site:
-    """Three machines, numbered so that the last one leads.
+    """Three machines, numbered so that the last one is the leader.
 
-    Workers are reused, since starting one takes longer than most test cases.
+    Application processes are reused, because starting one takes longer than most test cases.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -39,7 +39,7 @@ class Site:
         return [*(name for name in self.cluster.names if name != leader), leader][machine]
 
     def worker(self, machine: int, number: int = 0, mode: str = "", **options: Any) -> Worker:
-        """Return a machine's worker that has this number, `transaction_mode` and other `OPTIONS`."""
+        """Return the machine's process with this number, `transaction_mode` and `OPTIONS`."""
         name = self.name(machine)
         key = repr((name, number, mode, options))
         if key not in self._workers:
@@ -62,13 +62,13 @@ class Site:
         rounds: int = ROUNDS,
         mode: str = "",
     ) -> list[list[Any]]:
-        """Let a worker on each of `machines` run an action at the same moment, `rounds` times.
+        """Run an action simultaneously in one process per item of `machines`, `rounds` times.
 
-        Return the action's results in each worker, and assert that it raised nothing.
+        Assert that the action raised no error, and return the results of each process.
         """
         workers = [
-            self.worker(machine, machines[:place].count(machine), mode)
-            for place, machine in enumerate(machines)
+            self.worker(machine, machines[:position].count(machine), mode)
+            for position, machine in enumerate(machines)
         ]
         meeting = self.directory / f"{case} meets"
         meeting.write_bytes(bytes(8 * len(workers)))
@@ -99,7 +99,7 @@ class Site:
         return worker.call(script, *arguments)
 
     def await_writers(self, count: int) -> None:
-        """Wait until so many transactions and writes hold locks or wait for them at the leader."""
+        """Wait until at least `count` writers hold or are waiting for a lock at the leader."""
 
         def writers() -> int:
             turns = self.cluster.await_status(self.cluster.leader())["turns"]

@@ -1,4 +1,4 @@
-"""What the workers of `test_stuck_entry.py` run."""
+"""Scripts that application processes run for `test_stuck_entry.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An operator's accidents on real nodes, each mended as the messages say."""
+"""Real nodes recover from operator mistakes when the advice in their messages is followed."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def summary(cluster: Cluster, name: str) -> str:
     return cluster.status(name).get("health", {}).get("summary", "")
 
 
-def test_copied_disks_stop_beside_a_production_that_writes(bare_cluster, tmp_path):
+def test_cloned_disks_do_not_start_or_disturb_production(bare_cluster, tmp_path):
     (cluster := bare_cluster).start_and_migrate()
     with Cluster(tmp_path / "staging") as staging:
         for name in cluster.names:
-            cluster.signal(signal.SIGSTOP, name)  # A snapshot shows one moment.
+            cluster.signal(signal.SIGSTOP, name)  # Pause the node to get a consistent copy.
             copy_disk(cluster.directory / name, staging.directory / name)
             cluster.signal(signal.SIGCONT, name)
         cluster.settle()
@@ -46,7 +46,7 @@ def test_copied_disks_stop_beside_a_production_that_writes(bare_cluster, tmp_pat
     assert {row["id"]: row["address"] for row in cluster.status("n1")["members"]} == cluster.urls
 
 
-def test_two_new_machines_wait_for_the_one_that_has_the_site(tmp_path):
+def test_two_new_machines_wait_for_the_machine_that_has_the_data(tmp_path):
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.nodes_setting["n1"] = {"n1": cluster.urls["n1"]}
         cluster.own_settings["n1"] = {"SECRET": ""}
@@ -61,7 +61,8 @@ def test_two_new_machines_wait_for_the_one_that_has_the_site(tmp_path):
             assert "Set the same RAFTDJANGO['SECRET']" in summary(cluster, name)
             assert not cluster.status(name)["cluster_id"]
 
-        cluster.signal(signal.SIGSTOP, "n2", "n3")  # However long the restart takes here.
+        # Pause both nodes, so that a slow restart of n1 does not affect the test.
+        cluster.signal(signal.SIGSTOP, "n2", "n3")
         assert cluster.stop("n1") == 0
         cluster.nodes_setting["n1"], cluster.own_settings["n1"] = cluster.urls, {}
         cluster.start("n1")
@@ -71,14 +72,14 @@ def test_two_new_machines_wait_for_the_one_that_has_the_site(tmp_path):
         assert cluster.worker("n3").call("items") == {"first": 0}
 
 
-def test_a_first_member_with_join_keeps_no_cluster_from_forming(bare_cluster):
+def test_initial_member_started_with_join_does_not_prevent_cluster_formation(bare_cluster):
     bare_cluster.start("n3", options=["--join"])
     bare_cluster.await_status("n3")
     bare_cluster.start("n1", "n2")
     bare_cluster.assert_equal()
 
 
-def test_writes_that_only_one_machine_has_come_back(bare_cluster, tmp_path):
+def test_lost_writes_are_recovered_from_the_only_machine_that_has_them(bare_cluster, tmp_path):
     (cluster := bare_cluster).start_and_migrate()
     cluster.worker("n1").call("create_item", "before")
     cluster.settle()

@@ -1,4 +1,4 @@
-"""Each raftnode knows what the workers of all machines do with the write lock, and has metrics."""
+"""Every raftnode reports write lock activity for all machines, and exports metrics."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ RELEASED = """
 """
 
 
-def facts(site: Site, name: str) -> dict[str, object]:
+def activity_report(site: Site, name: str) -> dict[str, object]:
     with closing(site.cluster.client(name)) as client:
         return client.activity(timeout_s=TIMEOUT_S)
 
 
 def seen_everywhere(site: Site, what: str, holds: Callable[[Activity], object]) -> Activity:
-    """Wait until all nodes give figures of which something holds, and return those of the last."""
+    """Wait until the activity on every node satisfies `holds`. Return the last node's activity."""
 
     def seen() -> Activity | None:
-        all_seen = [parse_activity(facts(site, name)) for name in site.cluster.names]
+        all_seen = [parse_activity(activity_report(site, name)) for name in site.cluster.names]
         return all_seen[-1] if all(each and holds(each) for each in all_seen) else None
 
     return wait_until(seen, what)
@@ -55,7 +55,7 @@ def metric(site: Site, node: str, name: str, labels: str = "") -> float:
     return samples(scrape(site, node))[f'raftdjango_{name}{{group="default"{labels}}}']
 
 
-def test_every_machine_names_the_holder_and_the_waiter(site: Site, case: str) -> None:
+def test_every_node_reports_the_lock_holder_and_the_waiter(site: Site, case: str) -> None:
     first, second, view = site.name(0), site.name(1), "view POST /count/<str:name>"
     site.prepare("create_account", case)
     commits, waits = "commit_duration_seconds_count", "lock_wait_seconds_count"
@@ -88,7 +88,7 @@ def test_every_machine_names_the_holder_and_the_waiter(site: Site, case: str) ->
         ),
     )
     assert lock_advice.IDLE in lock_advice.advise(program, seen.callers[program], 60)
-    assert case not in json.dumps(facts(site, first))
+    assert case not in json.dumps(activity_report(site, first))
     assert metric(site, second, commits) == before[0] + 1
     assert metric(site, second, waits) > before[1]
 
@@ -112,11 +112,12 @@ def test_a_lost_lock_and_a_conflict_are_counted(site: Site, case: str) -> None:
     assert metric(site, site.name(1), "conflicts_total", ',cause="no_mode"') == 0
 
 
-def test_every_metric_of_the_releases_the_rules_and_the_dashboard_exists(site: Site) -> None:
+def test_all_released_alerting_and_dashboard_metrics_are_exported(site: Site) -> None:
     leader = site.name(2)
     site.cluster.raftctl(leader, "backup", str(site.directory / "backup.sqlite3"))
     used = (FOLDER / "alerts.yml").read_text() + (FOLDER / "dashboard.json").read_text()
-    # tests/raftdjango/node/link/http/test_tls.py looks for this one, which only a node with TLS has.
+    # Only a node with TLS exports the certificate metric. It is checked in
+    # tests/raftdjango/node/link/http/test_tls.py.
     named = set(re.findall(r"raftdjango_(\w+)", used)) - {"certificate_seconds_left"}
 
     def exported(query: str) -> set[str]:
@@ -136,7 +137,7 @@ def test_every_metric_of_the_releases_the_rules_and_the_dashboard_exists(site: S
     ]
 
 
-def test_a_dead_leader_stays_in_the_metrics_and_in_the_figures(site: Site, case: str) -> None:
+def test_dead_leader_remains_in_metrics_and_activity(site: Site, case: str) -> None:
     cluster, leader, others = site.cluster, site.name(2), site.cluster.followers()
     site.prepare("create_account", case)
     view = "view GET /count/<str:name>"
@@ -160,13 +161,13 @@ def test_a_dead_leader_stays_in_the_metrics_and_in_the_figures(site: Site, case:
             gone = {
                 each for each in series[name] - set(samples(scrape(site, name))) if dead in each
             }
-            # These three are unknown now, and the status never guesses.
+            # These three values are unknown while the member is down, so they are omitted.
             assert {each.partition("{")[0].removeprefix("raftdjango_member_") for each in gone} <= {
                 "match_index",
                 "round_trip_seconds",
                 "uptime_seconds",
             }
-        # The dead leader's own machine asks the others.
+        # The dead leader's machine gets the activity from the other nodes.
         code = (
             "from raftdjango.ops.health.activity import get_activity; "
             "activity = get_activity('default'); activity and print(*activity.callers, sep='|')"

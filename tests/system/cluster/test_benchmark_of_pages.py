@@ -1,4 +1,4 @@
-"""`make bench` still runs, notices wrong data, and can fill in the manual."""
+"""`make bench` runs, detects incorrect data, and generates the manual's tables."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.harness import ROOT
 
 
 @pytest.mark.slow
-def test_a_very_short_run(tmp_path: Path) -> None:
+def test_short_benchmark_run_has_no_failed_pages(tmp_path: Path) -> None:
     options = (
         "--systems postgresql-local raftdjango --workloads admin create mix:3 "
         "--delays 1 --rounds 1 --seconds 0.2 --settings COMMIT_TIMEOUT_S=60"
@@ -47,7 +47,7 @@ def stock() -> Iterator[StockSQLite]:
             site.stop()
 
 
-def test_failed_pages_and_a_lost_write_are_noticed(
+def test_failed_pages_and_a_lost_write_are_detected(
     stock: StockSQLite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(measuring, "CATCH_UP_MAX_S", 0)

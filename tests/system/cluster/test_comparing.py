@@ -1,4 +1,4 @@
-"""Members and replicas of this release and of the previous one compare a large database with odd tables."""
+"""Nodes of this release and the previous one compare a large database with unusual tables."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ INSERT INTO word VALUES (1, CAST(x'ff' AS TEXT))
 
 
 @pytest.mark.needs("git")
-def test_both_releases_find_equal_databases_equal_and_others_not(tmp_path: Path) -> None:
+def test_both_releases_match_equal_databases_and_divergence_is_detected(tmp_path: Path) -> None:
     (tmp_path / "previous").mkdir()
     previous = releases.unpack(OLDEST_SUPPORTED, tmp_path / "previous")
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=90, **STEADY) as cluster:
@@ -49,11 +49,14 @@ def test_both_releases_find_equal_databases_equal_and_others_not(tmp_path: Path)
 
         for asker in ("n1", "n3"):
             index = json.loads(cluster.raftctl(asker, "verify", "--json"))["index"]
-            wait_until(partial(all_are_equal_at, index), "the verdicts of all machines")
+            wait_until(partial(all_are_equal_at, index), "the comparison on all machines")
 
-        # This text is the escape sequence of the byte that it replaces.
+        # The new text is the escape sequence of the invalid byte that it replaces.
         with closing(sqlite3.connect(cluster.database("n2"), timeout=60)) as other, other:
             other.execute("UPDATE word SET name = '\\xff'")
         cluster.worker("n1").call("create_item", "after which n2 notices the other program")
-        wait_until(lambda: "other nodes' in word;" in cluster.log_of("n2"), "n2's verdict")
+        wait_until(
+            lambda: "diverged from the other nodes in word." in cluster.log_of("n2"),
+            "n2 to detect the divergence",
+        )
         cluster.assert_quiet_logs()

@@ -12,53 +12,57 @@ from tests.support.harness import Cluster, Worker
 
 @pytest.fixture
 def worker(shared: Cluster) -> Worker:
-    """A fresh process on a node that does not lead."""
+    """A new application process on a follower."""
     return shared.worker(shared.followers()[0])
 
 
-def test_forked_children_share_neither_channel_nor_keys(worker: Worker) -> None:
+def test_forked_children_use_their_own_connections_and_keys(worker: Worker) -> None:
     done = worker.call("forked", "forked", 3)
-    assert done["others"] == [True] * 3, "a connection of their own"
-    assert done["same"], "the parent's stays"
-    keys = [key for of_one in done["keys"] for key in of_one]
+    assert done["others"] == [True] * 3, "each child must open its own connection"
+    assert done["same"], "the parent must keep its connection"
+    keys = [key for own_keys in done["keys"] for key in own_keys]
     assert len(keys) == 3 + 20 + 3 * 23
     assert len(set(keys)) == len(keys)
 
 
-def test_a_fork_inside_a_block_leaves_the_block_to_the_parent(worker: Worker) -> None:
+def test_fork_inside_a_transaction_leaves_it_to_the_parent(worker: Worker) -> None:
     done = worker.call("forked_in_a_block", "inside")
     assert done["child"].startswith("ProgrammingError: Cannot open a new connection in an atomic")
     assert worker.call("items", "inside") == {"inside parent": 7, "inside later-0": 0}
 
 
-def test_a_child_that_is_forked_amid_work_has_locks_of_its_own(worker: Worker) -> None:
+def test_child_forked_during_queries_takes_its_own_file_locks(worker: Worker) -> None:
     found = worker.call("forked_amid_work", "amid")
     assert all(found.values()), found
     assert len(worker.call("items", "amid child")) == 2
 
 
-def test_a_connection_closed_inside_a_block(worker: Worker) -> None:
+def test_closing_the_connection_discards_the_open_transaction(worker: Worker) -> None:
     errors = worker.call("closed_in_a_block", "closed")
     assert errors == ["ProgrammingError", "ProgrammingError"], "as with stock SQLite"
     assert set(worker.call("items", "closed")) == {"closed behind"}
 
 
-def test_a_thread_that_ends_inside_a_block_loses_it_and_keeps_no_lock(worker: Worker) -> None:
+def test_thread_exit_discards_its_transaction_and_releases_the_lock(worker: Worker) -> None:
     worker.call("thread_ends_in_a_block", "thread")
     assert set(worker.call("items", "thread")) == {"thread behind"}
 
 
-def test_persistent_connections(worker: Worker) -> None:
-    assert worker.call("persistent", 5) == [1, True, True]
+def test_conn_max_age_controls_how_long_a_connection_is_kept(worker: Worker) -> None:
+    assert worker.call("persistent", 5) == {
+        "connections": 1,
+        "kept_open": True,
+        "closed_when_expired": True,
+    }
 
 
-def test_many_threads(worker: Worker) -> None:
+def test_concurrent_threads_get_distinct_keys(worker: Worker) -> None:
     made = worker.call("many_threads", "many", 16)
-    keys = [key for of_one in made for key in of_one]
+    keys = [key for own_keys in made for key in own_keys]
     assert len(set(keys)) == len(keys) == 16 * 5
 
 
-def test_asynchronous_code(worker: Worker) -> None:
+def test_async_orm_and_sync_to_async_writes_are_saved(worker: Worker) -> None:
     keys, found = worker.call("asynchronous", "async")
     assert len(set(keys)) == found == 7
 
@@ -70,21 +74,23 @@ def test_requests_reuse_the_connection_that_django_has_closed(worker: Worker) ->
     assert sum(worker.call("items", "reuse many").values()) == 1100
 
 
-def test_a_connection_is_reused_only_if_it_is_as_new(worker: Worker) -> None:
+def test_connection_is_reused_only_if_its_state_is_unchanged(worker: Worker) -> None:
     assert worker.call("reused_after") == ["nothing"]
     assert not worker.call("items", "never committed")
     assert not worker.call("reused_with_other_options")
 
 
 def test_asgi_requests_reuse_a_connection_with_its_init_command(worker: Worker) -> None:
+    # Each pair is whether the connection was reused, and the result of `PRAGMA cache_size`.
     assert worker.call("reused_under_asgi") == [[False, [[77]]], [True, [[77]]]]
 
 
 def test_a_child_does_not_reuse_its_parents_connection(worker: Worker) -> None:
-    assert worker.call("reused_by_a_child") == [False, True]
+    reused_by_child, reused_by_parent = worker.call("reused_by_a_child")
+    assert (reused_by_child, reused_by_parent) == (False, True)
 
 
-def test_a_reused_connection_follows_the_schema(shared: Cluster, worker: Worker) -> None:
+def test_reused_connection_sees_schema_changes(shared: Cluster, worker: Worker) -> None:
     other = shared.worker(shared.leader())
     other.call("request_sql", "CREATE TABLE grows (id INTEGER PRIMARY KEY)")
     for key in (1, 2):  # The second write keeps the table's triggers.

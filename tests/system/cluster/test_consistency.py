@@ -1,4 +1,4 @@
-"""A fresh read on any of three machines sees every acknowledged write, and adds no log entry."""
+"""A consistent read on any of three machines sees every acknowledged write, and adds no entry."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ SETTINGS = STEADY
 
 @pytest.fixture
 def cluster(shared: Cluster) -> Cluster:
-    """One for all of them: each leaves it in good health."""
+    """The module's shared cluster. Each test must leave it healthy."""
     return shared
 
 
-def test_a_linearizable_read_on_any_node_shows_what_another_has_written(cluster: Cluster) -> None:
+def test_linearizable_read_sees_writes_from_other_nodes(cluster: Cluster) -> None:
     workers = {name: cluster.worker(name) for name in cluster.names}
     for value in range(1, 16):
         for name, writer in workers.items():
@@ -30,7 +30,7 @@ def test_a_linearizable_read_on_any_node_shows_what_another_has_written(cluster:
             assert [reader.result() for reader in others] == [value, value]
 
 
-def test_reads_cost_no_entries(cluster: Cluster) -> None:
+def test_linearizable_reads_add_no_log_entries(cluster: Cluster) -> None:
     workers = [cluster.worker(name) for name in cluster.names]
     workers[0].call("write_value", "counted", 1)
     leader = cluster.settle()
@@ -41,7 +41,7 @@ def test_reads_cost_no_entries(cluster: Cluster) -> None:
     assert cluster.await_status(leader)["last_index"] == before
 
 
-def test_a_node_without_a_majority_says_so_and_reads_what_it_has(cluster: Cluster) -> None:
+def test_without_a_majority_only_linearizable_reads_fail(cluster: Cluster) -> None:
     alone, *others = cluster.names
     worker = cluster.worker(alone)
     worker.call("write_value", "alone", 1)
@@ -56,7 +56,7 @@ def test_a_node_without_a_majority_says_so_and_reads_what_it_has(cluster: Cluste
     assert worker.call("read_value", "alone", "linearizable") == 1
 
 
-def test_while_leaders_are_lost_no_read_misses_what_was_told_before(
+def test_linearizable_reads_see_acknowledged_writes_during_failover(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     stop, told = tmp_path / "stop", tmp_path / "told"
@@ -64,7 +64,7 @@ def test_while_leaders_are_lost_no_read_misses_what_was_told_before(
     def reached(value: int) -> bool:
         return told.exists() and int(told.read_text()) >= value
 
-    # A worker outlives its raftnode, which the supervisor of a real machine starts again.
+    # An application process keeps running while its raftnode is restarted.
     writer = cluster.worker("n1").begin("count_up_writing_down", str(stop), "counter", str(told))
     readers = [
         cluster.worker(name).begin("read_after", str(stop), "counter", str(told))
@@ -96,7 +96,7 @@ def test_users_see_their_own_writes_on_every_node(cluster: Cluster) -> None:
         assert workers[following].call("request", "GET", "user", token)[:2] == [200, body]
 
 
-def test_a_machine_that_lags_says_try_again(cluster: Cluster) -> None:
+def test_lagging_machine_returns_503_until_it_has_the_users_write(cluster: Cluster) -> None:
     lagging, other = cluster.followers()[0], cluster.leader()
     worker = cluster.worker(lagging)
     assert worker.call("request", "GET", "slow", "")[:2] == [200, "0"]

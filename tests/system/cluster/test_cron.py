@@ -1,4 +1,4 @@
-"""A cron job runs on one of three real machines, also while another is down."""
+"""A cron job runs on exactly one of three machines, even while a machine is down."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,4 +1,4 @@
-"""The everyday writes of a Django project on one node show on the other nodes."""
+"""The everyday writes of a Django project are replicated from any node to the other nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.smoke
-def test_every_kind_of_write_on_every_node_shows_on_the_others(shared: Cluster) -> None:
+def test_every_kind_of_write_is_replicated_from_every_node(shared: Cluster) -> None:
     workers = {name: shared.worker(name) for name in shared.names}
     for name, worker in workers.items():
         worker.call("tour", name)
@@ -26,7 +26,7 @@ def test_every_kind_of_write_on_every_node_shows_on_the_others(shared: Cluster) 
         assert worker.call("toured", "n1") == expected
 
 
-def test_a_write_shows_at_once_on_the_node_it_was_made_on(shared: Cluster) -> None:
+def test_write_is_immediately_visible_on_its_own_node(shared: Cluster) -> None:
     follower = shared.worker(shared.followers()[0])
     for n in range(50):
         follower.call("create_item", f"mine-{n}")
@@ -76,7 +76,7 @@ def test_racing_get_or_create_makes_one_row(shared: Cluster) -> None:
 def test_a_session_is_saved_in_parallel_on_three_nodes(shared: Cluster) -> None:
     workers = [shared.worker(name) for name in shared.names]
     key = workers[0].call("new_session", 1)
-    for n, worker in enumerate(workers):  # at once, where it may not have arrived yet
+    for n, worker in enumerate(workers):  # The session may not have reached every node yet.
         worker.begin("save_session", key, f"key-{n}", 20)
     for worker in workers:
         worker.result()
@@ -89,7 +89,7 @@ def test_on_commit_hooks_run_once(shared: Cluster) -> None:
     assert shared.worker(shared.followers()[0]).call("hooks") == ["committed"]
 
 
-def test_hot_counter_loses_nothing(shared: Cluster, tmp_path: Path) -> None:
+def test_concurrent_increments_are_not_lost(shared: Cluster, tmp_path: Path) -> None:
     stop = tmp_path / "stop"
     shared.worker("n1").call("create_item", "counter")
     workers = [shared.worker(name) for name in shared.names]
@@ -103,7 +103,7 @@ def test_hot_counter_loses_nothing(shared: Cluster, tmp_path: Path) -> None:
     assert reader.call("items", "counter") == {"counter": total}
 
 
-def test_transfers_keep_the_sum(shared: Cluster, tmp_path: Path) -> None:
+def test_concurrent_transfers_preserve_the_total_balance(shared: Cluster, tmp_path: Path) -> None:
     names = [f"account-{n}" for n in range(4)]
     stop = tmp_path / "stop"
     shared.worker("n1").call("make_accounts", names, 100)
@@ -121,11 +121,12 @@ def test_transfers_keep_the_sum(shared: Cluster, tmp_path: Path) -> None:
     assert sum(reader.call("balances", "account-")) == 400
 
 
-def test_a_large_block_disturbs_neither_writers_nor_the_leader(
+def test_large_transaction_causes_no_failed_write_or_election(
     bare_cluster: Cluster, tmp_path: Path
 ) -> None:
     rows, cluster = 20_000, bare_cluster
-    cluster.settings |= STEADY | {"COMMIT_TIMEOUT_S": 60}  # Others wait for the large block.
+    # Other writers wait for the large transaction.
+    cluster.settings |= STEADY | {"COMMIT_TIMEOUT_S": 60}
     cluster.start_and_migrate()
     term = cluster.await_status("n1")["term"]
     stop = tmp_path / "stop"

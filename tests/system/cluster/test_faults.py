@@ -1,4 +1,4 @@
-"""Signals to raftnodes and to workers cost no acknowledged write, and double none."""
+"""No acknowledged write is lost or duplicated when raftnodes or applications receive signals."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_no_write_fails_while_raftnodes_get_signals(shared: Cluster, tmp_path: P
     assert_there_once(cluster, acknowledged)
 
 
-def test_stopped_worker_inside_a_write_block_does_not_delay_others(
+def test_process_paused_in_a_transaction_does_not_block_other_machines(
     shared: Cluster, tmp_path: Path
 ) -> None:
     cluster = shared
@@ -52,7 +52,7 @@ def test_stopped_worker_inside_a_write_block_does_not_delay_others(
         "the node to name the worker that holds it up",
     )
     stuck.signal(signal.SIGCONT)
-    # It woke with the lock still in hand: it may be told that it lost it, or just be in time.
+    # After it resumes, the process either commits in time or finds that it has lost the write lock.
     try:
         stuck.result()
     except WorkerError as error:
@@ -62,7 +62,9 @@ def test_stopped_worker_inside_a_write_block_does_not_delay_others(
     assert_there_once(cluster, acknowledged)
 
 
-def test_block_that_swallows_its_own_loss_writes_nothing(shared: Cluster, tmp_path: Path) -> None:
+def test_transaction_that_swallows_a_conflict_writes_nothing(
+    shared: Cluster, tmp_path: Path
+) -> None:
     first, second = shared.followers()
     reader, winner = shared.worker(first), shared.worker(second)
     reader.call("create_item", "contended")

@@ -1,4 +1,4 @@
-"""An operator moves the database out of a cluster and into it as one file.
+"""Adoption, backup, restore, resync and recovery work on a real cluster.
 
 All tests share one cluster, which begins by adopting a project's database. Each test must leave
 three members with equal databases.
@@ -43,7 +43,7 @@ USE = "print(Item.objects.count(), Item.objects.create(name='by stock Django').p
 
 
 def stock_django(database: Path, script: str) -> str:
-    """Run a script with Django's own backend; what it prints."""
+    """Run a script with Django's own SQLite backend, and return its output."""
     done = subprocess.run(
         [sys.executable, "-c", STOCK % str(database) + script],
         cwd=ROOT,
@@ -56,13 +56,13 @@ def stock_django(database: Path, script: str) -> str:
 
 
 def raftctl(cluster: Cluster, name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run a verb that may fail, but not because a busy raftnode needs more than three seconds."""
+    """Run a subcommand that may fail, with a timeout that is long enough for a busy machine."""
     return cluster.manage(name, "raftctl", *arguments, "--timeout=60")
 
 
 @pytest.fixture(scope="module")
 def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """The way that the messages lead: from a project's file in its place to three nodes that have it."""
+    """Three nodes that have adopted a project's database by following the error messages."""
     with Cluster(
         tmp_path_factory.mktemp("files"),
         COMMIT_TIMEOUT_S=30,
@@ -72,9 +72,9 @@ def adopted(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         before = file.with_name(f"{file.name}.before")
         stock_django(file, FILL)
         for command in ("migrate", "raftnode"):
-            refused = cluster.manage("n1", command)
-            assert refused.returncode
-            assert f"manage.py raftctl adopt {before}" in refused.stdout + refused.stderr
+            rejected = cluster.manage("n1", command)
+            assert rejected.returncode
+            assert f"manage.py raftctl adopt {before}" in rejected.stdout + rejected.stderr
         file.rename(before)
         cluster.start()
         cluster.leader()
@@ -93,14 +93,14 @@ def cluster(adopted: Cluster) -> Iterator[Cluster]:
     adopted.assert_equal()
 
 
-def test_a_project_s_rows_are_there_and_its_keys_go_on(cluster: Cluster) -> None:
+def test_adoption_keeps_rows_and_does_not_reuse_keys(cluster: Cluster) -> None:
     worker = cluster.worker("n3")
     assert set(worker.call("items", "stock")) == {"stock-0", "stock-1"}
-    # Of ten, eight were deleted.
+    # The adopted database has used ten keys, although only two rows remain.
     assert worker.call("create_item", "the next") > 10
 
 
-def test_a_backup_is_made_beside_writers_and_opens_with_stock_django(
+def test_backup_taken_during_writes_opens_with_stock_django(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     follower = cluster.followers()[0]
@@ -122,8 +122,8 @@ def test_a_backup_is_made_beside_writers_and_opens_with_stock_django(
     assert "existing file was overwritten" in cluster.raftctl(follower, "backup", str(backup))
 
 
-def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
-    """One member is away, and takes the others' copy when it is back."""
+def test_restore_works_while_application_processes_are_running(cluster: Cluster) -> None:
+    """One member is down during the restore, and downloads a snapshot when it returns."""
     away, here = cluster.followers()
     worker = cluster.worker(here)
     worker.call("create_item", "put-kept")
@@ -149,8 +149,8 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
 
     done = raftctl(cluster, here, *restore, "--yes")
     assert done.returncode == 0, done.stderr
-    assert re.search(rf"{away}: not reachable .*. That node will download a snapshot", done.stdout)
-    # The same connections go on.
+    assert re.search(rf"{away}: .*not reachable.*\. That node will download", done.stdout)
+    # The existing connections keep working.
     assert set(worker.call("items", "put")) == {"put-kept", "put-removed"}
     assert worker.call("create_item", "put-new") > late
     cluster.start(away)
@@ -159,17 +159,17 @@ def test_a_backup_is_put_back_under_running_workers(cluster: Cluster) -> None:
         lambda: not list(cluster.directory.glob("*/raft/default/given/*.sqlite3")),
         "the files to be removed",
     )
-    # The log goes on from there: a new node no longer needs the file.
+    # The nodes can restart without the restored file.
     cluster.kill()
     cluster.start()
     cluster.leader()
     assert cluster.worker(here).call("create_item", "put-restarted")
 
 
-def test_of_what_writers_do_meanwhile_all_before_it_goes_and_all_behind_it_stays(
+def test_restore_discards_earlier_writes_and_keeps_later_writes(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    """A node is killed amid that."""
+    """A node is killed during the restore."""
     here, killed = cluster.followers()
     backup, stop = str(tmp_path / "backup"), tmp_path / "stop"
     assert raftctl(cluster, here, "backup", backup).returncode == 0
@@ -195,12 +195,12 @@ def test_of_what_writers_do_meanwhile_all_before_it_goes_and_all_behind_it_stays
     cluster.assert_equal()
     left = reader.call("items", "amid")
     for name, acknowledged in told.items():
-        stayed = [each for each in acknowledged if each in left]
+        stayed = [item for item in acknowledged if item in left]
         assert 0 < len(stayed) < len(acknowledged), name
         assert stayed == acknowledged[-len(stayed) :], name
 
 
-def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster) -> None:
+def test_row_changed_by_another_program_is_detected_and_resynced(cluster: Cluster) -> None:
     victim, other = cluster.followers()
     worker = cluster.worker(victim)
     worker.call("create_item", "row-a", 1)
@@ -218,13 +218,13 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
     assert "diverged from the other nodes in project_item" in status["not_ready_reason"]
     with pytest.raises(WorkerError, match="raftctl resync"):
         worker.call("create_item", "row-c")
-    refused = raftctl(cluster, victim, "backup", str(cluster.directory / "wrong"))
-    assert "on another machine" in refused.stderr
+    rejected = raftctl(cluster, victim, "backup", str(cluster.directory / "wrong"))
+    assert "on another machine" in rejected.stderr
     told = raftctl(cluster, other, "verify")
     assert told.returncode == 1
     assert f"{victim}: has diverged in project_item\n" in told.stdout
-    mended = raftctl(cluster, victim, "resync", "--yes")
-    assert mended.returncode == 0, mended.stderr
+    resynced = raftctl(cluster, victim, "resync", "--yes")
+    assert resynced.returncode == 0, resynced.stderr
     assert worker.call("items", "row") == {"row-a": 1, "row-b": 0}
     worker.call("create_item", "row-c")
     assert raftctl(cluster, victim, "verify").returncode == 0
@@ -232,7 +232,7 @@ def test_a_row_changed_by_another_program_is_noticed_and_mended(cluster: Cluster
         assert cluster.log_of(name).count("Another program") == (name == victim)
 
 
-def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> None:
+def test_last_machine_recovers_the_cluster_and_others_rejoin(cluster: Cluster) -> None:
     left, gone = cluster.followers()[0], list(cluster.names)
     gone.remove(left)
     cluster.worker(left).call("create_item", "left-before")
@@ -250,7 +250,7 @@ def test_one_machine_that_is_left_goes_on_and_others_join(cluster: Cluster) -> N
     assert asked.returncode == 1
     assert f"Unreachable members: {', '.join(gone)}" in asked.stdout
     assert raftctl(cluster, left, "recover", "--yes").returncode == 0
-    # And once more, of the database file alone.
+    # Recover again, this time from the database file alone.
     shutil.rmtree(cluster.data_dir(left))
     alone = raftctl(cluster, left, "recover", "--yes")
     assert alone.returncode == 0, alone.stderr

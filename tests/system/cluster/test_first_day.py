@@ -1,4 +1,4 @@
-"""A typical mistake of a project's first day does no harm, or its error says how to mend it."""
+"""Typical mistakes in a new deployment are harmless, or their errors explain the fix."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become ano
 
 @pytest.fixture
 def directory() -> Iterator[Path]:
-    """One that every user may enter, unlike pytest's."""
+    """A directory that every user can access, unlike pytest's `tmp_path`."""
     directory = Path(tempfile.mkdtemp(prefix="fd"))
     directory.chmod(0o755)
     yield directory
@@ -33,9 +33,9 @@ def directory() -> Iterator[Path]:
 
 @pytest.fixture
 def machine(directory: Path) -> Iterator[Cluster]:
-    """One node with the project's tables. What fails there fails at once, or no test would live to see it."""
+    """One migrated node. Its long timeout makes a test hang unless errors are immediate."""
     with Cluster(directory, size=1, COMMIT_TIMEOUT_S=10 * TIMEOUT_S) as cluster:
-        if os.geteuid() == 0:  # As the manual says, so that this group can read the database.
+        if os.geteuid() == 0:  # Let this group read the database, as the manual recommends.
             os.chown(directory / "n1", -1, NOBODY)
             (directory / "n1").chmod(0o2755)
         cluster.start_and_migrate()
@@ -43,7 +43,7 @@ def machine(directory: Path) -> Iterator[Cluster]:
 
 
 @as_root
-def test_a_worker_of_another_user_hears_so_at_once(machine: Cluster) -> None:
+def test_process_of_another_user_fails_immediately_with_advice(machine: Cluster) -> None:
     worker = machine.worker("n1")
     worker.call("become_nobody")
     assert worker.call("count_items") == 1
@@ -56,8 +56,8 @@ def test_a_worker_of_another_user_hears_so_at_once(machine: Cluster) -> None:
 
 @as_root
 @pytest.mark.parametrize("closed", ["n1", "n1/db.sqlite3"])
-def test_a_database_of_another_user_is_named(machine: Cluster, closed: str) -> None:
-    """Homes are closed to others on many systems."""
+def test_error_names_the_owner_of_an_inaccessible_database(machine: Cluster, closed: str) -> None:
+    """Many systems make home directories inaccessible to other users."""
     worker = machine.worker("n1")
     worker.call("become_nobody")
     (machine.directory / closed).chmod(0o700)
@@ -70,7 +70,7 @@ def test_a_database_of_another_user_is_named(machine: Cluster, closed: str) -> N
 
 
 def as_nobody(database: Path) -> str:
-    """What a raftnode of that user says of the files it is to use; empty if it may use them."""
+    """Run the raftnode's permission check as `nobody`. Return the error, or "" on success."""
     reader, writer = os.pipe()
     if not (child := os.fork()):
         said = ""
@@ -91,23 +91,23 @@ def as_nobody(database: Path) -> str:
     return said
 
 
-def give(path: Path) -> None:
-    """All of a folder to that user."""
-    for each in (path, *path.rglob("*")):
-        os.chown(each, NOBODY, NOBODY)
+def chown_to_nobody(path: Path) -> None:
+    """Make `nobody` the owner of a directory and its contents."""
+    for child in (path, *path.rglob("*")):
+        os.chown(child, NOBODY, NOBODY)
 
 
 @as_root
 @pytest.mark.parametrize(
     "left", ["raft", "raft/lock", "raft/default", "raft/default/log/lock", "db.sqlite3", "."]
 )
-def test_what_a_first_start_as_root_left_is_named(directory: Path, left: str) -> None:
+def test_startup_error_names_a_path_left_by_root(directory: Path, left: str) -> None:
     with Cluster(directory, size=1) as cluster:
         cluster.start()
         cluster.leader()
         cluster.stop("n1")
     files = directory / "n1"
-    give(files)
+    chown_to_nobody(files)
     assert as_nobody(files / "db.sqlite3") == ""
     os.chown(files / left, 0, 0)
     (files / left).chmod(0o700)
@@ -119,25 +119,25 @@ def test_what_a_first_start_as_root_left_is_named(directory: Path, left: str) ->
 
 
 @as_root
-def test_a_write_protected_file_is_told_from_another_users(directory: Path) -> None:
+def test_error_for_a_write_protected_file_says_so(directory: Path) -> None:
     database = directory / "db.sqlite3"
     database.touch(mode=0o444)
     os.chown(database, NOBODY, NOBODY)
     os.chown(directory, NOBODY, NOBODY)
-    assert "db.sqlite3 is write-protected, even for its owner nobody" in as_nobody(database)
+    assert "db.sqlite3 is write-protected, even for its owner, nobody" in as_nobody(database)
 
 
-def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: Path) -> None:
-    """After a stop of all, each would wait for itself."""
+def test_nodes_start_although_an_app_writes_in_ready(tmp_path: Path) -> None:
+    """If a raftnode waited for its own write, it could never start."""
     with Cluster(
         tmp_path, django_settings="tests.system.cluster.eager.settings", COMMIT_TIMEOUT_S=30
     ) as cluster:
-        cluster.start()  # for the first time: there is no table yet
+        cluster.start()  # On this first start, the table does not exist yet.
         cluster.leader()
         cluster.django_settings = "tests.support.project.settings"
         cluster.worker("n1").call("migrate")
         cluster.django_settings = "tests.system.cluster.eager.settings"
-        cluster.kill()  # which leaves sockets that seem to be of living nodes
+        cluster.kill()  # This leaves stale socket files behind.
         cluster.start()
         cluster.leader()
         for name in cluster.names:
@@ -150,7 +150,7 @@ def test_nodes_start_although_an_application_writes_when_it_is_ready(tmp_path: P
         cluster.assert_quiet_logs()
 
 
-def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> None:
+def test_failed_session_save_returns_503_and_keeps_the_session(tmp_path: Path) -> None:
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.start_and_migrate()
         worker = cluster.worker("n1")
@@ -159,7 +159,7 @@ def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> N
         status, _, _, cookie = worker.call("remember", "first")
         assert status == 200
         cluster.kill("n2", "n3")
-        for session in (cookie, ""):  # one that is there, and a new one
+        for session in (cookie, ""):  # An existing session, and then a new session.
             status, retry_after, said, _ = impatient.call("remember", "lost", session)
             assert (status, retry_after) == (503, "5")
             assert "try again in a few seconds" in said
@@ -169,19 +169,19 @@ def test_a_session_that_cannot_be_saved_is_503_and_lives_on(tmp_path: Path) -> N
         cluster.start("n2", "n3")
         cluster.leader()
         status, _, value, same = worker.call("remember", "second", cookie)
-        # If n1 led, it may have the write in its log, and make it now.
+        # If n1 was the leader, its log may contain the failed write, which can now be committed.
         assert (status, same) == (200, cookie)
         assert value in {"first", "lost"}
 
 
-def test_an_asynchronous_server_does_not_run_out_of_files(machine: Cluster) -> None:
-    """With `CONN_MAX_AGE: None`, which is right for other servers."""
+def test_asgi_server_does_not_leak_file_descriptors(machine: Cluster) -> None:
+    """The server uses `CONN_MAX_AGE = None`, which is appropriate for WSGI servers."""
     statuses, files = machine.worker("n1").call("serve_asgi", 20, 10)
     assert statuses == [200], (machine.directory / "n1" / "worker.log").read_text()[-3000:]
     assert files < 100
 
 
-def test_a_node_that_stopped_applying_is_seen_from_the_others(tmp_path: Path) -> None:
+def test_status_on_another_node_reports_a_node_that_stopped_applying(tmp_path: Path) -> None:
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.start_and_migrate()
         worker = cluster.worker("n1")
@@ -201,8 +201,8 @@ def test_a_node_that_stopped_applying_is_seen_from_the_others(tmp_path: Path) ->
         wait_while(why_unreported, "n3 to be the only node that is not ready")
 
 
-def test_a_node_is_ready_when_it_has_caught_up(tmp_path: Path) -> None:
-    """Its load balancer would send users to a site without tables."""
+def test_node_is_not_ready_until_it_has_caught_up(tmp_path: Path) -> None:
+    """Otherwise a load balancer would send users to a machine that has no tables."""
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.start_and_migrate()
         cluster.kill("n3")

@@ -1,7 +1,7 @@
-"""Django's workers follow a node to its new database, and commands show that it heals.
+"""Application processes switch to a healed node's new database, and commands report the healing.
 
-The kinds of damage are in `tests/raftdjango/node`: `database/test_corruption.py` for the database, and
-`members/test_successor.py` for the log.
+The kinds of corruption are tested in `tests/raftdjango/node`: `database/test_corruption.py` covers
+the database, and `members/test_successor.py` covers the log.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def healings(cluster: Cluster, name: str) -> int:
 
 
 def await_healing(cluster: Cluster, name: str, before: int) -> str:
-    """Wait until a node has healed once more and is ready. Return the line in its status."""
+    """Wait until a node has healed again and is ready. Return the `healed` value of its status."""
     wait_until(lambda: healings(cluster, name) > before, f"{name} to heal")
     return wait_until(
         lambda: (status := cluster.status(name)).get("ready") and status["healed"],
@@ -61,7 +61,7 @@ def await_healing(cluster: Cluster, name: str, before: int) -> str:
     )
 
 
-def test_a_worker_meets_a_damaged_page_and_all_workers_end_on_the_new_file(
+def test_corrupt_page_triggers_healing_and_processes_switch_to_the_new_file(
     cluster: Cluster, case: str, tmp_path: Path
 ) -> None:
     victim, other = cluster.followers()
@@ -85,7 +85,8 @@ def test_a_worker_meets_a_damaged_page_and_all_workers_end_on_the_new_file(
     cluster.assert_equal()
     assert reader.call("items", case) == {f"{case} later": 0}
     assert f"{case} later" in iterator.call("iterate_over_items")
-    # What cannot move to the new file fails, and does not show the old one.
+    # An open cursor or transaction cannot switch files, so it fails instead of returning stale
+    # data.
     with pytest.raises(WorkerError, match="removed or replaced"):
         with_cursor.call("count_on_a_kept_cursor")
     go.touch()
@@ -95,17 +96,19 @@ def test_a_worker_meets_a_damaged_page_and_all_workers_end_on_the_new_file(
     assert set(in_block.call("items", case)) == {f"{case} later", f"{case} again"}
 
 
-def test_verify_fails_at_a_damaged_index_and_the_node_heals(cluster: Cluster) -> None:
+def test_verify_fails_on_a_corrupt_index_and_the_node_heals(cluster: Cluster) -> None:
     before = healings(cluster, "n1")
     damage.overwrite_root(cluster.database("n1"), "django_session_expire_date_a5c62663")
     assert cluster.manage("n2", "raftctl", "verify", "--timeout=60").returncode == 1
     assert "its database is damaged" in await_healing(cluster, "n1", before)
 
 
-def test_a_worker_goes_on_after_the_files_were_deleted(cluster: Cluster, case: str) -> None:
+def test_process_keeps_working_after_database_files_are_deleted(
+    cluster: Cluster, case: str
+) -> None:
     before, worker = healings(cluster, "n3"), cluster.worker("n3")
     worker.call("create_item", f"{case} before")
-    cluster.signal(signal.SIGSTOP, "n3")  # Else it might heal between two of the files.
+    cluster.signal(signal.SIGSTOP, "n3")  # Otherwise it might heal between two deletions.
     for end in ("", "-wal", "-shm"):
         damage.beside(cluster.database("n3"), end).unlink()
     cluster.signal(signal.SIGCONT, "n3")
@@ -117,10 +120,10 @@ def test_a_worker_goes_on_after_the_files_were_deleted(cluster: Cluster, case: s
 @pytest.mark.parametrize(
     "harm", [Path.unlink, lambda path: damage.truncate(path, 0)], ids=["rm", "empty"]
 )
-def test_the_file_is_lost_while_the_node_is_down(
+def test_node_rebuilds_a_database_that_was_lost_while_it_was_down(
     cluster: Cluster, case: str, harm: Callable[[Path], None]
 ) -> None:
-    """A worker keeps SQLite's files beside it open, and the new database must not share them."""
+    """The new database must not share the `-wal` and `-shm` files that a process still has open."""
     victim, other = cluster.followers()
     worker = cluster.worker(victim)
     worker.call("create_item", f"{case} before")
@@ -135,7 +138,7 @@ def test_the_file_is_lost_while_the_node_is_down(
     assert len(worker.call("items", case)) == 3
 
 
-def test_a_node_that_waits_with_a_damaged_log_says_so(cluster: Cluster, case: str) -> None:
+def test_node_reports_a_truncated_log_until_it_can_heal(cluster: Cluster, case: str) -> None:
     before, log = healings(cluster, "n2"), cluster.data_dir("n2") / "default" / "log"
     cluster.worker("n2").call("create_item", case)
     cluster.kill()
@@ -153,7 +156,7 @@ def test_a_node_that_waits_with_a_damaged_log_says_so(cluster: Cluster, case: st
     assert cluster.worker("n2").call("items", case) == {case: 0}
 
 
-def test_a_worker_of_the_only_node_goes_on_after_the_file_was_deleted(tmp_path: Path) -> None:
+def test_single_node_keeps_working_after_its_database_is_deleted(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, **SETTINGS) as cluster:
         cluster.start_and_migrate()
         worker = cluster.worker("n1")

@@ -9,7 +9,7 @@ from tests.system.cluster.hot_rows import run
 from tests.system.cluster.sites import SLOW_TO_YIELD
 
 
-def test_no_conflict_reaches_clients_of_hot_rows_and_each_count_is_kept(tmp_path: Path) -> None:
+def test_hot_rows_cause_no_errors_and_lose_no_increments(tmp_path: Path) -> None:
     report = run(tmp_path, seconds=8, clients=18, seed=7, **STEADY, **SLOW_TO_YIELD)
     assert not report.failures, f"{dict(report.failures)}\n{report}"
     assert not report.uncertain, f"{dict(report.uncertain)}\n{report}"

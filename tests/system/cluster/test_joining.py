@@ -1,4 +1,4 @@
-"""Commands, workers and health checks tell of the usual slips of forming and joining."""
+"""Commands, exceptions and health checks report common mistakes in forming or joining a cluster."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.harness import Cluster, WorkerError
 from tests.support.waiting import wait_until
 
 
-def test_a_second_cluster_yields_and_a_stray_waits(bare_cluster: Cluster, tmp_path) -> None:
+def test_split_brain_and_duplicate_node_id_are_reported(bare_cluster: Cluster, tmp_path) -> None:
     cluster = bare_cluster
     cluster.nodes_setting = {name: {name: url} for name, url in cluster.urls.items()}
     cluster.start("n1", "n2")
@@ -34,11 +34,11 @@ def test_a_second_cluster_yields_and_a_stray_waits(bare_cluster: Cluster, tmp_pa
     cluster.start("n2")
     cluster.await_ready("n2")
 
-    # This machine has a copy of the settings of n2, so it claims an address at which it is not.
+    # This machine uses a copy of n2's settings, so it claims n2's name and address.
     cluster.nodes_setting["n3"], cluster.own_settings["n3"] = both, {"NODE_ID": "n2"}
     cluster.listen["n3"] = cluster.urls["n3"].removeprefix("http://")
     cluster.start("n3", options=["--join"])
-    wait_until(lambda: "n2 is already a member" in cluster.log_of("n3"), "a refusal")
+    wait_until(lambda: "n2 is already a member" in cluster.log_of("n3"), "n3 to be rejected")
 
     def why_not_ready() -> str:
         response = requests.get(f"{cluster.urls['n3']}/raft/v1/health/ready", timeout=60)

@@ -15,7 +15,7 @@ SINGLE, BLOCK = "given", "given_in_blocks"
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes of one release for all tests here."""
+    """Three nodes that all tests in this module share."""
     with Cluster(
         tmp_path_factory.mktemp("order"), COMMIT_TIMEOUT_S=30, **STEADY, **SLOW_TO_YIELD
     ) as cluster:
@@ -31,8 +31,8 @@ def workers(running: Cluster) -> dict[str, list[Worker]]:
     return {name: [running.worker(name) for _ in range(3)] for name in running.names}
 
 
-def test_migrations_give_the_keys_of_stock_django(running: Cluster) -> None:
-    """Fixtures that were made there name them."""
+def test_migrate_generates_the_same_keys_as_stock_django(running: Cluster) -> None:
+    """Fixtures that were created with stock Django refer to these keys."""
     content_types, permissions = running.worker("n2").call("keys_of_migrations")
     for keys in (content_types, permissions):
         assert keys
@@ -43,7 +43,7 @@ def test_migrations_give_the_keys_of_stock_django(running: Cluster) -> None:
     "ways", [(SINGLE, SINGLE), (BLOCK, BLOCK), (SINGLE, BLOCK)], ids=" and ".join
 )
 @pytest.mark.parametrize("machines", [("n1", "n1"), ("n1", "n2")], ids=" and ".join)
-def test_processes_that_create_by_turns(
+def test_keys_ascend_when_processes_insert_alternately(
     workers: dict[str, list[Worker]], machines: tuple[str, str], ways: tuple[str, str]
 ) -> None:
     reader = workers[machines[0]][2]
@@ -67,7 +67,7 @@ def test_processes_that_create_by_turns(
     assert seen == [f"{name} {turn}-0" for turn in range(20)]
 
 
-def test_blocks_and_single_rows_of_all_machines_at_once(workers: dict[str, list[Worker]]) -> None:
+def test_polling_misses_no_row_while_all_machines_insert(workers: dict[str, list[Worker]]) -> None:
     reader, rows = workers["n1"][2], 30
     reader.call("read_value", "", "linearizable")
     last = reader.call("highest_key")

@@ -1,4 +1,4 @@
-"""No key is given twice by any process of any node, whatever happens to the sequences."""
+"""No primary key is generated twice on any node, however the sequences are changed."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def workers(running: Cluster) -> list[Worker]:
 
 @pytest.fixture
 def shared(running: Cluster, workers: list[Worker]) -> Iterator[Cluster]:
-    """Without rows, and with sequences that begin anew."""
-    running.assert_equal()  # Or rows would stay that have not arrived yet.
+    """The module's cluster, with no items and with all sequences reset."""
+    running.assert_equal()  # Otherwise the deletion could miss rows that have not arrived yet.
     workers[0].call("delete_items")
     workers[0].call("execute", "DELETE FROM sqlite_sequence")
     running.assert_equal()
@@ -37,7 +37,7 @@ def shared(running: Cluster, workers: list[Worker]) -> Iterator[Cluster]:
 
 @pytest.fixture
 def six(shared: Cluster, workers: list[Worker]) -> list[Worker]:
-    """Each of them has been given keys above `HIGH`."""
+    """Six processes, each of which has generated keys above `HIGH`."""
     workers[0].call("create_with_key", HIGH, "high")
     shared.assert_equal()
     for number, worker in enumerate(workers):
@@ -46,8 +46,8 @@ def six(shared: Cluster, workers: list[Worker]) -> list[Worker]:
     return workers
 
 
-def give(workers: list[Worker], what: str, count: int = 30) -> list[int]:
-    """All create rows at once, and none stays; the keys."""
+def generate_keys(workers: list[Worker], what: str, count: int = 30) -> list[int]:
+    """Create rows in all processes concurrently, delete the rows, and return their keys."""
     for number, worker in enumerate(workers):
         worker.begin("given", f"{number} {what}", count)
     keys = [key for worker in workers for key in worker.result()]
@@ -63,38 +63,40 @@ RESETS = {
 
 
 @pytest.mark.parametrize("sql", RESETS.values(), ids=RESETS)
-def test_a_sequence_that_one_process_resets_begins_anew_in_all(
+def test_sequence_reset_applies_to_all_processes(
     shared: Cluster, six: list[Worker], sql: str
 ) -> None:
     six[0].call("delete_items")
     six[0].call("execute", sql)
     shared.assert_equal()
-    keys = give(six, "after") + give(six, "later")
+    keys = generate_keys(six, "after") + generate_keys(six, "later")
     assert max(keys) < HIGH
     assert max(Counter(keys).values()) == 1
 
 
-def test_flush_resets_for_all(shared: Cluster, six: list[Worker]) -> None:
+def test_flush_resets_sequences_for_all_processes(shared: Cluster, six: list[Worker]) -> None:
     flushed = shared.manage("n2", "flush", "--no-input")
     assert flushed.returncode == 0, flushed.stderr
     shared.assert_equal()
-    keys = give(six, "after")
+    keys = generate_keys(six, "after")
     assert max(keys) < HIGH
     assert max(Counter(keys).values()) == 1
 
 
-def test_a_sequence_that_is_raised_is_raised_for_all(shared: Cluster, six: list[Worker]) -> None:
-    """As when data of a backup is put back, whose highest rows were gone already."""
+def test_raised_sequence_applies_to_all_processes(shared: Cluster, six: list[Worker]) -> None:
+    """This happens when a backup is loaded whose highest rows had been deleted."""
     six[3].call("execute", f"UPDATE sqlite_sequence SET seq = {9 * HIGH}")
     shared.assert_equal()
-    keys = give(six, "after")
+    keys = generate_keys(six, "after")
     assert min(keys) > 9 * HIGH
     assert max(Counter(keys).values()) == 1
 
 
-def test_keys_far_above_and_the_last_one(shared: Cluster, six: list[Worker]) -> None:
+def test_inserts_fail_after_the_largest_key_until_the_sequence_is_reset(
+    shared: Cluster, six: list[Worker]
+) -> None:
     six[0].call("create_with_key", 10**9, "far above")
-    keys = give(six, "beside it")
+    keys = generate_keys(six, "beside it")
     assert len(set(keys)) == len(keys)
     assert six[5].call("create_with_key", LARGEST, "the last one") == LARGEST
     shared.assert_equal()
@@ -105,10 +107,12 @@ def test_keys_far_above_and_the_last_one(shared: Cluster, six: list[Worker]) -> 
     six[1].call("delete_items")
     six[1].call("execute", RESETS["update"])
     shared.assert_equal()
-    assert max(give(six, "anew")) < HIGH
+    assert max(generate_keys(six, "anew")) < HIGH
 
 
-def test_keys_go_on_behind_a_fixture(shared: Cluster, six: list[Worker], tmp_path: Path) -> None:
+def test_generated_keys_continue_after_a_fixtures_keys(
+    shared: Cluster, six: list[Worker], tmp_path: Path
+) -> None:
     names = [f"loaded {n}" for n in range(3)]
     rows = [
         {"model": "project.item", "pk": 5 * HIGH + n, "fields": {"name": name}}
@@ -118,13 +122,15 @@ def test_keys_go_on_behind_a_fixture(shared: Cluster, six: list[Worker], tmp_pat
     fixture.write_text(json.dumps(rows))
     six[2].call("command", "loaddata", str(fixture))
     shared.assert_equal()
-    keys = give(six, "after", 2)
+    keys = generate_keys(six, "after", 2)
     assert sorted(keys) == [5 * HIGH + len(rows) + n for n in range(12)]
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_random_lives(shared: Cluster, workers: list[Worker], seed: int) -> None:
-    """Between two resets, in the order of the log, no key is given twice."""
+def test_random_operations_never_generate_a_key_twice(
+    shared: Cluster, workers: list[Worker], seed: int
+) -> None:
+    """No key is generated twice between two sequence resets, in log order."""
     for number, worker in enumerate(workers):
         worker.begin("live", 100 * seed + number, 60)
     lives: list[dict[str, Any]] = [worker.result() for worker in workers]
@@ -132,4 +138,4 @@ def test_random_lives(shared: Cluster, workers: list[Worker], seed: int) -> None
     given = Counter((bisect(resets, index), key) for life in lives for index, key in life["given"])
     assert resets
     assert len(given) > 500
-    assert [each for each, count in given.items() if count > 1] == []
+    assert [key for key, count in given.items() if count > 1] == []

@@ -1,4 +1,4 @@
-"""On real nodes, what is too large is refused in little memory, and what fits is committed.
+"""Large transactions are committed, or rejected if over the limit, without using much memory.
 
 `python -m benchmarks.limits` runs the same transactions against the default limit.
 """
@@ -28,7 +28,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def prepared(cluster: Cluster, kind: str, *arguments: int, memory: int) -> Worker:
-    """Return a worker that is about to run a transaction, with so much memory for it."""
+    """Return a process that is ready to run a transaction with `memory` additional bytes."""
     worker = cluster.worker(cluster.followers()[0])
     worker.call("prepare", kind, *arguments)
     worker.call("cap_memory", memory)
@@ -47,7 +47,7 @@ def prepared(cluster: Cluster, kind: str, *arguments: int, memory: int) -> Worke
         ("loaddata", 1_500, 10_000),
     ],
 )
-def test_what_is_too_large_is_refused_before_memory_runs_out(shared, kind, rows, size):
+def test_oversized_transaction_is_rejected_before_memory_runs_out(shared, kind, rows, size):
     worker = prepared(shared, kind, rows, size, memory=120 * MIB)
     before = worker.call("count_rows")
     with pytest.raises(WorkerError, match=r"TransactionTooLarge: .*transaction exceeds"):
@@ -64,7 +64,7 @@ def test_what_is_too_large_is_refused_before_memory_runs_out(shared, kind, rows,
         ("cascade", [20_000], 0),
     ],
 )
-def test_what_fits_is_committed_in_little_memory(shared, kind, arguments, left):
+def test_transaction_within_the_limit_commits_in_little_memory(shared, kind, arguments, left):
     worker = prepared(shared, kind, *arguments, memory=40 * MIB)
     worker.call("run")
     assert worker.call("count_rows") == left

@@ -18,11 +18,13 @@ MIB = 1024 * 1024
 
 
 @pytest.mark.slow
-def test_the_largest_entry_holds_no_writer_up(bare_cluster: Cluster, tmp_path: Path) -> None:
-    """60 MiB are on their way while others write, and no node takes the leader for dead meanwhile."""
+def test_largest_entry_causes_no_failed_write_or_election(
+    bare_cluster: Cluster, tmp_path: Path
+) -> None:
+    """Other writes succeed and no election occurs while a 60 MiB entry is replicated."""
     cluster = bare_cluster
-    # Behind it in the log others wait for it, and so does its own node's applier: how long that takes
-    # where a dozen busy processes share a processor is not the matter here.
+    # Later writes and the node's applier have to wait for the large entry. Use long timeouts,
+    # because this test does not measure that delay.
     cluster.settings.update(COMMIT_TIMEOUT_S=60, LOCK_YIELD_MS=30_000)
     cluster.start()
     leader = cluster.leader()
@@ -41,13 +43,13 @@ def test_the_largest_entry_holds_no_writer_up(bare_cluster: Cluster, tmp_path: P
     assert [each["failed"] for each in written] == [[], []]
     assert all(each["acknowledged"] for each in written)
     cluster.assert_equal()
-    # It may be compacted already.
+    # The log may already have been compacted.
     assert after["log_bytes"] - before["log_bytes"] < 64 * MIB
     assert after["log_disk_bytes"] > after["log_bytes"]
     cluster.assert_quiet_logs()
 
 
-def test_pieces_outlive_the_death_of_all_nodes(bare_cluster: Cluster, tmp_path: Path) -> None:
+def test_staged_chunks_survive_a_crash_of_all_nodes(bare_cluster: Cluster, tmp_path: Path) -> None:
     def notes_and_staged() -> tuple[int, int]:
         cluster.assert_equal()
         with closing(sqlite3.connect(cluster.database("n2"))) as raw:
@@ -59,7 +61,7 @@ def test_pieces_outlive_the_death_of_all_nodes(bare_cluster: Cluster, tmp_path: 
     cluster.start_and_migrate()
     large = cluster.worker("n1")
     large.begin("in_pieces", "large", 60, 100_000, str(pause))
-    wait_until(pause.exists, "two pieces")
+    wait_until(pause.exists, "two chunks")
     cluster.worker("n1").call("hooks")  # Others write meanwhile.
     assert notes_and_staged() == (0, 42)
     cluster.kill("n1", "n2", "n3")
@@ -70,10 +72,10 @@ def test_pieces_outlive_the_death_of_all_nodes(bare_cluster: Cluster, tmp_path: 
     assert notes_and_staged()[0] == 60
 
 
-def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:
-    """At its start, in its database, in its log: each time it says so, and room is all it needs.
+def test_node_that_runs_out_of_space_loses_no_data(bare_cluster: Cluster) -> None:
+    """A node reports a file that cannot grow at startup, in its database and in its log.
 
-    The system refuses it larger files, which only a restart can change.
+    The test uses a file size limit, so it has to restart the node to lift the limit.
     """
     cluster = bare_cluster
     cluster.start("n1", "n2")
@@ -91,7 +93,7 @@ def test_a_node_without_room_loses_nothing(bare_cluster: Cluster) -> None:
         writer.call("large_block", f"large-{next(numbers)}", 4, MIB)
         status = cluster.status("n3")
         reason = str(status["not_ready_reason"]) if status else ""
-        # On a busy machine there may be others before.
+        # On a busy machine, the node may report other reasons first.
         return reason if reason.startswith("The node has stopped applying") else ""
 
     reason = wait_until(stopped_applying, "the node to go out of service")

@@ -1,4 +1,4 @@
-"""A migration that takes long is waited for and recorded exactly, and the site waits or reads on."""
+"""A long migration is recorded exactly once. Meanwhile, writes wait and reads continue."""
 
 from __future__ import annotations
 
@@ -118,8 +118,8 @@ def test_migrate_and_all_kinds_of_writers_wait_for_the_appliers(
     assert sorted(name for (name,) in written) == sorted(writers)
 
 
-def test_migrate_is_killed_while_the_appliers_work(cluster: Cluster) -> None:
-    """Forwards and backwards. The next `migrate` begins meanwhile, and finds nothing to do."""
+def test_migration_completes_if_migrate_is_killed_while_it_is_applied(cluster: Cluster) -> None:
+    """In both directions, a second `migrate` starts meanwhile and finds nothing to do."""
     for target in ("0002", "0001"):
         killed, second = cluster.worker("n1"), cluster.worker("n2")
         held = hold_appliers(cluster, killed, target, SHORT_LEASE_MS)
@@ -131,7 +131,7 @@ def test_migrate_is_killed_while_the_appliers_work(cluster: Cluster) -> None:
         assert_second_migration(cluster, is_applied=target == "0002")
 
 
-def test_migrate_is_killed_before_its_commit(cluster: Cluster) -> None:
+def test_migration_is_rolled_back_if_migrate_is_killed_before_commit(cluster: Cluster) -> None:
     gate, killed = gates(cluster, WORKER)[0], cluster.worker("n1")
     gate.close()
     killed.begin("migrate", "0002", SHORT_LEASE_MS)
@@ -142,7 +142,7 @@ def test_migrate_is_killed_before_its_commit(cluster: Cluster) -> None:
     assert_second_migration(cluster, is_applied=True)
 
 
-def test_the_raftnode_is_killed_before_the_commit(cluster: Cluster) -> None:
+def test_migration_completes_if_raftnode_is_killed_before_commit(cluster: Cluster) -> None:
     name = cluster.followers()[0]
     gate, migrating = Gate(cluster.directory / name, WORKER), cluster.worker(name)
     gate.close()
@@ -157,14 +157,15 @@ def test_the_raftnode_is_killed_before_the_commit(cluster: Cluster) -> None:
     assert_second_migration(cluster, is_applied=True)
 
 
-def test_migrate_outlives_its_raftnode_which_is_the_leader(cluster: Cluster) -> None:
+def test_migrate_survives_a_restart_of_its_raftnode_on_the_leader(cluster: Cluster) -> None:
     leader = cluster.leader()
     migrating = cluster.worker(leader)
     held = hold_appliers(cluster, migrating, "0002")
     migrating.signal(signal.SIGSTOP)
     cluster.kill(leader)
     cluster.start(leader)
-    # The node now sends new writes back, but must keep this one, which it may have in its log.
+    # The node now rejects new writes, but it must accept this proposal, which may already be in its
+    # log.
     wait_until(lambda: cluster.status(leader).get("long_entry"), "the entry a second time")
     migrating.signal(signal.SIGCONT)
     wait_until(lambda: cluster.await_status(leader)["queues"]["proposals"], "the proposal again")
@@ -174,7 +175,7 @@ def test_migrate_outlives_its_raftnode_which_is_the_leader(cluster: Cluster) -> 
     assert_second_migration(cluster, is_applied=True)
 
 
-def test_migrate_ends_with_a_true_message_if_its_raftnode_stays_away(cluster: Cluster) -> None:
+def test_migrate_reports_an_uncertain_outcome_if_its_raftnode_stays_down(cluster: Cluster) -> None:
     away = cluster.followers()[0]
     migrating = impatient_worker(cluster, away)
     held = hold_appliers(cluster, migrating, "0002", SHORT_LEASE_MS)
@@ -212,7 +213,7 @@ def test_users_log_in_while_a_slow_migration_saves_them(cluster: Cluster) -> Non
     assert migrating.call("rows", counts) == [[3, 200]]
 
 
-def test_a_table_larger_than_any_entry_is_updated_and_rebuilt_in_flat_memory(tmp_path) -> None:
+def test_table_larger_than_the_entry_limit_is_migrated_in_bounded_memory(tmp_path) -> None:
     settings = {"COMMIT_TIMEOUT_S": 30, "TRANSACTION_BYTES_MAX": 2**23}
     with Cluster(tmp_path, size=1, django_settings=DJANGO_SETTINGS, **settings) as cluster:
         cluster.start()

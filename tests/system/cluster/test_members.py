@@ -21,7 +21,7 @@ def await_three_voters(cluster: Cluster, *, without: str = "") -> None:
     wait_until(lambda: all(len(voters(n) - {without}) == 3 for n in cluster.names), "three voters")
 
 
-def test_from_one_machine_to_three_and_back_while_no_write_fails(tmp_path: Path) -> None:
+def test_cluster_grows_replaces_a_member_and_shrinks_without_losing_writes(tmp_path: Path) -> None:
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=120, **STEADY) as cluster:
         cluster.nodes_setting["n1"] = {"n1": cluster.urls["n1"]}
         cluster.start("n1")
@@ -43,9 +43,9 @@ def test_from_one_machine_to_three_and_back_while_no_write_fails(tmp_path: Path)
         cluster.start("n2")
         wait_until(lambda: "raftctl replace n2" in cluster.log_of("n2"), "n2 to say what to do")
         wait_until(lambda: member(cluster.await_status("n1"), "n2")["state"] == "down", "its loss")
-        refused = cluster.manage("n1", "raftctl", "remove", "n1", "--timeout=60")
-        assert refused.returncode == 1
-        assert "without a majority" in refused.stderr
+        rejected = cluster.manage("n1", "raftctl", "remove", "n1", "--timeout=60")
+        assert rejected.returncode == 1
+        assert "without a majority" in rejected.stderr
         former = member(cluster.await_status("n1"), "n2")["member"]
         cluster.raftctl("n3", "replace", "n2")
         await_three_voters(cluster, without=former)
@@ -66,8 +66,8 @@ def test_from_one_machine_to_three_and_back_while_no_write_fails(tmp_path: Path)
         cluster.assert_quiet_logs()
 
 
-def test_a_machine_that_can_call_and_not_be_called(bare_cluster: Cluster) -> None:
-    """Whether it leads or follows, all can write."""
+def test_member_works_with_only_outgoing_connections(bare_cluster: Cluster) -> None:
+    """All machines can write, whether the unreachable machine is the leader or a follower."""
     cluster = bare_cluster
     cluster.move_behind_proxy("n1")  # No proxy runs, so nothing answers at its address.
     cluster.start_and_migrate()

@@ -1,4 +1,4 @@
-"""A project without `NODES` needs no second terminal: its raftnode comes and goes by itself."""
+"""In a project without `NODES`, the raftnode starts on demand and exits when it is unused."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class User(subprocess.Popen[str]):
 
 
 class Project:
-    """A folder with a database, and the processes that were started for it."""
+    """A directory with a database, and the processes that were started for it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.data_dir = directory, directory / "raft"
@@ -95,7 +95,7 @@ class Project:
             return connection.execute("SELECT count(*) FROM note").fetchone()[0]
 
     def make_ordinary(self, page_size: int = 4096) -> None:
-        """Give the project the database of stock Django, with one row and two used keys."""
+        """Create a plain SQLite database that has one row and has used two keys."""
         with closing(sqlite3.connect(self.database)) as connection:
             connection.executescript(
                 f"PRAGMA page_size = {page_size};"
@@ -116,7 +116,7 @@ class Project:
 @pytest.fixture
 def new_project() -> Iterator[Callable[..., Project]]:
     projects: list[Project] = []
-    # The paths of pytest's own folders may be too long for the node's socket.
+    # The paths of pytest's temporary directories may be too long for the node's socket.
     with tempfile.TemporaryDirectory(prefix="lone") as parent:
 
         def make(directory: Path | None = None) -> Project:
@@ -133,7 +133,7 @@ def project(new_project: Callable[..., Project]) -> Project:
     return new_project()
 
 
-def test_a_node_comes_with_the_first_user_and_goes_after_the_last(
+def test_node_starts_on_first_write_and_exits_after_the_last_process(
     project: Project, new_project: Callable[..., Project]
 ) -> None:
     users, neighbour = [project.user() for _ in range(3)], new_project()
@@ -158,7 +158,8 @@ def test_a_node_comes_with_the_first_user_and_goes_after_the_last(
     for user in users[:2]:
         os.killpg(user.pid, signal.SIGINT)
         user.communicate(timeout=TIMEOUT_S)
-    # The last user keeps only a pooled connection, which holds the node for longer than it lingers.
+    # The last process keeps only a pooled connection, which must keep the node running beyond its
+    # idle timeout.
     users[2].call("connection.close()")
     output, errors = migrate.communicate(timeout=TIMEOUT_S)
     assert "Applying auth.0001_initial... OK" in output, errors
@@ -170,7 +171,7 @@ def test_a_node_comes_with_the_first_user_and_goes_after_the_last(
     assert project.log().endswith("Stopped raftnode n1.\n")
 
 
-def test_no_write_fails_while_nodes_end_and_take_over(project: Project) -> None:
+def test_no_write_fails_while_raftnodes_exit_and_take_over(project: Project) -> None:
     writer = project.user()
     writer.call("create_table()")
     writer.begin("write_until('stop')")
@@ -197,7 +198,7 @@ def test_no_write_fails_while_nodes_end_and_take_over(project: Project) -> None:
     assert "Traceback" not in project.log()
 
 
-def test_the_node_follows_what_a_developer_does_to_the_project(project: Project) -> None:
+def test_node_handles_added_outdated_and_deleted_databases(project: Project) -> None:
     first = project.user()
     project.files["other"] = "other.sqlite3"
     second = project.user()
@@ -205,7 +206,7 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
     assert second.call("sql('CREATE TABLE t (id integer PRIMARY KEY)', 'other')") == []
     assert first.call("write() or count()") == 2
 
-    # A power cut takes the latest writes from the database, but not from the log.
+    # Simulate a power failure that loses the latest writes in the database, but not in the log.
     with closing(sqlite3.connect(project.database)) as connection:
         connection.execute("VACUUM INTO ?", [str(project.directory / "older")])
     assert first.call("write() or connections.close_all()") is None
@@ -217,7 +218,7 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
     (project.directory / "older").rename(project.database)
     assert second.call("count()") == 3
 
-    # Starting afresh while the node still runs.
+    # Delete all files while the node is still running.
     second.call("write() or connections.close_all()")
     with (project.data_dir / layout.ON_DEMAND).open() as old:
         shutil.rmtree(project.data_dir)
@@ -227,7 +228,7 @@ def test_the_node_follows_what_a_developer_does_to_the_project(project: Project)
     assert not project.data_dir.exists()
 
 
-def test_a_developer_who_deletes_the_file_is_told_why_its_rows_are_back(project: Project) -> None:
+def test_deleted_database_is_rebuilt_with_advice_on_starting_over(project: Project) -> None:
     def delete_the_file() -> None:
         claim(project.data_dir).release()
         for file in project.directory.glob("db.sqlite3*"):
@@ -255,11 +256,13 @@ def test_a_backup_after_a_power_cut_has_all_writes(project: Project) -> None:
     for file in project.directory.glob("db.sqlite3*"):
         file.unlink()
     older.rename(project.database)
-    assert "checked" in user.call(f"manage('raftctl', 'backup', '{backup}')")
+    assert "Saved and verified a backup" in user.call(f"manage('raftctl', 'backup', '{backup}')")
     assert project.rows(backup) == 1
 
 
-def test_a_member_of_a_larger_cluster_is_not_started(new_project: Callable[..., Project]) -> None:
+def test_member_of_a_larger_cluster_is_not_started_on_demand(
+    new_project: Callable[..., Project],
+) -> None:
     directory = new_project().directory
     with Cluster(directory, size=2) as cluster:
         cluster.start()
@@ -281,24 +284,26 @@ def test_a_member_of_a_larger_cluster_is_not_started(new_project: Callable[..., 
     assert "belongs to a cluster that includes n2" in user.call("manage('raftctl', 'adopt')")
     assert log == {path: path.read_bytes() for path in log} != {}
 
-    # A node that has only met the others may have voted.
+    # A node without a log may still have voted if it has contacted its peers.
     shutil.rmtree(member.data_dir / "default" / "log")
     with pytest.raises(StartupError, match="belongs to a cluster that includes n2"):
         check_logs(Settings(data_dir=member.data_dir), ["default"])
 
 
-def test_with_nodes_nothing_starts() -> None:
+def test_node_is_not_started_on_demand_if_nodes_is_set() -> None:
     assert starter.starter_for("default") is not None
     with override_settings(RAFTDJANGO={"NODES": {"n1": "http://127.0.0.1:7001"}}):
         assert starter.starter_for("default") is None
 
 
-def test_a_start_that_fails_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_start_reports_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(starter, "replicated_aliases", list)
     start = starter.Starter(Settings(data_dir=tmp_path), "default").start
     monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")  # Its environment has a Python.
     monkeypatch.setattr(starter, "PROGRAM", "import missing")
-    with pytest.raises(ClusterUnavailable, match="ends with: ModuleNotFoundError: No module"):
+    with pytest.raises(
+        ClusterUnavailable, match=r"exited during startup.*ModuleNotFoundError: No module"
+    ):
         start()
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     with pytest.raises(ClusterUnavailable, match=r"python3\.\d+ executable was not found"):
@@ -335,7 +340,7 @@ def test_a_database_is_adopted_in_place(project: Project) -> None:
     assert earlier.read_text() == "a file of the user's"
 
 
-def test_adopting_notices_a_site_that_still_runs(project: Project) -> None:
+def test_adopt_fails_if_another_program_writes_meanwhile(project: Project) -> None:
     project.make_ordinary()
     with closing(sqlite3.connect(project.database)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
@@ -343,7 +348,7 @@ def test_adopting_notices_a_site_that_still_runs(project: Project) -> None:
     assert project.rows() == 2
 
 
-def test_a_database_and_its_log_stay_together(project: Project) -> None:
+def test_database_cannot_be_used_without_its_own_log(project: Project) -> None:
     user = project.user()
     assert user.call("create_table() or write() or connections.close_all()") is None
     claim(project.data_dir).release()
@@ -380,7 +385,7 @@ def test_adopting_survives_a_kill_at_every_step(project: Project) -> None:
     assert point > 7
 
 
-def test_a_file_that_was_left_half_replaced_names_the_command(
+def test_half_replaced_file_still_gets_adoption_instructions(
     project: Project, tmp_path: Path
 ) -> None:
     project.make_ordinary()

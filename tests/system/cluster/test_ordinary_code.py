@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("traffic")
 # -- many rows ------------------------------------------------------------------------------------
 
 
-def test_clearsessions_removes_many_in_one_go(site: Site, case: str) -> None:
+def test_clearsessions_deletes_many_sessions(site: Site, case: str) -> None:
     worker = site.worker(0)
     for start in range(0, 40_000, 4_000):
         worker.call("add_sessions", case, start, start + 4_000)
@@ -30,7 +30,8 @@ def test_clearsessions_removes_many_in_one_go(site: Site, case: str) -> None:
     assert worker.call("count_sessions") == 0
 
 
-# `loaddata` never yields. A writer with the default timeout would assert that it ends in 35 s.
+# `loaddata` never yields the write lock. With the default timeout, the background writer would fail
+# if the load took more than 35 s.
 @pytest.mark.parametrize("traffic", [{"timeout": NEVER_S}], indirect=True, ids=["patient"])
 @pytest.mark.parametrize(("rows", "tags_each"), [(100, 30), (1_500, 1)])
 def test_loaddata_loads_a_fixture(site: Site, case: str, rows: int, tags_each: int) -> None:
@@ -50,7 +51,7 @@ def test_loaddata_loads_a_fixture(site: Site, case: str, rows: int, tags_each: i
     assert [len(tags) for tags in worker.call("tags_of", case)] == [tags_each] * rows
 
 
-def test_a_bare_bulk_create_and_delete_of_many_get_through(site: Site, case: str) -> None:
+def test_large_bulk_create_and_delete_succeed_outside_atomic(site: Site, case: str) -> None:
     worker = site.worker(0)
     site.see_traffic(case)
     worker.call("create_many", case, 20_000)
@@ -59,7 +60,7 @@ def test_a_bare_bulk_create_and_delete_of_many_get_through(site: Site, case: str
     assert worker.call("items", f"{case}-") == {}
 
 
-def test_a_bare_delete_takes_along_all_that_hangs_on_many(site: Site, case: str) -> None:
+def test_large_delete_cascades_outside_atomic(site: Site, case: str) -> None:
     worker = site.worker(0)
     for part in range(4):
         worker.call("prepare_accounts", f"{case}-{part}", 2_500, ["first", "second"])
@@ -68,14 +69,14 @@ def test_a_bare_delete_takes_along_all_that_hangs_on_many(site: Site, case: str)
     assert deleted == {"project.Account": 10_000, "project.Account_tags": 20_000}
 
 
-def test_an_import_that_a_library_makes_one_block_gets_through(site: Site, case: str) -> None:
+def test_slow_import_in_one_transaction_succeeds(site: Site, case: str) -> None:
     worker = site.worker(0)
     site.see_traffic(case)
     worker.call("import_rows", case, 100)
     assert worker.call("items", f"{case}-") == {f"{case}-{n}": n for n in range(100)}
 
 
-def test_a_block_that_catches_every_error_is_saved_although_it_loses_the_lock(
+def test_transaction_that_catches_all_errors_commits_after_losing_the_lock(
     site: Site, case: str
 ) -> None:
     rounds, rows, worker = 8, 20, site.worker(0)
@@ -99,7 +100,7 @@ def test_a_slow_request_is_answered_and_its_view_runs_once(site: Site, case: str
 
 
 @pytest.mark.parametrize("request_", ["get_count", "post_count", "get_count_by_hand"])
-def test_a_page_that_counts_its_calls_counts_each(site: Site, case: str, request_: str) -> None:
+def test_concurrent_requests_lose_no_counter_update(site: Site, case: str, request_: str) -> None:
     rounds, processes = ROUNDS, 6
     site.worker(0).call("create_account", case)
     answers = site.at_once((0,) * processes, request_, case, rounds)
@@ -128,7 +129,9 @@ def test_requests_are_served_while_the_schema_changes(site: Site, case: str) -> 
 
 
 @pytest.mark.parametrize("action", ["take_one", "take_one_by_statement"])
-def test_blocks_that_change_one_row_wait_for_each_other(site: Site, case: str, action: str) -> None:
+def test_transactions_on_the_same_row_wait_for_each_other(
+    site: Site, case: str, action: str
+) -> None:
     site.worker(0).call("create_account", case)
     site.at_once(THREE, action, case)
     assert site.look("balance", case) == -ROUNDS * len(THREE)

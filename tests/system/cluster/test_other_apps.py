@@ -169,11 +169,11 @@ def test_the_cluster_and_its_commands_work_among_misbehaving_apps(tmp_path):
         restore = ["restore", "saved.sqlite3", "--missing-rows", "auth.User", "--yes"]
         rejected = python(cluster, *raftctl, *restore, cwd=tmp_path)
         assert rejected.returncode == 1
-        assert b"needs all models of the project" in rejected.stderr
+        assert b"requires all of the project's models" in rejected.stderr
 
 
-def test_an_apps_protection_stays_on_for_its_own_requests(tmp_path):
-    """A storage of the app makes a request inside the process of `raftctl`."""
+def test_app_that_blocks_connections_still_blocks_its_own_requests(tmp_path):
+    """The app's storage makes an HTTP request inside the `raftctl` process."""
     storage = """
         import requests
         from django.core.files.storage import FileSystemStorage
@@ -254,13 +254,13 @@ def test_a_data_migration_runs_once_although_an_app_has_its_own_migrate(tmp_path
             cluster.spawn(name, ["django", "migrate", "--skip-checks"], log="migrate.log")
             for name in cluster.names
         ]
-        assert [each.wait(TIMEOUT_S) for each in commands] == [0, 0, 0]
+        assert [process.wait(TIMEOUT_S) for process in commands] == [0, 0, 0]
         cluster.settle()
         assert query(cluster.database("n1"), "SELECT * FROM price") == [(500,)]
 
 
 @pytest.mark.parametrize("deletes_records", [False, True])
-def test_the_first_migrate_with_dropped_tables_and_a_database_cache(tmp_path, deletes_records):
+def test_first_migrate_handles_dropped_tables_and_a_database_cache(tmp_path, deletes_records):
     statements = ["DROP TABLE django_celery_results_taskresult"]
     if deletes_records:
         statements += [

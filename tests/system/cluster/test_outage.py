@@ -1,4 +1,4 @@
-"""Without a majority a site is read-only: pages answer, and writes are refused without waiting."""
+"""Without a majority, a site is read-only: pages are served, and writes fail immediately."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ def test_the_last_machine_serves_reads(tmp_path):
         assert health(cluster, "n1", "reads") == 503, "it has no data yet"
         cluster.start("n2", "n3")
         cluster.leader()
-        # Only the raftnodes have the short timeout. A worker that waited would hang this test.
+        # Only the raftnodes have the short timeout. If an application process waited, the test
+        # would hang.
         cluster.settings["COMMIT_TIMEOUT_S"] = 3600
         for command in (["migrate", "--run-syncdb", "--skip-checks"], ["createcachetable"]):
             assert cluster.manage("n1", *command).returncode == 0

@@ -1,4 +1,4 @@
-"""A database file is one node's, and every file with the site's rows is for its owner alone."""
+"""Each database file belongs to one node, and only the owner can read files that contain rows."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from tests.support.waiting import wait_until
 
 ROW = "a secret of the site"
 BEGINNINGS = (b"SQLite format 3", b"\x37\x7f\x06", b"\x1f\x8b")
-"""Of a database, of its `-wal`, and of what is compressed."""
+"""The magic bytes of a SQLite database, a WAL file and a gzip file."""
 
 
 def files_in(directory: Path) -> list[Path]:
-    return [Path(place, name) for place, _, names in os.walk(directory) for name in names]
+    return [Path(parent, name) for parent, _, names in os.walk(directory) for name in names]
 
 
 def has_rows(path: Path) -> bool:
@@ -34,7 +34,10 @@ def has_rows(path: Path) -> bool:
 
 @contextmanager
 def no_leaks_in(directory: Path) -> Iterator[None]:
-    """Walk over all files again and again, since most exist only while a command runs."""
+    """Assert that other users cannot access files with rows.
+
+    The directory is scanned repeatedly, because most such files exist only while a command runs.
+    """
     leaks, is_over = set(), threading.Event()
 
     def walk() -> None:
@@ -79,7 +82,7 @@ def test_no_operation_lets_other_users_read_rows(
         cluster.start_and_migrate()
         cluster.add_replica("r1", "n1")
         cluster.worker("n1").call("create_item", ROW)
-        wait_until(lambda: list(archive.glob("**/*.base")), "the first base copy")
+        wait_until(lambda: list(archive.glob("**/*.base")), "the first base backup")
         cluster.await_ready("r1")
         cluster.raftctl("r1", "backup", f"{tmp_path}/all", "--all")
         cluster.raftctl("n1", "backup", backup)
@@ -87,7 +90,7 @@ def test_no_operation_lets_other_users_read_rows(
         cluster.raftctl("n2", "history")
         cluster.worker("n1").call("delete_item", ROW)
         cluster.raftctl("n1", "restore", backup, "--missing-rows", "project.Item", "--yes")
-        cluster.own_settings["n1"] = {"ARCHIVE": ""}  # So the command keeps a backup.
+        cluster.own_settings["n1"] = {"ARCHIVE": ""}  # The restore then saves a backup.
         cluster.raftctl("n1", "restore", backup, "--yes")
         cluster.assert_equal()
 
@@ -105,8 +108,8 @@ def test_no_operation_lets_other_users_read_rows(
         assert list(tmp_path.rglob(kind)), kind
 
 
-def test_a_project_without_nodes(tmp_path: Path) -> None:
-    """A worker makes the file of `n1`, and `n2` adopts one of stock Django once it is mended."""
+def test_files_stay_private_in_a_project_without_nodes(tmp_path: Path) -> None:
+    """An application process creates n1's file, and n2 adopts a plain file after its repair."""
     with Cluster(tmp_path, size=2, NODES={}, COMMIT_TIMEOUT_S=60) as cluster:
         with no_leaks_in(tmp_path / "n1"):
             worker = cluster.worker("n1")
@@ -114,35 +117,35 @@ def test_a_project_without_nodes(tmp_path: Path) -> None:
             worker.call("create_item", ROW)
 
         cluster.database("n2").symlink_to(cluster.database("n1"))
-        refused = cluster.manage("n2", "raftctl", "verify", "--timeout=60")
-        assert refused.returncode, refused.stdout
-        assert "is in use by n1" in refused.stderr
+        rejected = cluster.manage("n2", "raftctl", "verify", "--timeout=60")
+        assert rejected.returncode, rejected.stdout
+        assert "is in use by n1" in rejected.stderr
         worker.call("create_item", "later")
         cluster.dismiss_workers()
 
         cluster.database("n2").unlink()
         with_a_changed_index(cluster.database("n2"))
-        refused = cluster.manage("n2", "raftctl", "adopt")
-        assert "is corrupt: row 1 missing from index by_name" in refused.stderr
-        _, *rebuild = shlex.split(refused.stderr.splitlines()[-1].replace("FILE", "db.sqlite3"))
+        rejected = cluster.manage("n2", "raftctl", "adopt")
+        assert "is corrupt: row 1 missing from index by_name" in rejected.stderr
+        _, *rebuild = shlex.split(rejected.stderr.splitlines()[-1].replace("FILE", "db.sqlite3"))
         subprocess.run([sys.executable, *rebuild], cwd=tmp_path / "n2", check=True)
         with no_leaks_in(cluster.data_dir("n2")):
             cluster.raftctl("n2", "adopt")
         assert (tmp_path / "n2/db.sqlite3.before").stat().st_mode & 0o777 == 0o600
         assert cluster.database("n2").stat().st_mode & 0o777 == 0o644
-        for name in cluster.names:  # The nodes that were started on demand end.
+        for name in cluster.names:  # Stop the nodes that were started on demand.
             cluster.raftctl(name, "vacuum")
 
 
-def test_a_raftnode_on_the_file_of_another_is_refused(tmp_path: Path) -> None:
+def test_raftnode_refuses_to_start_on_another_nodes_database(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=2) as cluster:
         cluster.database("n2").symlink_to(cluster.database("n1"))
         cluster.start("n1")
         cluster.await_status("n1")
-        refused = cluster.manage("n2", "raftnode")
-        assert refused.returncode == 1
-        assert "is in use by n1" in refused.stderr
-        assert f"process {cluster.nodes['n1'].pid}," in refused.stderr
+        rejected = cluster.manage("n2", "raftnode")
+        assert rejected.returncode == 1
+        assert "is in use by n1" in rejected.stderr
+        assert f"process {cluster.nodes['n1'].pid}," in rejected.stderr
         cluster.database("n2").unlink()
         cluster.start("n2")
         cluster.leader()

@@ -1,4 +1,4 @@
-"""Each TLS set-up of the manual carries all traffic, with the proxies' default limits."""
+"""Each TLS setup in the manual carries all traffic, with the proxies' default limits."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.harness import STEADY, Cluster, encryption
 from tests.support.waiting import wait_until
 
 LARGE = 1_300_000
-"""More bytes than nginx takes in one request."""
+"""A size that exceeds nginx's default limit for a request body."""
 
 
 def without_upgrade(block: str) -> str:
@@ -23,7 +23,7 @@ def without_upgrade(block: str) -> str:
     [("", str), *((proxy, str) for proxy in encryption.PROXIES), ("nginx", without_upgrade)],
     ids=["no-proxy", *encryption.PROXIES, "nginx-without-streams"],
 )
-def test_writes_backup_restore_and_copy(
+def test_writes_backup_restore_resync_and_replicas_work_over_tls(
     bare_cluster: Cluster, proxy: str, edit: Callable[[str], str]
 ) -> None:
     cluster = bare_cluster
@@ -46,7 +46,7 @@ def test_writes_backup_restore_and_copy(
         assert worker.call("count_items") == 1
         cluster.assert_equal()
 
-        # This calls the machine's own raftnode, which then fetches a copy from another.
+        # This calls the machine's own raftnode, which then downloads a snapshot from a peer.
         cluster.raftctl(other, "resync", "--yes")
         cluster.assert_equal()
 
@@ -54,7 +54,7 @@ def test_writes_backup_restore_and_copy(
         cluster.own_settings["r1"] = encryption.tls_settings(cluster, "r1")
         cluster.listen["r1"] = cluster.replicas["r1"].removeprefix("http://")
         cluster.replica_options["r1"] = ["--follow", cluster.urls[other]]
-        if not proxy:  # This one speaks TLS itself, and has a replica of its own.
+        if not proxy:  # This replica serves TLS itself, and is the source of another replica.
             cluster.replicas["r1"] = url = f"https://{cluster.listen['r1']}"
             cluster.replica_options["r1"] += ["--url", url]
             made = cluster.manage("n1", "raftcerts", str(cluster.directory / "tls"), f"r1={url}")
@@ -72,7 +72,7 @@ def test_writes_backup_restore_and_copy(
             cluster.assert_equal(*cluster.machines)
             wait_until(lambda: proxy or "following r1 (https" in cluster.log_of("r2"), "r2 to move")
 
-        warning = "individual requests, which are slower. Something between the nodes has taken"
+        warning = "individual requests, which are slower. The 'Upgrade' header is missing"
         for name in cluster.names:
             assert (warning in cluster.log_of(name)) == (edit is without_upgrade)
         cluster.assert_quiet_logs()

@@ -1,4 +1,4 @@
-"""Concurrent transactions give the results of one SQLite file, with no wrong row and no error."""
+"""Concurrent transactions give the same results as on a single SQLite file, without errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def mode(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(params=[ONE, TWO], ids=["one machine", "two machines"])
 def race(request: pytest.FixtureRequest, site: Site, case: str, mode: str) -> Race:
-    """Two processes run an action at once, round after round. The case has an account."""
+    """Create the case's account. Return a function that runs an action in two processes at once."""
     site.worker(0).call("create_account", case)
     return lambda action, rounds=ROUNDS: site.at_once(request.param, action, case, rounds, mode)
 
@@ -31,7 +31,7 @@ def race(request: pytest.FixtureRequest, site: Site, case: str, mode: str) -> Ra
 @pytest.mark.parametrize(
     "action", ["book", "book_locked_room", "get_or_create_note", "update_or_create_note"]
 )
-def test_what_no_constraint_guards_is_created_once(
+def test_check_then_create_makes_one_row_without_a_unique_constraint(
     site: Site, case: str, race: Race, action: str
 ) -> None:
     first, second = race(action)
@@ -39,7 +39,7 @@ def test_what_no_constraint_guards_is_created_once(
     assert [one + other for one, other in zip(first, second, strict=True)] == [1] * ROUNDS
 
 
-def test_invoices_are_numbered_without_a_gap_or_a_double(site: Site, case: str, race: Race) -> None:
+def test_invoice_numbers_have_no_gaps_or_duplicates(site: Site, case: str, race: Race) -> None:
     race("number_invoice")
     assert sorted(site.look("items", f"{case}-").values()) == list(range(1, 2 * ROUNDS + 1))
 
@@ -52,7 +52,7 @@ def test_get_and_save_loses_no_update(
     assert site.look("balance", case) == -2 * rounds
 
 
-def test_a_block_locks_one_row_and_updates_another_that_is_hot(
+def test_locking_one_row_and_updating_a_hot_row_loses_no_update(
     site: Site, case: str, race: Race
 ) -> None:
     stop = site.directory / f"{case} cools"
@@ -67,13 +67,15 @@ def test_a_block_locks_one_row_and_updates_another_that_is_hot(
     assert site.look("items", f"{case}-") == {f"{case}-hot": counted + 2 * ROUNDS}
 
 
-def test_blocks_write_a_row_and_a_full_text_table(site: Site, case: str, race: Race) -> None:
+def test_concurrent_transactions_keep_a_full_text_index_complete(
+    site: Site, case: str, race: Race
+) -> None:
     site.prepare("execute", f"CREATE VIRTUAL TABLE {case} USING fts5(text)")
     first, second = race("create_and_index")
     assert site.look("search", case, "word") == sorted(first + second)
 
 
-def test_blocks_of_three_machines_take_turns(site: Site, case: str, mode: str) -> None:
+def test_transactions_on_three_machines_lose_no_update(site: Site, case: str, mode: str) -> None:
     site.worker(0).call("create_account", case)
     site.at_once(THREE, "take_one_either_way", case, mode=mode)
     assert site.look("balance", case) == -ROUNDS * len(THREE)
@@ -90,7 +92,7 @@ def test_blocks_of_three_machines_take_turns(site: Site, case: str, mode: str) -
         ("count_or_create", 2),
     ],
 )
-def test_a_row_that_two_create_is_there_once_and_for_both(
+def test_concurrent_upserts_create_one_row_and_both_return_it(
     site: Site, case: str, block: str, action: str, value: int
 ) -> None:
     first, second = site.at_once(TWO, action + block, case)
@@ -107,7 +109,7 @@ def test_a_row_that_two_create_is_there_once_and_for_both(
         ("clear_tags", ["first", "second"], []),
     ],
 )
-def test_a_relation_that_two_change_alike_is_changed_once(
+def test_identical_concurrent_many_to_many_changes_apply_once(
     site: Site,
     case: str,
     action: str,

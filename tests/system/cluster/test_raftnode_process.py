@@ -1,4 +1,4 @@
-"""`manage.py raftnode` as an operator meets it: real processes, one node."""
+"""Tests of `manage.py raftnode` as a real process in a single-node cluster."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ pytestmark = pytest.mark.cluster
 
 
 class Machine:
-    """A folder with one node's files, and its raftnode."""
+    """A directory with one node's files, and its raftnode."""
 
     def __init__(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix="rn"))
@@ -84,7 +84,7 @@ class Machine:
         return self.process.wait(TIMEOUT_S)
 
     def run(self, *arguments: str, **settings: Any) -> subprocess.CompletedProcess[str]:
-        """Run a raftnode to its end."""
+        """Run a raftnode until it exits."""
         with tempfile.TemporaryFile("w+") as errors:
             process = self.launch(arguments, settings, stdout=subprocess.DEVNULL, stderr=errors)
             try:
@@ -94,8 +94,8 @@ class Machine:
             errors.seek(0)
             return subprocess.CompletedProcess(arguments, code, stderr=errors.read())
 
-    def refusal(self, *arguments: str, **settings: Any) -> str:
-        """Start a node that must not: the one line that it says."""
+    def startup_error(self, *arguments: str, **settings: Any) -> str:
+        """Assert that the raftnode refuses to start, and return its one-line error message."""
         process = self.run(*arguments, **settings)
         assert process.returncode == 1, process
         assert "Traceback" not in process.stderr
@@ -138,7 +138,7 @@ def write(client: SocketClient, version: int, key: int, text: str = "x") -> None
 
 
 @pytest.mark.smoke
-def test_nothing_acknowledged_is_lost_by_kill_9_and_writers_wait(machine):
+def test_kill_9_loses_no_acknowledged_write_and_writers_wait(machine):
     machine.start()
     client = machine.client()
     version = make_table(client)
@@ -172,7 +172,7 @@ def test_nothing_acknowledged_is_lost_by_kill_9_and_writers_wait(machine):
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.smoke
-def test_a_polite_signal_stops_in_good_order(machine, number):
+def test_sigterm_and_sigint_shut_down_cleanly(machine, number):
     machine.start()
     write(machine.client(), make_table(machine.client()), 1)
     assert machine.end(number) == 0
@@ -181,7 +181,7 @@ def test_a_polite_signal_stops_in_good_order(machine, number):
     assert not (machine.data_dir / "default" / "node.sock").exists()
 
 
-def test_lines_of_the_log_have_date_and_time_in_utc_whatever_the_time_zone(machine):
+def test_log_timestamps_are_in_utc(machine):
     before = dt.datetime.now(dt.UTC)
     machine.start()
     machine.end(signal.SIGTERM)
@@ -192,7 +192,7 @@ def test_lines_of_the_log_have_date_and_time_in_utc_whatever_the_time_zone(machi
     assert before - dt.timedelta(seconds=1) <= min(times) <= max(times) <= dt.datetime.now(dt.UTC)
 
 
-def test_started_again_it_is_the_same_cluster(machine):
+def test_restart_keeps_the_cluster_id(machine):
     machine.start()
     before = machine.client().status(timeout_s=NODE_TIMEOUT_S)["cluster_id"]
     machine.end(signal.SIGTERM)
@@ -201,10 +201,10 @@ def test_started_again_it_is_the_same_cluster(machine):
 
 
 @pytest.mark.smoke
-def test_a_second_raftnode_on_the_same_directory_is_refused(machine):
+def test_second_raftnode_on_the_same_directory_refuses_to_start(machine):
     machine.start()
     assert machine.process is not None
-    line = machine.refusal()
+    line = machine.startup_error()
     assert f"Another raftnode (process {machine.process.pid}) is already using the data dir" in line
     machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
@@ -217,7 +217,7 @@ def test_a_socket_left_by_a_dead_node_is_replaced(machine):
     machine.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
 
-def test_a_lost_database_is_made_again_from_the_log(machine):
+def test_lost_database_is_rebuilt_from_the_log(machine):
     machine.start()
     version = make_table(machine.client())
     for key in (1, 2, 3):
@@ -230,28 +230,28 @@ def test_a_lost_database_is_made_again_from_the_log(machine):
     assert machine.keys() == [1, 2, 3]
 
 
-def test_a_lost_log_is_refused(machine):
+def test_refuses_to_start_without_its_log(machine):
     machine.start()
     machine.end(signal.SIGTERM)
     shutil.rmtree(machine.data_dir)
-    assert "the log was lost" in machine.refusal()
+    assert "the log was lost" in machine.startup_error()
 
 
-def test_a_log_without_identity_is_refused(machine):
+def test_refuses_to_start_without_its_identity_file(machine):
     machine.start()
     machine.end(signal.SIGTERM)
     (machine.data_dir / "default" / "identity.json").unlink()
-    assert "identity.json is missing" in machine.refusal()
+    assert "identity.json is missing" in machine.startup_error()
 
 
-def test_a_data_directory_of_another_node_is_refused(machine):
+def test_refuses_to_start_on_another_nodes_data_directory(machine):
     machine.start()
     machine.end(signal.SIGTERM)
-    line = machine.refusal(NODE_ID="n2", NODES={"n2": machine.url})
+    line = machine.startup_error(NODE_ID="n2", NODES={"n2": machine.url})
     assert "belongs to node 'n1', but this is node 'n2'" in line
 
 
-def test_a_database_of_another_cluster_is_refused(machine):
+def test_refuses_to_start_on_another_clusters_database(machine):
     machine.start()
     machine.end(signal.SIGTERM)
     other = Machine()
@@ -261,21 +261,21 @@ def test_a_database_of_another_cluster_is_refused(machine):
         for path in machine.directory.glob("db.sqlite3*"):
             path.unlink()
         shutil.copy(other.database, machine.database)
-        assert "belongs to cluster" in machine.refusal()
+        assert "belongs to cluster" in machine.startup_error()
     finally:
         other.close()
 
 
-def test_a_database_with_foreign_tables_is_refused_and_unchanged(machine):
+def test_refuses_to_start_on_an_unadopted_database_and_leaves_it_unchanged(machine):
     with closing(sqlite3.connect(machine.database)) as connection:
         connection.execute("CREATE TABLE precious (id INTEGER PRIMARY KEY)")
     before = machine.database.read_bytes()
-    assert "contains tables (precious)" in machine.refusal()
+    assert "contains tables (precious)" in machine.startup_error()
     assert machine.database.read_bytes() == before
     assert [path.name for path in machine.directory.iterdir()] == ["db.sqlite3"]
 
 
-def test_a_damaged_log_is_refused_naming_file_and_offset(machine):
+def test_refuses_to_start_on_a_corrupt_log_and_names_the_segment(machine):
     machine.start()
     version = make_table(machine.client())
     for key in range(1, 20):
@@ -287,20 +287,21 @@ def test_a_damaged_log_is_refused_naming_file_and_offset(machine):
         if path.stat().st_size > 4096
     )
     content = bytearray(segment.read_bytes())
-    for place in range(1000, 1008):  # Four bytes of each record only help to tell a torn one.
-        content[place] ^= 0xFF
+    # Corrupt eight bytes, because four bytes of each record only serve to detect torn writes.
+    for offset in range(1000, 1008):
+        content[offset] ^= 0xFF
     segment.write_bytes(content)
-    line = machine.refusal()
-    assert "is damaged" in line
+    line = machine.startup_error()
+    assert "The log is corrupt" in line
     assert segment.name in line
 
 
-def test_a_port_in_use_is_one_line(machine):
+def test_port_in_use_is_reported_in_one_line(machine):
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        line = machine.refusal(NODES={"n1": f"http://127.0.0.1:{port}"})
+        line = machine.startup_error(NODES={"n1": f"http://127.0.0.1:{port}"})
     assert f"127.0.0.1:{port}: the port is in use" in line
 
 
@@ -314,7 +315,7 @@ def test_a_port_in_use_is_one_line(machine):
         ({"DATA_DIR": "/tmp/" + "deep" * 40}, "DATA_DIR"),
     ],
 )
-def test_a_mistake_in_the_settings_is_told_before_anything_is_written(machine, settings, words):
+def test_invalid_settings_are_reported_before_anything_is_written(machine, settings, words):
     process = machine.run(**settings)
     assert process.returncode == 1
     assert words in process.stderr
@@ -329,7 +330,7 @@ def test_health_is_503_with_the_reason_while_the_node_cannot_apply(machine):
     url = machine.url + "/raft/v1/health/ready"
     assert requests.get(url, timeout=NODE_TIMEOUT_S).status_code == 200
 
-    def refusal() -> dict[str, str]:
+    def readiness_error() -> dict[str, str]:
         answer = requests.get(url, timeout=NODE_TIMEOUT_S)
         return answer.json() if answer.status_code == 503 else {}
 
@@ -340,26 +341,30 @@ def test_health_is_503_with_the_reason_while_the_node_cannot_apply(machine):
         intruder.execute("BEGIN IMMEDIATE")
         writing = thread.submit(write, client, version, 1)
         reason = "database's write lock is held by"
-        wait_until(lambda: reason in refusal().get("detail", ""), "a node that is not ready")
-        assert refusal()["leader"] == "n1", "it leads, and yet is not ready"
+        wait_until(
+            lambda: reason in readiness_error().get("detail", ""), "a node that is not ready"
+        )
+        assert readiness_error()["leader"] == "n1", "it leads, and yet is not ready"
     writing.result()
-    wait_until(lambda: not refusal(), "readiness")
+    wait_until(lambda: not readiness_error(), "readiness")
 
 
-def test_an_unknown_alias_is_told(machine):
-    assert "no replicated database; replicated are: default" in machine.refusal(
+def test_unknown_database_alias_is_reported(machine):
+    assert "is not a replicated database. Choose from: default" in machine.startup_error(
         "--database", "other"
     )
 
 
 def test_a_log_that_cannot_be_written_stops_the_node_with_a_message(machine):
-    """Here by a limit for the size of files, for which waiting is no help."""
+    """The write fails because of a file size limit, so waiting for free space would not help."""
     machine.start()
     client = machine.client()
     version = make_table(client)
-    # One of the node's own first entries could else be in the log, and fail in the database.
+    # Wait for the node's initial entries. Otherwise, applying one of them could hit the limit in
+    # the database first.
     wait_until(
-        lambda: client.status(timeout_s=NODE_TIMEOUT_S)["level"] == FORMAT_VERSION, "the level"
+        lambda: client.status(timeout_s=NODE_TIMEOUT_S)["level"] == FORMAT_VERSION,
+        "the format version",
     )
     # The limit is below the size of the log, but leaves room for what the raftnode prints.
     write(client, version, 0, "x" * 100_000)

@@ -1,4 +1,4 @@
-"""Nodes refuse requests that were recorded between them and are sent again, also after a restart."""
+"""Nodes reject replayed peer requests, even after a restart."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.support.harness import STEADY, Cluster, dump
 from tests.system.cluster.recording_proxy import Recorder, send_again
 
-REFUSED = {401, 409}
+REJECTED = {401, 409}
 
 
 @pytest.fixture
@@ -26,14 +26,14 @@ def recorders(bare_cluster: Cluster) -> Iterator[dict[str, Recorder]]:
         yield found
 
 
-def everything(cluster: Cluster, name: str) -> Any:
-    """What a node knows: its database and its place in the protocol."""
+def node_state(cluster: Cluster, name: str) -> Any:
+    """Return a node's database contents and Raft state."""
     status = cluster.await_status(name)
-    facts = ("role", "term", "leader", "commit_index", "applied_index", "last_index")
-    return dump(cluster.database(name)), {fact: status[fact] for fact in facts}
+    fields = ("role", "term", "leader", "commit_index", "applied_index", "last_index")
+    return dump(cluster.database(name)), {field: status[field] for field in fields}
 
 
-def test_recorded_connections_change_nothing(
+def test_replayed_requests_are_rejected_and_change_nothing(
     bare_cluster: Cluster, recorders: dict[str, Recorder]
 ) -> None:
     cluster = bare_cluster
@@ -46,21 +46,21 @@ def test_recorded_connections_change_nothing(
     cluster.settle()
     heard = {name: [*map(bytes, recorder.answered)] for name, recorder in recorders.items()}
     assert any(b"-got" in request for requests in heard.values() for request in requests)
-    before = {name: everything(cluster, name) for name in cluster.names}
+    before = {name: node_state(cluster, name) for name in cluster.names}
 
     for name in cluster.names:
         for request in heard[name]:
-            assert send_again(request, recorders[name].target) in REFUSED, request[:300]
-    for request in heard[follower][-20:]:  # and where it was not meant for
-        assert send_again(request, recorders[leader].target) in REFUSED, request[:300]
-    assert {name: everything(cluster, name) for name in cluster.names} == before
+            assert send_again(request, recorders[name].target) in REJECTED, request[:300]
+    for request in heard[follower][-20:]:  # Also send requests to the wrong node.
+        assert send_again(request, recorders[leader].target) in REJECTED, request[:300]
+    assert {name: node_state(cluster, name) for name in cluster.names} == before
 
     cluster.kill(follower)
     cluster.start(follower)
     cluster.settle()
     for request in heard[follower]:
-        assert send_again(request, recorders[follower].target) in REFUSED, request[:300]
-    assert {name: everything(cluster, name) for name in cluster.names} == before
+        assert send_again(request, recorders[follower].target) in REJECTED, request[:300]
+    assert {name: node_state(cluster, name) for name in cluster.names} == before
     cluster.worker(follower).call("create_item", "after")
     cluster.assert_equal()
     cluster.assert_quiet_logs()

@@ -1,4 +1,4 @@
-"""Django's workers, commands and health checks work on real replicas.
+"""Application processes, commands and health checks work on real replicas.
 
 `r1` follows the only member, and `r2` follows `r1`. What happens while machines die and files are
 lost is tested on virtual time, in `tests/raftdjango/node/replica`.
@@ -50,7 +50,7 @@ def shared(running: Cluster) -> Iterator[Cluster]:
     running.assert_equal(*running.running)
 
 
-def copies(cluster: Cluster) -> list[int]:
+def snapshot_downloads(cluster: Cluster) -> list[int]:
     return [cluster.log_of(name).count("Downloading a snapshot from") for name in cluster.replicas]
 
 
@@ -59,14 +59,16 @@ def health(cluster: Cluster, name: str, check: str) -> int:
     return requests.get(url, timeout=TIMEOUT_S).status_code
 
 
-def refusal(cluster: Cluster, name: str, *command: str) -> str:
+def command_error(cluster: Cluster, name: str, *command: str) -> str:
     done = cluster.manage(name, *command)
     assert (done.returncode, "Traceback" in done.stderr) == (1, False), done.stdout + done.stderr
     return done.stderr
 
 
-def test_every_kind_of_write_shows_when_it_returns(shared: Cluster, tmp_path: Path) -> None:
-    worker, member, before = shared.worker("r2"), shared.worker("n1"), copies(shared)
+def test_every_kind_of_write_is_visible_on_the_replica_when_it_returns(
+    shared: Cluster, tmp_path: Path
+) -> None:
+    worker, member, before = shared.worker("r2"), shared.worker("n1"), snapshot_downloads(shared)
     worker.call("tour", "far")
     member.call("tour", "near")
     assert repr(worker.call("toured", "far")) == repr(member.call("toured", "near")).replace(
@@ -90,10 +92,10 @@ def test_every_kind_of_write_shows_when_it_returns(shared: Cluster, tmp_path: Pa
     member.call("create_tag", "watched")
     assert worker.result() == ["insert", "watched"]
     shared.settle()
-    assert copies(shared) == before
+    assert snapshot_downloads(shared) == before
 
 
-def test_locks_exclude_workers_on_replicas_and_members(shared: Cluster) -> None:
+def test_locks_exclude_processes_on_replicas_and_members(shared: Cluster) -> None:
     workers = [shared.worker(name) for name in ("r1", "r2", "n1")]
     workers[0].call("create_item", "locked")
     for script in (("count_under_named_lock", "locked", 3), ("increment", "locked")):
@@ -104,7 +106,7 @@ def test_locks_exclude_workers_on_replicas_and_members(shared: Cluster) -> None:
     assert workers[0].call("fresh_items", "locked", "linearizable") == {"locked": 12}
 
 
-def test_each_level_of_freshness_waits_for_a_replica_that_lags(shared: Cluster) -> None:
+def test_each_consistency_level_waits_for_a_lagging_replica(shared: Cluster) -> None:
     member = shared.worker("n1")
     readers = {level: shared.worker("r2") for level in ("linearizable", "bounded", "at_least")}
     for reader in readers.values():
@@ -119,25 +121,25 @@ def test_each_level_of_freshness_waits_for_a_replica_that_lags(shared: Cluster) 
     assert [reader.result() for reader in readers.values()] == [{"late": 0}] * 3
 
 
-def test_a_replica_makes_backups_and_leaves_restores_to_members(
-    shared: Cluster, tmp_path: Path
-) -> None:
+def test_replica_can_back_up_but_cannot_restore_or_recover(shared: Cluster, tmp_path: Path) -> None:
     worker, backup = shared.worker("r2"), str(tmp_path / "backup.sqlite3")
     worker.call("create_item", "restored: kept")
     shared.raftctl("r2", "backup", backup)
     worker.call("create_item", "restored: undone")
-    assert "r2 is a replica" in refusal(shared, "r2", "raftctl", "restore", "--yes", backup)
-    assert "r2 is a replica" in refusal(shared, "r2", "raftctl", "recover", "--yes")
+    assert "r2 is a replica" in command_error(shared, "r2", "raftctl", "restore", "--yes", backup)
+    assert "r2 is a replica" in command_error(shared, "r2", "raftctl", "recover", "--yes")
     shared.raftctl("n1", "restore", "--yes", backup)
     assert worker.call("fresh_items", "restored", "linearizable") == {"restored: kept": 0}
 
 
-def test_raftnode_refuses_the_other_role(shared: Cluster) -> None:
-    assert "'n1' is a member's" in refusal(shared, "n1", "raftnode", "--follow", shared.urls["n1"])
-    assert "is the DATA_DIR of a replica" in refusal(shared, "r1", "raftnode")
+def test_raftnode_cannot_switch_between_member_and_replica(shared: Cluster) -> None:
+    assert "A replica cannot use the name 'n1'" in command_error(
+        shared, "n1", "raftnode", "--follow", shared.urls["n1"]
+    )
+    assert "is the DATA_DIR of a replica" in command_error(shared, "r1", "raftnode")
 
 
-def test_a_replica_answers_health_checks_and_refuses_other_requests(shared: Cluster) -> None:
+def test_replica_serves_health_checks_and_rejects_other_requests(shared: Cluster) -> None:
     for check in ("live", "ready", "reads"):
         wait_until(lambda check=check: health(shared, "r2", check) == 200, f"health/{check}")
     url = f"{shared.replicas['r2']}/raft/v1/default"
@@ -149,7 +151,7 @@ def test_a_replica_answers_health_checks_and_refuses_other_requests(shared: Clus
 @pytest.mark.parametrize(("name", "role"), [("n1", "leader"), ("r2", "replica")])
 def test_raftctl_shows_the_cluster_and_its_tree(shared: Cluster, name: str, role: str) -> None:
     def shown() -> dict | None:
-        # Which of the two is beneath the other depends on the restarts of earlier tests.
+        # Which replica follows the other depends on the restarts in earlier tests.
         status = json.loads(shared.raftctl(name, "status", "--json"))
         tree = status.get("replicas", {}).get("tree", [])
         rows = sorted((row["id"], row["problem"]) for row in tree)
@@ -161,12 +163,12 @@ def test_raftctl_shows_the_cluster_and_its_tree(shared: Cluster, name: str, role
     assert [row["id"] for row in status["members"]] == shared.names
 
 
-def test_workers_may_start_before_the_first_copy(shared: Cluster) -> None:
-    """The new replica has the leader's name: its `NODES` may lack a member that joined later."""
+def test_process_can_start_before_the_replicas_first_snapshot(shared: Cluster) -> None:
+    """The new replica has the leader's name, because its `NODES` may omit a later member."""
     shared.worker("n1").call("create_item", "for a new replica")
     shared.add_replica("r3", follow="r1", start=False)
     shared.own_settings["r3"] = {"NODE_ID": "n1", "NODES": {"n0": shared.urls["n1"]}}
-    # With a lock file the worker waits for its raftnode, however slowly that starts.
+    # If the lock file exists, the process waits for its raftnode even if it starts slowly.
     shared.data_dir("r3").mkdir(mode=0o700)
     (shared.data_dir("r3") / "lock").touch()
     early = shared.worker("r3").begin("fresh_items", "for a new", "linearizable")
@@ -184,7 +186,7 @@ def test_workers_may_start_before_the_first_copy(shared: Cluster) -> None:
     assert shared.stop("r3") == 0
 
 
-def test_workers_read_through_an_outage_and_notice_that_the_cluster_went_back(
+def test_replica_serves_reads_in_an_outage_and_detects_a_cluster_rollback(
     shared: Cluster, tmp_path: Path
 ) -> None:
     """The member's whole disk is restored from an earlier image."""

@@ -1,4 +1,4 @@
-"""A raftnode needs no temporary folder, and no number of workers takes its descriptors away."""
+"""A raftnode needs no temporary directory, and connections cannot exhaust its file descriptors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 
 
 @pytest.mark.parametrize(("variable", "is_used"), [("TMPDIR", False), ("SQLITE_TMPDIR", True)])
-def test_temporary_files_are_in_the_data_folder(tmp_path, monkeypatch, variable, is_used):
+def test_temporary_files_go_to_data_dir_unless_sqlite_tmpdir_is_set(
+    tmp_path, monkeypatch, variable, is_used
+):
     elsewhere = tmp_path / "temporary"
     elsewhere.mkdir()
     monkeypatch.setenv(variable, str(elsewhere))
@@ -30,7 +32,8 @@ def test_temporary_files_are_in_the_data_folder(tmp_path, monkeypatch, variable,
         directories = elsewhere, cluster.data_dir("n1")
         before = [directory.stat().st_mtime_ns for directory in directories]
         assert worker.call("set_notes", "y" * 500) == 300
-        # SQLite unlinks such a file at once, which leaves only the folder's time as a trace.
+        # SQLite unlinks a temporary file immediately, so the only trace is the directory's
+        # modification time.
         after = [directory.stat().st_mtime_ns for directory in directories]
     assert [old != new for old, new in zip(before, after, strict=True)] == [is_used, not is_used]
 
@@ -38,8 +41,8 @@ def test_temporary_files_are_in_the_data_folder(tmp_path, monkeypatch, variable,
 def connect(cluster: Cluster, count: int, stack: ExitStack) -> None:
     (path,) = cluster.data_dir("n1").rglob("*.sock")
     for _ in range(count):
-        each = stack.enter_context(socket.socket(socket.AF_UNIX))
-        each.connect(str(path))
+        connection = stack.enter_context(socket.socket(socket.AF_UNIX))
+        connection.connect(str(path))
 
 
 def start(cluster: Cluster, soft: int, hard: int) -> None:
@@ -57,7 +60,7 @@ def test_the_soft_limit_of_open_files_is_raised(tmp_path):
         cluster.assert_quiet_logs()
 
 
-def test_workers_beyond_the_hard_limit_are_refused_and_the_others_go_on(tmp_path):
+def test_connections_beyond_the_hard_limit_fail_and_existing_ones_work(tmp_path):
     with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30) as cluster:
         start(cluster, 2 * OPEN_FILES_RESERVED, 2 * OPEN_FILES_RESERVED)
         early = cluster.worker("n1")

@@ -1,4 +1,4 @@
-"""`skip_locked` and `nowait` lock rows and nothing else, so their holders work side by side."""
+"""`skip_locked` and `nowait` lock only rows, so their transactions can run concurrently."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_workers_of_a_queue_take_each_job_once(
 
 
 @machines
-def test_workers_of_a_queue_work_side_by_side(
+def test_queue_workers_hold_different_jobs_concurrently(
     site: Site, case: str, machines: tuple[int, ...]
 ) -> None:
     site.prepare("create_many", case, 2)
@@ -38,16 +38,16 @@ def test_workers_of_a_queue_work_side_by_side(
 
 @machines
 @pytest.mark.parametrize("how", [{}, {"nowait": True}], ids=["plain", "nowait"])
-def test_nowait_raises_while_another_has_the_row(
+def test_nowait_raises_while_another_transaction_has_locked_the_row(
     site: Site, case: str, machines: tuple[int, ...], how: dict[str, bool]
 ) -> None:
     site.prepare("create_account", case)
     holder, other = site.worker(machines[0]), site.worker(machines[1], number=1)
     holder.call("enter")
     holder.call("read_for_update", case, how)
-    with pytest.raises(WorkerError, match=r"nowait=True") as refused:
+    with pytest.raises(WorkerError, match=r"nowait=True") as raised:
         other.call("try_to_take", case)
-    assert refused.value.kind == "OperationalError"
+    assert raised.value.kind == "OperationalError"
     holder.call("set_balance", case, 7)
     holder.call("leave")
     assert other.call("try_to_take", case) == 7
@@ -55,7 +55,7 @@ def test_nowait_raises_while_another_has_the_row(
 
 @machines
 @pytest.mark.parametrize("action", ["take_one_bare", "take_one_by_key", "take_one_with_a_lock"])
-def test_a_writer_of_a_locked_row_waits_and_holds_nobody_up(
+def test_writer_of_a_locked_row_waits_without_blocking_others(
     site: Site, case: str, machines: tuple[int, ...], action: str
 ) -> None:
     site.worker(0).call("create_item", f"{case} other")
@@ -74,7 +74,7 @@ def test_a_writer_of_a_locked_row_waits_and_holds_nobody_up(
     assert site.look("balance", case) == 6
 
 
-def test_select_for_update_outside_of_a_block_gives_the_row(site: Site, case: str) -> None:
+def test_select_for_update_outside_atomic_returns_the_row(site: Site, case: str) -> None:
     site.prepare("create_account", case)
     worker = site.new_worker(site.cluster.leader())
     assert worker.call("read_for_update", case) == 0, "as the first query of a process"

@@ -17,7 +17,7 @@ COUNT = 500
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes for all tests here: each begins with the first migration, and leaves them running."""
+    """Three nodes that all tests in this module share, and must leave running."""
     with Cluster(
         tmp_path_factory.mktemp("evolving"),
         COMMIT_TIMEOUT_S=30,
@@ -32,7 +32,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def evolving(shared: Cluster) -> Iterator[Cluster]:
-    """The first migration's table with rows in it, and databases that are equal in the end."""
+    """The cluster at the first migration, with books. Its databases must end up equal."""
     shared.worker(shared.leader()).call("prepare", COUNT)
     shared.assert_equal()
     yield shared
@@ -41,7 +41,7 @@ def evolving(shared: Cluster) -> Iterator[Cluster]:
 
 
 def books_of(cluster: Cluster, name: str) -> list[list[object]]:
-    """As the application sees them on a node; prices became cents, every book has a shelf."""
+    """Return a node's books, after checking that the data migrations were applied correctly."""
     cluster.assert_equal()
     found = cluster.worker(name).call("books")
     assert [book[2] for book in sorted(found)] == [n * 25 for n in range(COUNT)]
@@ -77,7 +77,7 @@ def test_all_nodes_migrate_at_once_under_load(evolving: Cluster, tmp_path: Path)
     assert unchanged.returncode == 0, unchanged.stdout
 
 
-def test_there_and_back_again_from_another_node_each_time(evolving: Cluster) -> None:
+def test_migrations_run_forwards_and_backwards_from_different_nodes(evolving: Cluster) -> None:
     n2, n3 = evolving.worker("n2"), evolving.worker("n3")
     n2.call("migrate_to", LAST)
     before = schema_of(evolving, "n2")
@@ -99,7 +99,7 @@ def test_there_and_back_again_from_another_node_each_time(evolving: Cluster) -> 
     n3.call("migrate_to", "zero", "--fake")
 
 
-def test_what_fails_in_the_middle_leaves_every_node_as_before(evolving: Cluster) -> None:
+def test_failed_migration_leaves_every_node_unchanged(evolving: Cluster) -> None:
     worker = evolving.worker("n2")
     before = {name: dump(evolving.database(name)) for name in evolving.names}
     with pytest.raises(WorkerError, match="in the middle"):
@@ -114,7 +114,7 @@ def test_what_fails_in_the_middle_leaves_every_node_as_before(evolving: Cluster)
     books_of(evolving, "n3")
 
 
-def test_a_node_that_was_away_catches_up(evolving: Cluster) -> None:
+def test_node_that_was_down_during_migrations_catches_up(evolving: Cluster) -> None:
     away = evolving.followers()[0]
     here = [name for name in evolving.names if name != away]
     evolving.kill(away)
@@ -124,21 +124,21 @@ def test_a_node_that_was_away_catches_up(evolving: Cluster) -> None:
     books_of(evolving, away)
 
 
-def test_the_next_one_goes_on_where_a_migration_was_killed(
+def test_next_migrate_completes_a_killed_non_atomic_migration(
     evolving: Cluster, tmp_path: Path
 ) -> None:
-    """Between the steps of one that is not atomic, whose steps are entries of their own."""
+    """`migrate` is killed between two batches of a non-atomic migration."""
     started = tmp_path / "started"
     killed = evolving.worker("n1").begin("migrate_and_hang", str(started))
     wait_until(started.exists, "a migration under way")
     killed.signal(signal.SIGKILL)
-    # Its lock runs out. What it had done is done again, as on stock SQLite.
+    # The migration lock expires, and the migration starts over, as on stock SQLite.
     evolving.worker("n2").call("migrate_to", LAST)
     books_of(evolving, "n1")
 
 
-def test_one_that_stood_still_migrates_nothing_twice(evolving: Cluster, tmp_path: Path) -> None:
-    """Ctrl-Z, a paused machine: its lock runs out, and nothing tells it so when it goes on."""
+def test_paused_migrate_does_not_apply_a_migration_twice(evolving: Cluster, tmp_path: Path) -> None:
+    """The migration lock expires while the process is paused, for example by Ctrl-Z."""
     started, go_on = tmp_path / "started", tmp_path / "go_on"
     first, other = evolving.worker("n1"), evolving.worker("n2")
     first.begin("migrate_rows", str(started), str(go_on))
@@ -151,7 +151,7 @@ def test_one_that_stood_still_migrates_nothing_twice(evolving: Cluster, tmp_path
         first.signal(signal.SIGCONT)
     error = ""
     try:
-        first.result()  # If it meets a conflict first, it begins again and finds nothing to do.
+        first.result()  # After a conflict, it retries and finds nothing to do.
     except WorkerError as raised:
         error = str(raised)
     assert not error or "has acquired the migration lock" in error
@@ -163,7 +163,9 @@ def test_one_that_stood_still_migrates_nothing_twice(evolving: Cluster, tmp_path
 
 
 @pytest.mark.parametrize("what", ["leader", "follower"])
-def test_a_node_is_killed_meanwhile(evolving: Cluster, tmp_path: Path, what: str) -> None:
+def test_migrations_complete_when_a_node_is_killed(
+    evolving: Cluster, tmp_path: Path, what: str
+) -> None:
     leader = evolving.leader()
     victim = leader if what == "leader" else evolving.followers()[0]
     other = next(name for name in evolving.followers() if name != victim)
@@ -181,7 +183,7 @@ def test_a_node_is_killed_meanwhile(evolving: Cluster, tmp_path: Path, what: str
     books_of(evolving, victim)
 
 
-def test_the_other_commands(evolving: Cluster) -> None:
+def test_sqlmigrate_inspectdb_sqlsequencereset_and_flush_work(evolving: Cluster) -> None:
     worker: Worker = evolving.worker("n1")
     worker.call("migrate_to", LAST)
     evolving.assert_equal()

@@ -1,7 +1,7 @@
 """Requests on three nodes use two replicated databases and a plain one.
 
-Each replicated database has its own log. So the promise is only that each is right by itself, and
-that no part of a request is done twice.
+Each replicated database has its own log, so there is no atomicity across databases. Each database
+is consistent by itself, and no part of a request is committed twice.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes for all tests here."""
+    """Three nodes that all tests in this module share."""
     with Cluster(
         tmp_path_factory.mktemp("several"),
         COMMIT_TIMEOUT_S=30,
@@ -39,7 +39,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(running: Cluster) -> Iterator[Cluster]:
-    """All databases are equal in the end."""
+    """The module's cluster. Its databases must be equal after the test."""
     yield running
     running.assert_equal()
     running.dismiss_workers()
@@ -47,11 +47,11 @@ def cluster(running: Cluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def worker(cluster: Cluster) -> Worker:
-    """On a node that does not lead."""
+    """An application process on a follower."""
     return cluster.worker(cluster.followers()[0])
 
 
-def test_each_table_is_where_its_router_says(worker: Worker) -> None:
+def test_each_table_is_created_in_the_database_that_its_router_selects(worker: Worker) -> None:
     assert worker.call("tables") == {
         "default": ["several_order"],
         "ledger": ["several_entry"],
@@ -59,26 +59,30 @@ def test_each_table_is_where_its_router_says(worker: Worker) -> None:
     }
 
 
-def test_a_request_writes_all_and_every_machine_shows_it(cluster: Cluster, worker: Worker) -> None:
+def test_request_writes_all_databases_and_every_machine_sees_it(
+    cluster: Cluster, worker: Worker
+) -> None:
     others = [cluster.worker(name) for name in cluster.names]
     for n in range(5):
         done = worker.call("request", "put", f"/add/all{n}")
         assert (done["status"], done["runs"]) == (200, 1)
         assert done["hooks"] == ["default", "ledger", "plain"]
-        for other in others:  # at once, where neither log may have arrived
+        for other in others:  # Neither write may have reached these nodes yet.
             shown = other.call("request", "get", f"/show/all{n}", done["token"])
             assert shown["content"] == "[1, 1]"
 
 
-def test_blocks_inside_each_other(worker: Worker) -> None:
+def test_nested_transactions_of_two_databases_commit_independently(worker: Worker) -> None:
     done = worker.call("nested", "nested")
     assert done == ["ledger", "inner one ended", "outer one undone"]
     assert worker.call("found", "nested") == {"default": [], "ledger": [0], "plain": [0]}
     assert worker.call("found", "nested undone")["ledger"] == []
 
 
-def meanwhile(cluster: Cluster, directory: Path, model: str) -> tuple[Worker, dict[str, object]]:
-    """A request on one node whose block of this model's database is beaten by another node's write."""
+def conflicting_request(
+    cluster: Cluster, directory: Path, model: str
+) -> tuple[Worker, dict[str, object]]:
+    """Make a request that conflicts with another node's write to the database of `model`."""
     one, other = cluster.followers()
     mine, theirs = cluster.worker(one), cluster.worker(other)
     name = f"beaten{model}"
@@ -88,22 +92,24 @@ def meanwhile(cluster: Cluster, directory: Path, model: str) -> tuple[Worker, di
     mine.begin("request", "put", f"/held/{name}?started={started}&go_on={go_on}")
     wait_until(started.exists, "a request that has written")
     theirs.call("change", model, name)
-    # Which this node can apply only once the block has had to give the lock back.
+    # The request's node can apply that write only after the transaction has yielded the lock.
     cluster.assert_equal()
     go_on.touch()
     return mine, mine.result()
 
 
-def test_the_first_to_end_loses_and_all_is_run_again(cluster: Cluster, tmp_path: Path) -> None:
-    worker, done = meanwhile(cluster, tmp_path, "Order")
+def test_conflict_in_the_first_database_retries_the_request(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    worker, done = conflicting_request(cluster, tmp_path, "Order")
     assert (done["status"], done["runs"]) == (200, 2)
     assert done["hooks"] == ["default", "ledger", "plain"]
     assert worker.call("found", "beatenOrder") == {"default": [101], "ledger": [2], "plain": [2]}
 
 
-def test_the_second_loses_and_nothing_is_done_twice(cluster: Cluster, tmp_path: Path) -> None:
-    """The first one's block is committed by then: the user is told, and the request is not repeated."""
-    worker, done = meanwhile(cluster, tmp_path, "Entry")
+def test_conflict_in_the_second_database_is_not_retried(cluster: Cluster, tmp_path: Path) -> None:
+    """The first database has already committed, so the request fails and is not retried."""
+    worker, done = conflicting_request(cluster, tmp_path, "Entry")
     assert (done["status"], done["runs"]) == (500, 1)
     assert "TransactionConflict" in done["error"]
     assert "already committed other writes" in done["notes"]
@@ -111,8 +117,8 @@ def test_the_second_loses_and_nothing_is_done_twice(cluster: Cluster, tmp_path: 
     assert worker.call("found", "beatenEntry") == {"default": [2], "ledger": [100], "plain": [1]}
 
 
-def test_requests_of_one_machine_at_once(cluster: Cluster) -> None:
-    """A worker that commits its first block still locks other databases, and must not be waited for."""
+def test_concurrent_requests_on_one_machine_succeed(cluster: Cluster) -> None:
+    """A process that commits one database still locks the others, which must not deadlock."""
     one = cluster.followers()[0]
     workers = [cluster.worker(one) for _ in range(3)]
     for number, worker in enumerate(workers):
@@ -121,7 +127,7 @@ def test_requests_of_one_machine_at_once(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("other", ["n1", "n2"])
-def test_databases_locked_in_opposite_orders(cluster: Cluster, tmp_path: Path, other: str) -> None:
+def test_opposite_lock_orders_do_not_deadlock(cluster: Cluster, tmp_path: Path, other: str) -> None:
     files, aliases = [str(tmp_path / "one"), str(tmp_path / "other")], ["default", "ledger"]
     along = cluster.worker("n1").begin("lock_both", f"along {other}", aliases, *files)
     against = cluster.worker(other)
@@ -135,7 +141,7 @@ def test_databases_locked_in_opposite_orders(cluster: Cluster, tmp_path: Path, o
 def requested_between(
     cluster: Cluster, directory: Path, name: str, timeout_s: int = 30
 ) -> tuple[str, Worker, Path]:
-    """A request whose node dies when the first of the databases has its block."""
+    """Start a request, and kill its raftnode after the first database has committed."""
     one = cluster.followers()[0]
     with mock.patch.dict(cluster.settings, COMMIT_TIMEOUT_S=timeout_s):
         worker = cluster.worker(one)
@@ -146,7 +152,9 @@ def requested_between(
     return one, worker, go_on
 
 
-def test_the_raftnode_dies_between_the_two(cluster: Cluster, tmp_path: Path) -> None:
+def test_raftnode_crash_between_commits_keeps_only_the_first(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     one, worker, go_on = requested_between(cluster, tmp_path, "dying", timeout_s=5)
     go_on.touch()
     done = worker.result()
@@ -161,7 +169,9 @@ def test_the_raftnode_dies_between_the_two(cluster: Cluster, tmp_path: Path) -> 
     assert worker.call("found", "dying") == {"default": [2], "ledger": [1], "plain": [1]}
 
 
-def test_the_raftnode_dies_between_the_two_and_comes_back(cluster: Cluster, tmp_path: Path) -> None:
+def test_request_succeeds_if_raftnode_restarts_between_commits(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     one, worker, go_on = requested_between(cluster, tmp_path, "back")
     cluster.start(one)
     go_on.touch()
@@ -171,7 +181,7 @@ def test_the_raftnode_dies_between_the_two_and_comes_back(cluster: Cluster, tmp_
     assert worker.call("found", "back") == {"default": [1], "ledger": [1], "plain": [1]}
 
 
-def test_their_leaders_are_spread(cluster: Cluster) -> None:
+def test_leaders_of_two_databases_are_on_different_nodes(cluster: Cluster) -> None:
     def led_by() -> set[str | None]:
         return {cluster.await_status("n1", alias)["leader"] for alias in cluster.databases}
 

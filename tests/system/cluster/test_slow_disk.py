@@ -1,4 +1,4 @@
-"""Django's transactions on a real node whose log syncs slowly, while the others write."""
+"""Transactions on a real node whose log syncs slowly, while other nodes are writing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.waiting import wait_until
 from tests.system.workloads.slow_syncs import slow_syncs
 
 
-def test_a_slow_node_gets_its_turn_and_leaves_service_when_it_needs_more(tmp_path: Path) -> None:
+def test_slow_node_can_write_but_becomes_not_ready_under_load(tmp_path: Path) -> None:
     with Cluster(
         tmp_path, django_settings="tests.system.cluster.slow.settings", COMMIT_TIMEOUT_S=30
     ) as cluster:

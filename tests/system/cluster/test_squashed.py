@@ -20,7 +20,7 @@ RECORDED = "SELECT name FROM django_migrations WHERE app = 'evolving' ORDER BY n
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes for all tests here."""
+    """Three nodes that all tests in this module share."""
     with Cluster(tmp_path_factory.mktemp("squashed"), COMMIT_TIMEOUT_S=30, **STEADY) as cluster:
         deploy(cluster, "settings")
         cluster.start()
@@ -31,7 +31,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture
 def evolving(shared: Cluster) -> Iterator[Cluster]:
-    """The first migration's table with rows in it, whatever the last test has left."""
+    """The cluster reset to the first migration, with books in its table."""
     deploy(shared, "settings")
     shared.worker("n1").call("start_over", COUNT)
     shared.assert_equal()
@@ -41,7 +41,7 @@ def evolving(shared: Cluster) -> Iterator[Cluster]:
 
 
 def deploy(cluster: Cluster, release: str) -> None:
-    """What is started from now on has this release's migrations."""
+    """Make all processes that start from now on use this release's migrations."""
     cluster.django_settings = f"tests.system.cluster.evolving.{release}"
 
 
@@ -55,7 +55,7 @@ def migrate_everywhere_at_once(cluster: Cluster, *arguments: str) -> None:
 
 @contextmanager
 def writers(cluster: Cluster, directory: Path) -> Iterator[None]:
-    """Workers on two nodes that write meanwhile; none may fail."""
+    """Write on two nodes while the block runs, and assert that no write fails."""
     stop = directory / "stop"
     workers = [cluster.worker(name) for name in cluster.names[:2]]
     reader = cluster.worker("n3")
@@ -81,7 +81,7 @@ def cents(worker: Worker) -> list[int]:
     return sorted(book[2] for book in worker.call("books"))
 
 
-def test_where_all_were_applied_the_squash_is_only_recorded(
+def test_squash_is_only_recorded_if_all_replaced_migrations_were_applied(
     evolving: Cluster, tmp_path: Path
 ) -> None:
     worker = evolving.worker("n1")
@@ -121,7 +121,9 @@ def test_a_new_cluster_begins_with_the_squash(evolving: Cluster, tmp_path: Path)
     assert recorded(worker) == []
 
 
-def test_where_some_were_applied_the_rest_of_them_follow(evolving: Cluster, tmp_path: Path) -> None:
+def test_partly_applied_squash_runs_the_remaining_migrations(
+    evolving: Cluster, tmp_path: Path
+) -> None:
     worker = evolving.worker("n2")
     worker.call("migrate_to", "0003")
     deploy(evolving, "squashed.settings")
@@ -132,7 +134,7 @@ def test_where_some_were_applied_the_rest_of_them_follow(evolving: Cluster, tmp_
     assert cents(worker) == [n * 25 for n in range(COUNT)]
 
 
-def test_pruning_is_for_the_one_with_the_lock_even_where_it_is_to_check_besides(
+def test_prune_takes_the_migration_lock_even_with_check(
     evolving: Cluster,
 ) -> None:
     """Django prunes before it looks at --check and --plan."""
@@ -148,7 +150,7 @@ def test_pruning_is_for_the_one_with_the_lock_even_where_it_is_to_check_besides(
 
 
 def test_fake_migrations_change_only_the_records(evolving: Cluster) -> None:
-    """Tables that are there and not recorded, and the other way round."""
+    """Tables may exist without a migration record, and records may exist without tables."""
     worker = evolving.worker("n2")
     worker.call("migrate_to", "zero", "--fake")
     assert recorded(worker) == []
@@ -159,7 +161,7 @@ def test_fake_migrations_change_only_the_records(evolving: Cluster) -> None:
     assert len(recorded(worker)) == 6
 
 
-def test_commands_that_say_something(evolving: Cluster) -> None:
+def test_reporting_commands_print_correct_output(evolving: Cluster) -> None:
     worker = evolving.worker("n2")
     worker.call("migrate_to", LAST)
     said = {

@@ -1,6 +1,6 @@
-"""What workers, `raftctl` and signals do with a raftnode that is stuck on an entry.
+"""Application processes, `raftctl` and signals work with a raftnode that is stuck on an entry.
 
-How the members of a cluster agree to reject it is in `tests/raftdjango/node/raft/stuck/test_rejection.py`.
+`tests/raftdjango/node/raft/stuck/test_rejection.py` tests how members agree to reject the entry.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def running(tmp_path_factory):
 
 @contextmanager
 def reverse_does(cluster, what):
-    """Have SQL's `REVERSE()` "fail" or "die" in the raftnode."""
+    """Make SQL's `REVERSE()` raise an error ("fail") or crash ("die") in the raftnode."""
     (file := cluster.directory / "n1" / what).touch()
     try:
         yield
@@ -53,7 +53,7 @@ def test_a_write_that_the_node_cannot_apply_is_an_error_for_its_caller(shared):
     assert worker.call("make_table", "first") == ""
 
 
-def test_a_node_in_an_endless_entry_answers_stops_and_rejects_it(shared):
+def test_node_stuck_on_an_endless_entry_responds_stops_and_can_reject_it(shared):
     worker = shared.worker("n1")
     worker.call("create_item", "before")
     status = shared.await_ready("n1")
@@ -77,8 +77,8 @@ def test_a_node_in_an_endless_entry_answers_stops_and_rejects_it(shared):
         f"Entry {index} (tables: project_item):\n  n1 is still applying the entry" in asked.stdout
     )
     assert "Nothing was changed" in asked.stderr
-    refused = shared.manage("n1", "raftctl", "reject", "--lost", "n1", "--yes", "--timeout=60")
-    assert (refused.returncode, "n1 is still responding" in refused.stderr) == (1, True)
+    failed = shared.manage("n1", "raftctl", "reject", "--lost", "n1", "--yes", "--timeout=60")
+    assert (failed.returncode, "n1 is still responding" in failed.stderr) == (1, True)
 
     assert shared.stop("n1") == 0
     shared.start()
@@ -89,7 +89,7 @@ def test_a_node_in_an_endless_entry_answers_stops_and_rejects_it(shared):
     assert worker.call("items", "be").keys() == {"before", "behind"}
 
 
-def test_mistakes_that_the_worker_meets_first_do_not_reach_the_nodes(shared):
+def test_errors_raised_in_the_application_do_not_reach_the_nodes(shared):
     worker = shared.worker("n1")
     rejected = shared.await_ready("n1")["rejected_entries"]
     worker.call(

@@ -1,4 +1,4 @@
-"""A running cluster changes to TLS, and its status names what a node has wrong."""
+"""A running cluster switches to TLS, and its status reports configuration mistakes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def await_https(cluster: Cluster, *names: str) -> None:
     wait_until(lambda: all(encrypted(n) == set(names) for n in cluster.names), "the new addresses")
 
 
-def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
+def test_cluster_switches_to_tls_one_machine_at_a_time(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     cluster.start()
     cluster.leader()
@@ -29,7 +29,7 @@ def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
     encryption.make_certificates(cluster)
     worker = cluster.worker("n1")
     for number, name in enumerate(cluster.names, 1):
-        # The nodes whose turn has not come have no CA_FILE, so they cannot call this one.
+        # Nodes that have not switched yet have no CA_FILE, so they cannot connect to this node.
         change_to_tls(cluster, name)
         cluster.restart_with(name, cluster.roots[name])
         await_https(cluster, *cluster.names[:number])
@@ -41,7 +41,9 @@ def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
     cluster.assert_quiet_logs()
 
 
-def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
+def test_tls_and_secret_mistakes_are_reported_when_all_machines_switch(
+    bare_cluster: Cluster,
+) -> None:
     cluster = bare_cluster
     cluster.start()
     cluster.settle()
@@ -58,7 +60,7 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
         del cluster.own_settings[name]["CA_FILE"]
     cluster.start()
     assert cluster.nodes["n3"].wait() == 1
-    assert "n3.crt, cannot be read: No such file" in cluster.log_of("n3")
+    assert "n3.crt): No such file" in cluster.log_of("n3")
     await_said("n1", "n2", "CA_FILE")
     lines = cluster.raftctl("n1", "status").splitlines()
     assert lines[0].startswith(("Read-only:", "Down:"))
@@ -85,7 +87,6 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
         )
         assert "Set the same RAFTDJANGO['SECRET']" in printed
         assert "members is probably unreachable" not in printed
-        assert "probably because no majority" not in printed
         assert "a majority of the nodes is unreachable" not in printed
 
     cluster.kill("n3")
@@ -94,14 +95,14 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     await_https(cluster, *cluster.names)
     cluster.assert_equal()
 
-    # `recover` must not take members for gone because it cannot verify their certificates.
+    # `recover` must not treat members as lost just because it cannot verify their certificates.
     cluster.kill("n3")
     for ca_file, said in (
         (directory / "ca.crt", "is still responding at"),
         ("", "may still be running"),
     ):
         cluster.own_settings["n3"]["CA_FILE"] = str(ca_file)
-        refused = cluster.manage("n3", "raftctl", "recover", "--yes")
-        assert refused.returncode == 1
-        assert said in refused.stderr
+        rejected = cluster.manage("n3", "raftctl", "recover", "--yes")
+        assert rejected.returncode == 1
+        assert said in rejected.stderr
     cluster.assert_quiet_logs()

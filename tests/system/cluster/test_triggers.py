@@ -1,11 +1,11 @@
-"""A search on any node finds what was written on one, and triggers record each change once."""
+"""Full-text search works across nodes, and triggers record each change once."""
 
 from __future__ import annotations
 
 from tests.support.harness import Cluster
 
 
-def test_search_and_history(bare_cluster: Cluster) -> None:
+def test_triggers_maintain_search_index_and_history_on_all_nodes(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     cluster.django_settings = "tests.system.cluster.searching.settings"
     cluster.start_and_migrate()

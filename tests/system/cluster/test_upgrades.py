@@ -1,4 +1,4 @@
-"""A running cluster is upgraded from the release before, and older releases are refused."""
+"""A running cluster can be upgraded from the previous release, and rejects older releases."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 class Load:
-    """One worker on each machine runs `upgrading.work_until`."""
+    """Runs `upgrading.work_until` in one application process per machine."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -50,7 +50,7 @@ class Load:
         self.keys[name] = worker.result()
 
     def upgrade(self, machine: str, *, worker_first: bool = False) -> None:
-        """Upgrade a machine's raftnode and its worker, and let all write in between."""
+        """Upgrade a machine's raftnode and application process, with writes in between."""
         cluster = self._cluster
         cluster.roots[machine] = ROOT
         for is_worker in (worker_first, not worker_first):
@@ -63,7 +63,7 @@ class Load:
             self.progress()
 
     def progress(self) -> None:
-        """Wait until every worker has done some more rounds."""
+        """Wait until every process has completed three more rounds."""
         workers = self._running.values()
         goals = {name: len(self._reader.call("work_of", name)) + 3 for name, _ in workers}
 
@@ -95,7 +95,8 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
         load.start(name, "old")
     load.progress()
 
-    # Replicas, raftnodes and workers of each release meet those of the other, in both directions.
+    # This order pairs replicas, raftnodes and application processes of each release with those of
+    # the other release, in both directions.
     load.upgrade("r1")
     load.upgrade("n1")
     for leader in ("n1", "n3"):
@@ -123,7 +124,7 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
     cluster.assert_quiet_logs()
 
 
-def test_both_releases_give_and_take_files_of_many_chunks(
+def test_both_releases_send_and_receive_files_of_many_chunks(
     bare_cluster: Cluster, previous: Path
 ) -> None:
     cluster, file = bare_cluster, bare_cluster.directory / "file.sqlite3"
@@ -166,26 +167,26 @@ def stop_all(cluster: Cluster, previous: Path) -> None:
 
 
 def ask_to_join(cluster: Cluster, name: str, root: Path, answer: str) -> None:
-    """Start a further machine with `--join`, until its log has this answer."""
+    """Start another machine with `--join`, and wait until its log contains `answer`."""
     (cluster.directory / name).mkdir()
     cluster.nodes_setting[name] = cluster.urls | {name: f"http://127.0.0.1:{free_ports(1)[0]}"}
     cluster.roots[name] = root
     cluster.start(name, options=["--join"])
-    wait_until(lambda: answer in cluster.log_of(name), f"{name} to be refused")
+    wait_until(lambda: answer in cluster.log_of(name), f"{name} to be rejected")
     cluster.kill(name)
 
 
-def refusal_of(worker: Worker, *script: object) -> str:
-    with pytest.raises(WorkerError) as refused:
+def rejection_message(worker: Worker, *script: object) -> str:
+    with pytest.raises(WorkerError) as raised:
         worker.call(*script)
-    assert refused.value.kind == "ClusterUnavailable"
-    return refused.value.message
+    assert raised.value.kind == "ClusterUnavailable"
+    return raised.value.message
 
 
 @pytest.mark.parametrize(
     ("release", "advice"), [("0.1", stop_all), ("0.3", go_through_the_previous_release)]
 )
-def test_older_releases_are_refused_and_the_advice_works(
+def test_older_releases_are_rejected_and_the_advice_works(
     bare_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, previous: Path, release, advice
 ) -> None:
     cluster, old = bare_cluster, releases.unpack(release, tmp_path_factory.mktemp("old"))
@@ -199,7 +200,7 @@ def test_older_releases_are_refused_and_the_advice_works(
 
     # The release is installed, and the raftnode is not restarted yet.
     cluster.roots["n3"] = ROOT
-    assert OLD_NODE in refusal_of(cluster.worker("n3"), "create_item", "refused")
+    assert OLD_NODE in rejection_message(cluster.worker("n3"), "create_item", "refused")
     assert OLD_NODE in cluster.manage("n3", "raftctl", "status").stderr
     ask_to_join(cluster, "n4", ROOT, OLD_PEER)
 
@@ -209,11 +210,11 @@ def test_older_releases_are_refused_and_the_advice_works(
         cluster.start(name)
         wait_until(
             lambda: OLD_PEER in cluster.await_status(name)["peer_faults"].get("n1", ""),
-            f"{name} to refuse n1",
+            f"{name} to reject n1",
         )
         assert OLD_PEER in cluster.log_of(name)
 
-    # The old cluster goes on without the node that is upgraded too far.
+    # The old cluster continues without the node that has skipped a release.
     upgrade("n3")
     last_index = cluster.await_status("n3")["last_index"]
     at_n1.call("create_item", "kept 2")
@@ -221,11 +222,12 @@ def test_older_releases_are_refused_and_the_advice_works(
     status = cluster.await_status("n3")
     assert (status["leader"], status["last_index"]) == (None, last_index)
 
-    # A majority of upgraded nodes goes on without the old one, and serves no old worker.
+    # A majority of upgraded nodes continues without the old node, and rejects old application
+    # processes.
     upgrade("n2")
     cluster.await_ready("n2")
-    assert OLD_WORKER in refusal_of(at_n2, "create_item", "refused")
-    assert OLD_WORKER in refusal_of(at_n2, "four_tables", "refused")
+    assert OLD_WORKER in rejection_message(at_n2, "create_item", "refused")
+    assert OLD_WORKER in rejection_message(at_n2, "four_tables", "refused")
     assert OLD_WORKER in cluster.log_of("n2")
     assert OLD_WORKER in cluster.raftctl("n2", "status")
     cluster.worker("n2").call("create_item", "kept 3")

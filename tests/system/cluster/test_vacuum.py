@@ -27,14 +27,14 @@ DELETE FROM filling
 """
 
 
-def test_a_stopped_node_s_file_shrinks_and_stays_equal(cluster: Cluster) -> None:
+def test_vacuum_shrinks_a_stopped_nodes_file_without_changing_its_data(cluster: Cluster) -> None:
     script = f"for sql in {SCHEMA.split(';')!r}: connection.cursor().execute(sql)"
     made = cluster.manage("n1", "shell", "-c", f"from django.db import connection\n{script}")
     assert made.returncode == 0, made.stderr
     cluster.assert_equal()
-    refused = cluster.manage("n2", "raftctl", "vacuum")
-    assert refused.returncode == 1
-    assert "the raftnode is running on this machine. Stop the raftnode" in refused.stderr
+    rejected = cluster.manage("n2", "raftctl", "vacuum")
+    assert rejected.returncode == 1
+    assert "the raftnode is running on this machine. Stop the raftnode" in rejected.stderr
 
     worker = cluster.worker("n2")
     worker.call("create_item", "before")
@@ -53,7 +53,7 @@ def test_a_stopped_node_s_file_shrinks_and_stays_equal(cluster: Cluster) -> None
     assert "another program" not in cluster.log_of("n2").lower()
 
 
-def test_too_little_space_is_found_beforehand(tmp_path, monkeypatch) -> None:
+def test_vacuum_checks_free_space_before_it_starts(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(
         shutil, "disk_usage", lambda _: SimpleNamespace(free=5 << 20, total=1 << 40)
     )

@@ -1,4 +1,4 @@
-"""Tests of who has the cluster's write lock, who waits for it, and when a holder loses it."""
+"""Tests of who holds the cluster's write lock, who waits for it, and when a holder loses it."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.system.cluster.sites import NEVER_S, Site, machines
 
 SETTINGS = STEADY
 IDLE_S = 0.7
-"""This is several times `LOCK_YIELD_MS`."""
+"""An idle period that is several times `LOCK_YIELD_MS`."""
 SHORT_S = 3
-"""Long holders outlast deadlines and leases of this length."""
+"""A timeout or lease that expires while a long transaction holds the lock."""
 
 
 def holder_of(site: Site, machine: int = 0) -> Worker:
-    """Return a worker whose open block keeps the lock however long it is idle."""
+    """Return a process whose open transaction keeps the write lock however long it is idle."""
     holder = site.worker(machine, mode="IMMEDIATE", timeout=NEVER_S)
     holder.call("enter")
     return holder
@@ -44,7 +44,7 @@ def test_an_idle_holder_yields_and_keeps_its_keys(
 
 
 @machines
-def test_a_holder_that_yielded_fails_if_an_answer_has_changed(
+def test_holder_that_yielded_fails_if_data_it_read_has_changed(
     site: Site, case: str, machines: tuple[int, ...]
 ) -> None:
     site.prepare("create_account", case)
@@ -84,7 +84,7 @@ def test_an_immediate_holder_may_be_idle_until_its_timeout(site: Site, case: str
 
 
 @machines
-def test_an_update_that_has_to_queue_still_travels_as_its_condition(
+def test_queued_update_is_still_replicated_as_a_condition(
     site: Site, case: str, machines: tuple[int, ...]
 ) -> None:
     site.prepare("create_account", case)
@@ -119,7 +119,7 @@ def test_a_holder_that_yields_keeps_the_rows_that_it_locked(
     assert site.look("balance", case) == 6
 
 
-def test_a_long_block_and_steady_writers_of_all_machines_get_through(site: Site, case: str) -> None:
+def test_long_transaction_and_steady_writers_all_succeed(site: Site, case: str) -> None:
     stop = site.directory / f"{case} stops"
     site.prepare("create_account", case)
     writers = [site.worker(machine, number=1) for machine in range(3)]
@@ -134,7 +134,7 @@ def test_a_long_block_and_steady_writers_of_all_machines_get_through(site: Site,
     assert site.look("balance", case) == 8
 
 
-def test_pages_are_read_beside_a_holder(site: Site, case: str) -> None:
+def test_reads_do_not_wait_for_the_lock_holder(site: Site, case: str) -> None:
     site.prepare("create_account", case)
     readers = [site.worker(machine, number=1) for machine in range(3)]
     holder = holder_of(site)
@@ -152,7 +152,7 @@ def test_pages_are_read_beside_a_holder(site: Site, case: str) -> None:
 
 
 def test_writers_and_named_locks_outlast_a_long_holder(site: Site, case: str) -> None:
-    """The holder saves for longer than the others' `COMMIT_TIMEOUT_S`, and than the lock's lease."""
+    """The holder writes for longer than the others' `COMMIT_TIMEOUT_S` and the lock's lease."""
     stop = site.directory / f"{case} stops"
     site.prepare("create_account", case)
     *singles, block = (site.worker(n, commit_timeout_s=SHORT_S) for n in (0, 2, 1))
@@ -185,7 +185,7 @@ def test_writers_and_named_locks_outlast_a_long_holder(site: Site, case: str) ->
 
 
 @pytest.mark.slow
-def test_a_waiter_that_gives_up_is_told_who_has_the_lock(site: Site, case: str) -> None:
+def test_lock_timeout_error_names_the_holder(site: Site, case: str) -> None:
     waiters = [site.worker(1), site.worker(2)]
     holder = site.worker(0)
     holder.call("enter", "IMMEDIATE", NEVER_S)
@@ -203,7 +203,7 @@ def test_a_waiter_that_gives_up_is_told_who_has_the_lock(site: Site, case: str) 
 
 
 @pytest.mark.slow
-def test_a_holder_that_never_pauses_loses_the_lock_in_the_end(site: Site, case: str) -> None:
+def test_holder_that_never_pauses_eventually_loses_the_lock(site: Site, case: str) -> None:
     stop = site.directory / f"{case} stops"
     site.prepare("create_account", case)
     holder, waiter = site.worker(0, mode="IMMEDIATE"), site.worker(1)

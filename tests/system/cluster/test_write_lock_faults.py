@@ -1,6 +1,7 @@
-"""Django's workers go on after the loss of the write lock's holder, the leader or the majority.
+"""Applications keep working after losing the write lock's holder, the leader or the majority.
 
-`tests/raftdjango/write_lock` has the nodes' side of these cases, with the holder on each kind of machine.
+`tests/raftdjango/write_lock` tests the nodes' side of these cases, with the holder on each kind of
+machine.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ SETTINGS = STEADY
 
 @pytest.fixture(autouse=True)
 def healed(site: Site) -> Iterator[None]:
-    """The next test gets three running nodes."""
+    """Resume or restart all nodes after each test."""
     yield
     cluster = site.cluster
     cluster.signal(signal.SIGCONT)
@@ -69,7 +70,7 @@ def test_a_holder_commits_under_the_next_leader(site: Site, case: str) -> None:
 
 
 @pytest.mark.parametrize("lost", ["majority", "majority, silently", "raftnode"])
-def test_blocks_that_only_read_need_no_lock(site: Site, case: str, lost: str) -> None:
+def test_read_only_transactions_need_no_lock(site: Site, case: str, lost: str) -> None:
     site.prepare("create_account", case)
     name, *others = (site.name(machine) for machine in range(3))
     readers = [site.worker(0, mode=mode, commit_timeout_s=NEVER_S) for mode in MODES]
@@ -86,8 +87,8 @@ def test_blocks_that_only_read_need_no_lock(site: Site, case: str, lost: str) ->
 
 
 @pytest.mark.parametrize("how", ["transfer", "stop"])
-def test_a_planned_change_of_leader_fails_no_block(site: Site, case: str, how: str) -> None:
-    """Any two of these blocks conflict unless they take turns."""
+def test_planned_leader_change_fails_no_transaction(site: Site, case: str, how: str) -> None:
+    """Any two of these transactions conflict unless the write lock serializes them."""
     cluster, stop = site.cluster, site.directory / f"{case} stops"
     first, second, leader = (site.name(machine) for machine in range(3))
     machines = (0, 0, 1, 2) if how == "transfer" else (0, 0, 1, 1)

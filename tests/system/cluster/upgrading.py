@@ -14,8 +14,10 @@ from tests.support.project.models import Account, Item, Note
 
 @atomic_retry(attempts=50)
 def _add_note(name: str) -> int:
-    """This has a shared row and an automatic key, so it may conflict if a raftnode takes the lock
-    with it. The manual says to retry such blocks.
+    """Update a shared row, and insert a row with an auto-increment primary key.
+
+    This transaction can conflict if a raftnode stops while the write lock is held. The manual
+    recommends retrying such transactions.
     """
     account = Account.objects.select_for_update().get(name="shared")
     account.balance += 1
@@ -28,7 +30,7 @@ def work_until(stop_file: str, name: str) -> list[int]:
     mine = Account.objects.create(name=name)
     keys: list[int] = []
     while not Path(stop_file).exists():
-        with transaction.atomic():  # Even a replay cannot fail, since the row is this worker's.
+        with transaction.atomic():  # A replay cannot fail, because no other process uses this row.
             account = Account.objects.get(pk=mine.pk)
             account.balance += 1
             account.save()
@@ -42,7 +44,7 @@ def work_until(stop_file: str, name: str) -> list[int]:
 
 
 def work_of(name: str) -> list[int]:
-    """Return the keys of a worker's notes."""
+    """Return the keys of the notes that one process created."""
     return list(Note.objects.filter(text=name).order_by("pk").values_list("pk", flat=True))
 
 

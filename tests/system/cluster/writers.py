@@ -10,7 +10,7 @@ from tests.support.waiting import wait_until
 
 
 class Writers:
-    """Workers that create items until told to stop."""
+    """Application processes that create items until they are stopped."""
 
     def __init__(self, cluster: Cluster, directory: Path, names: list[str], mark: str = "") -> None:
         """Start a writer on each of `names`. The names of their items begin with `mark`."""
@@ -39,7 +39,7 @@ class Writers:
 
 
 def assert_there_once(cluster: Cluster, acknowledged: list[str]) -> None:
-    """Assert that every node has every acknowledged item. Names are unique, so none is doubled."""
+    """Assert that every node has every acknowledged item. Unique names rule out duplicates."""
     assert acknowledged
     cluster.assert_equal()
     for name in cluster.names:

@@ -1,4 +1,4 @@
-"""An application that writes a row and makes a fresh read whenever a process starts."""
+"""An app that writes a row whenever a process starts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from django.apps import AppConfig
 
 
 class EagerConfig(AppConfig):
-    """Catches nothing, as many do not."""
+    """Writes in `ready()` without catching errors, as many apps do."""
 
     name = "tests.system.cluster.eager"
 

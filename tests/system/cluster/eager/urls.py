@@ -1,4 +1,4 @@
-"""Views whose forms query the database when they are imported."""
+"""A URLconf that makes a consistent read at import time, as a form's choices might."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Worker scripts that migrate the evolving application and use its tables."""
+"""Scripts that migrate the `evolving` app and use its tables."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def rows(sql: str) -> list[Any]:
 
 
 def prepare(count: int) -> None:
-    """The tables of the writers, and rows of which only the first migration knows."""
+    """Create the project's tables, apply only the first migration, and insert `count` books."""
     call_command("migrate", "project", run_syncdb=True, verbosity=0)
     migrate_to("zero")
     migrate_to("0001")
@@ -43,7 +43,7 @@ def prepare(count: int) -> None:
 
 
 def start_over(count: int) -> None:
-    """`prepare`, whatever state the application is in."""
+    """Drop the app's tables and migration records, and then call `prepare()`."""
     with connection.cursor() as cursor:
         tables = set(connection.introspection.table_names(cursor))
         for table in ("evolving_book_related", "evolving_book", "evolving_shelf"):
@@ -54,12 +54,12 @@ def start_over(count: int) -> None:
 
 
 def touch_books_until(stop_file: str) -> dict[str, Any]:
-    """Change rows of the very table that is being migrated, in whatever shape it has."""
+    """Update rows of the table that is being migrated until `stop_file` exists."""
     done, failed = 0, []
     while not Path(stop_file).exists():
         try:
             with connection.cursor() as cursor:
-                # New values, in a column that every shape has.
+                # The `id` column exists in every version of the table.
                 cursor.execute(
                     "UPDATE evolving_book SET id = -id WHERE abs(id) % 7 = %s", [done % 7]
                 )
@@ -70,7 +70,7 @@ def touch_books_until(stop_file: str) -> dict[str, Any]:
 
 
 def books() -> list[Any]:
-    """As the last migration has the table."""
+    """Return the books. This requires the schema of the last migration."""
     return [
         [abs(book.pk), book.title, book.cents, book.shelf.name, book.slug.startswith(book.title)]
         for book in Book.objects.select_related("shelf").order_by("title")
@@ -82,7 +82,7 @@ def migrate_to(target: str, *options: str) -> None:
 
 
 def migrate_and_fail() -> None:
-    """Python code of a migration fails after its first writes."""
+    """Run a migration whose Python code raises an error after it has written."""
 
     def fail(apps: Any, editor: Any) -> None:
         apps.get_model("evolving", "Book").objects.update(slug="the same")
@@ -97,7 +97,7 @@ def migrate_and_fail() -> None:
 
 @mock.patch.object(migration_lease, "LEASE_MS", 2000)
 def migrate_and_hang(started_file: str) -> None:
-    """Stop for good between the steps of the migration that is not atomic."""
+    """Hang between two batches of the non-atomic migration."""
     module = importlib.import_module(CONVERT)
 
     def hang(apps: Any, editor: Any) -> None:
@@ -115,7 +115,7 @@ def migrate_and_hang(started_file: str) -> None:
 
 @mock.patch.object(migration_lease, "LEASE_MS", 1000)
 def migrate_rows(started_file: str, go_on_file: str) -> None:
-    """A migration without conflicts: it inserts a row. Half-way it waits for a file."""
+    """Run a migration that only inserts a row, and pause it until `go_on_file` exists."""
     module = importlib.import_module(SLUG)
 
     def insert(apps: Any, editor: Any) -> None:
@@ -128,7 +128,7 @@ def migrate_rows(started_file: str, go_on_file: str) -> None:
 
 
 def fences_of(command: str, *arguments: str) -> list[bool]:
-    """Run a command; of each write-set, whether it is void once another has the migration lock."""
+    """Run a command, and return for each write-set whether the migration lock fences it."""
     found = []
     propose = SocketClient.propose
 
@@ -144,14 +144,14 @@ def fences_of(command: str, *arguments: str) -> list[bool]:
 
 
 def said(command: str, *arguments: str) -> str:
-    """What a command prints."""
+    """Run a command and return its output."""
     stdout = io.StringIO()
     call_command(command, *arguments, stdout=stdout, no_color=True)
     return stdout.getvalue()
 
 
 def execute_all(sql: str) -> None:
-    """Statements as sqlflush and sqlsequencereset print them, in Django's transaction instead of theirs."""
+    """Execute the output of `sqlflush` or `sqlsequencereset` inside `atomic()`."""
     with transaction.atomic(), connection.cursor() as cursor:
         for statement in sql.split(";\n"):
             if statement.strip() and statement.strip() not in {"BEGIN", "COMMIT"}:

@@ -1,1 +1,1 @@
-"""An application whose migrations take as long as a test wants, or are really large."""
+"""An app whose migrations either pause for as long as a test needs or are very large."""

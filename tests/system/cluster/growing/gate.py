@@ -1,6 +1,7 @@
-"""Holds a migration up, in `migrate` or in a node's applier, while a file exists on that machine.
+"""Pauses a migration, in `migrate` or in a node's applier, while a file exists on that machine.
 
-The table of gates has an index on `REVERSE(name)`. Whoever rebuilds it calls this function.
+The `Gate` model's table has an index on `REVERSE(name)`, so any process that rebuilds the table
+calls `reverse_at_gate()`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ APPLIER, WORKER = "applier", "worker"
 
 
 class Gate:
-    """The gate of one machine's applier or workers."""
+    """Pauses either the applier or the application processes of one machine."""
 
     def __init__(self, directory: Path, who: str) -> None:
         self.closed = directory / f"gate of the {who} is closed"

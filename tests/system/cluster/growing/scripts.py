@@ -1,4 +1,4 @@
-"""What the workers of the tests of long migrations do."""
+"""Scripts that application processes run for the tests of long migrations."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.project.models import Item
 
 
 def migrate(target: str, lease_ms: int = migration_lease.LEASE_MS) -> str:
-    """Migrate, and return the output. With a short lease, the next one soon follows a killed one."""
+    """Migrate and return the output. A short lease expires quickly if the process is killed."""
     output = io.StringIO()
     lease = {
         "LEASE_MS": lease_ms,
@@ -35,7 +35,7 @@ def migrate(target: str, lease_ms: int = migration_lease.LEASE_MS) -> str:
 
 
 def growth_of_memory(target: str) -> int:
-    """Migrate, and return by how many MiB that has raised the peak of this process' memory."""
+    """Migrate, and return the increase in this process's peak memory use, in MiB."""
 
     def peak() -> int:
         return int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) // 1024

@@ -14,7 +14,7 @@ class Page(models.Model):
 
 
 class Edit(models.Model):
-    """One for each change of a page's title."""
+    """A record of one change to a page's title."""
 
     page = models.IntegerField()
     title = models.TextField()

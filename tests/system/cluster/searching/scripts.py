@@ -1,4 +1,4 @@
-"""Worker scripts that write and search pages."""
+"""Scripts that write and search pages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def migrate() -> None:
 
 
 def write(prefix: str, count: int) -> None:
-    """Pages that are made, renamed and deleted."""
+    """Create and rename `count` pages, and delete the first page."""
     for n in range(count):
         page = Page.objects.create(title=f"{prefix} draft {n}")
         page.title = f"{prefix} final {n}"
@@ -22,7 +22,7 @@ def write(prefix: str, count: int) -> None:
 
 
 def search(words: str) -> list[str]:
-    """Titles, the best first."""
+    """Return the matching titles, best match first."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT title FROM search WHERE search MATCH %s ORDER BY rank, title", [words]

@@ -1,4 +1,4 @@
-"""The cluster tests' settings, with the scripts of the tests of healing."""
+"""The cluster tests' settings, with the scripts for `test_healing.py`."""
 
 from tests.support.project.settings import *  # noqa: F403
 

@@ -1,4 +1,4 @@
-"""The settings for large transactions. With `STOCK_DATABASE`, a worker uses stock SQLite there."""
+"""Settings for large transactions. If `STOCK_DATABASE` is set, stock SQLite uses that path."""
 
 from __future__ import annotations
 

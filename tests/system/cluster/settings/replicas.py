@@ -1,4 +1,4 @@
-"""Settings for tests of replicas: they have two databases."""
+"""Settings with two databases, for the tests of replicas."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from tests.support.project.settings import *  # noqa: F403
 from tests.support.project.settings import DATABASES
 
 SCRIPTS = "tests.system.cluster.following"
-_FOLDER = Path(DATABASES["default"]["NAME"]).parent
-DATABASES["ledger"] = {**DATABASES["default"], "NAME": _FOLDER / "ledger.sqlite3"}
+_DIRECTORY = Path(DATABASES["default"]["NAME"]).parent
+DATABASES["ledger"] = {**DATABASES["default"], "NAME": _DIRECTORY / "ledger.sqlite3"}

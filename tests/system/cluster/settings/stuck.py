@@ -1,4 +1,4 @@
-"""Settings under which a file in a node's folder decides what SQL's `REVERSE()` does there."""
+"""Settings in which a file in the node's directory makes SQL's `REVERSE()` fail or crash."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from tests.support.project.settings import *  # noqa: F403
 from tests.support.project.settings import DATABASES
 
 SCRIPTS = "tests.system.cluster.stuck"
-_FOLDER = Path(DATABASES["default"]["NAME"]).parent
+_DIRECTORY = Path(DATABASES["default"]["NAME"]).parent
 
 
 def _reverse(text: str) -> str:
-    if (_FOLDER / "die").exists():
+    if (_DIRECTORY / "die").exists():
         os._exit(9)
-    if (_FOLDER / "fail").exists():
+    if (_DIRECTORY / "fail").exists():
         raise MemoryError
     return text[::-1]
 

@@ -1,4 +1,4 @@
-"""An order is in the first database, its cost in the second, and its visits in the third."""
+"""Three models in three databases: `Order` in default, `Entry` in ledger and `Visit` in plain."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Entry(ReplicatedModel):
 
 
 class Visit(models.Model):
-    """On this machine only."""
+    """Stored only on the local machine."""
 
     name = models.CharField(max_length=80)
 
@@ -36,7 +36,7 @@ class Visit(models.Model):
 
 
 class PlainRouter:
-    """Visits to the plain database, and nothing else to it."""
+    """Routes `Visit`, and no other model, to the plain database."""
 
     def db_for_read(self, model: type[models.Model], **hints: Any) -> str | None:
         return "plain" if model is Visit else None

@@ -1,4 +1,4 @@
-"""Worker scripts that use several databases."""
+"""Scripts that use several databases."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def migrate_aliases(*aliases: str) -> None:
 
 
 def request(method: str, path: str, token: str = "", **query: Any) -> dict[str, Any]:
-    """A request to this machine's site: what came back, and what happened on the way."""
+    """Make a local request. Return the response, any error, and the views and hooks run."""
     views.hooks.clear()
     views.runs.clear()
     client = Client(raise_request_exception=False)
@@ -44,7 +44,7 @@ def requests(paths: list[str]) -> list[int]:
 
 
 def found(name: str) -> dict[str, list[int]]:
-    """Of each database, how often the rows of this name were written; visits are this machine's."""
+    """Return the `changes` of this name's rows per replicated database, and the visit count."""
     models = {"default": Order, "ledger": Entry}
     changes = {
         alias: list(model.objects.filter(name=name).values_list("changes", flat=True))
@@ -54,7 +54,7 @@ def found(name: str) -> dict[str, list[int]]:
 
 
 def tables() -> dict[str, list[str]]:
-    """Of the application, by database."""
+    """Return the app's tables, keyed by database alias."""
     return {
         alias: sorted(
             name
@@ -70,7 +70,7 @@ def change(model: str, name: str) -> None:
 
 
 def nested(name: str) -> list[str]:
-    """A block of one database inside of one of another: each is decided when it ends itself."""
+    """Nest transactions of two databases. Commit the inner one, and roll back the outer one."""
     done: list[str] = []
     try:
         with transaction.atomic():

@@ -22,7 +22,7 @@ runs: list[str] = []
 
 
 def write(name: str) -> None:
-    """The same in all databases, with a hook for each."""
+    """Write to all three databases, and register an `on_commit()` hook for each."""
     Visit.objects.create(name=name)
     write_replicated(name)
     for alias in ("plain", "ledger", "default"):
@@ -42,7 +42,7 @@ def add(request: HttpRequest, name: str) -> HttpResponse:
 
 
 def pair(request: HttpRequest, name: str) -> HttpResponse:
-    """Without the plain database, whose lock would have such requests come one after the other."""
+    """Write only to replicated databases. The plain database's lock would serialize requests."""
     runs.append(name)
     write_replicated(name)
     return HttpResponse(name)
@@ -55,7 +55,7 @@ def show(request: HttpRequest, name: str) -> HttpResponse:
 
 
 def wait(request: HttpRequest) -> None:
-    """Until the test has done what it has to do meanwhile; in the first run only."""
+    """Pause until the test creates the file `go_on`. A retried request does not pause again."""
     started, go_on = Path(request.GET["started"]), Path(request.GET["go_on"])
     if not started.exists():
         started.touch()
@@ -63,7 +63,7 @@ def wait(request: HttpRequest) -> None:
 
 
 def held(request: HttpRequest, name: str) -> HttpResponse:
-    """Something happens while all blocks have written."""
+    """Pause after writing to all databases, before any transaction commits."""
     runs.append(name)
     write(name)
     wait(request)
@@ -71,7 +71,7 @@ def held(request: HttpRequest, name: str) -> HttpResponse:
 
 
 def between(request: HttpRequest, name: str) -> HttpResponse:
-    """Something happens when the first block is committed, and the others are not."""
+    """Pause after the first transaction has committed, before the others commit."""
     runs.append(name)
     write(name)
     transaction.on_commit(partial(wait, request), using="default")

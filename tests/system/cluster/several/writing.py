@@ -1,4 +1,4 @@
-"""The settings with several databases, and the worker scripts of the usual project."""
+"""The settings with several databases, but with the default scripts."""
 
 from tests.system.cluster.several.settings import *  # noqa: F403
 

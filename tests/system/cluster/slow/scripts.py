@@ -1,4 +1,4 @@
-"""What the workers do beside a slow disk."""
+"""Scripts that application processes run for `test_slow_disk.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.system.cluster.scripts import count_items, items  # noqa: F401
 
 @atomic_retry
 def count() -> None:
-    """Add an item that has the number of those before it."""
+    """Add an item whose value is the number of existing items."""
     number = Item.objects.count()
     Item.objects.create(name=f"item {number}", value=number)
 

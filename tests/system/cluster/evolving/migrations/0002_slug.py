@@ -1,4 +1,4 @@
-"""A column for old rows, filled by Python, then made unique: three shapes of the table."""
+"""Adds a nullable column, fills it in Python, and then makes it unique."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SQL by hand: a table's rows, and what depends on the moment."""
+"""Adds a table and fills it with raw SQL, including a nondeterministic value."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""In steps of their own, each its own entry: what large tables are migrated like."""
+"""Converts the rows in batches, one log entry per batch, as is usual for large tables."""
 
 from __future__ import annotations
 

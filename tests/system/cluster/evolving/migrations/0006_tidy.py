@@ -1,4 +1,4 @@
-"""Columns go and get other names; constraints and indexes come."""
+"""Removes and renames columns, and adds a constraint, an index and a many-to-many field."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Saves every user, and stops at the gate half way."""
+"""Saves every user, and pauses at the gate halfway through."""
 
 from django.db import migrations
 

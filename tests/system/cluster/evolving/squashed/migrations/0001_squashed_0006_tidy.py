@@ -1,4 +1,4 @@
-"""What squashmigrations makes of them, with the functions in place and the steps that cancel out left in."""
+"""A squashed migration as `squashmigrations` writes it, including steps that cancel out."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All orders of the day are deleted, and an operator follows what the commands say."""
+"""An operator recovers deleted orders by running the commands that `raftctl` suggests."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def commands_in(output: str) -> list[list[str]]:
     return [shlex.split(line) for line in re.findall(r"^ +manage\.py raftctl (.*)", output, re.M)]
 
 
-def test_the_orders_come_back_and_each_restore_can_be_undone(tmp_path: Path) -> None:
+def test_deleted_orders_are_restored_and_each_restore_can_be_undone(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     archive.mkdir()
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(archive)) as cluster:
         cluster.start_and_migrate()
         worker = cluster.worker("n2")
-        wait_until(lambda: list(archive.glob("**/*.base")), "the first base copy")
+        wait_until(lambda: list(archive.glob("**/*.base")), "the first base backup")
 
         def state() -> tuple[list[object], list[str]]:
             cluster.assert_equal()
@@ -53,7 +53,7 @@ def test_the_orders_come_back_and_each_restore_can_be_undone(tmp_path: Path) -> 
         cluster.raftctl("n2", *undo_all, "--yes")
         assert state() == (orders, ["later"])
 
-        # This machine knows of no archive now, so it keeps a backup.
+        # Without an archive, this machine saves a backup as the undo point.
         cluster.own_settings["n3"] = {"ARCHIVE": ""}
         done = cluster.raftctl("n3", *undo_rows, "--archive", str(archive), "--yes")
         assert state() == deleted

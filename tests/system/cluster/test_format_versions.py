@@ -1,4 +1,4 @@
-"""A cluster rises to the newest level only when all its members have said that they know it."""
+"""A cluster raises its format version only after all members have reported that they support it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftdjango.data_dir.identity import open_identity
 from tests.support.harness import Cluster
 
 
-def test_what_needs_a_higher_level_waits_for_the_last_member(bare_cluster: Cluster) -> None:
+def test_feature_of_a_newer_format_version_waits_for_the_last_member(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     # n3 has run before, just long enough for the others to note its data directory.
     n3 = open_identity(cluster.data_dir("n3") / "default", group="default", node_id="n3")

@@ -1,4 +1,4 @@
-"""What `pip install` and `make dist` make of the repository."""
+"""Tests of the packages that `pip install` and `make dist` build."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def python(*arguments: str | Path, cwd: Path, env: dict[str, str] | None = None)
 
 
 def copy_sources(target: Path) -> Path:
-    """Copy the sources, because a build leaves folders behind."""
+    """Copy the sources, because a build leaves directories behind."""
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, target)
     for name in ("raftcore", "raftdjango", "demo_site", "tests/demo_site"):
@@ -54,7 +54,7 @@ def copy(tmp_path: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder that `make dist` fills, but built with this environment's setuptools."""
+    """The directory that `make dist` fills, but built with this environment's setuptools."""
     sources = copy_sources(tmp_path_factory.mktemp("sources"))
     python("-m", "build", "--no-isolation", cwd=sources)
     return sources / "dist"
@@ -71,7 +71,7 @@ def names_in(wheel: Path) -> set[str]:
         return set(opened.namelist())
 
 
-def test_editable_install_warns_of_nothing(copy: Path) -> None:
+def test_editable_install_emits_no_warnings(copy: Path) -> None:
     assert any(name.endswith(".pth") for name in build(copy, "build_editable"))
 
 
@@ -95,7 +95,7 @@ def test_wheel_has_the_packages_with_their_files_and_nothing_else(dist: Path) ->
         assert name in names
 
 
-def test_a_second_build_forgets_deleted_files(copy: Path) -> None:
+def test_second_build_omits_deleted_files(copy: Path) -> None:
     gone = copy / "raftdjango/migrations/0999_gone.py"
     gone.touch()
     assert "raftdjango/migrations/0999_gone.py" in build(copy, "build_wheel")

@@ -138,7 +138,7 @@ def witnessed(cluster: WorkloadCluster, rng: random.Random) -> Iterator[list[Sig
 
     def look() -> None:
         while not stop.wait(LOOK_S):
-            with suppress(sqlite3.Error, LookupError):  # Some faults damage or delete the file.
+            with suppress(sqlite3.Error, LookupError):  # Some faults corrupt or delete the file.
                 tables = dump(cluster.database(rng.choice(cluster.names)))
                 if tables.get("auth_group"):
                     continue  # The fault `resync` has written this to one file, past the cluster.

@@ -1,4 +1,4 @@
-"""What the proof has a worker run."""
+"""Scripts that the archive proof runs in an application process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""On real nodes, another site in the archive and a wrong clock give no wrong rows."""
+"""Tests that a shared archive or a wrong clock does not cause wrong rows to be restored."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def check_times(cluster, name, directory, began_ms):
 
 
 @carries_out(Kind.ARCHIVE_HAS_THE_SITE, Kind.ARCHIVE_IS_SHARED)
-def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_path):
+def test_advice_resolves_empty_cluster_and_shared_archive_problems(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(directory)}
     with Cluster(tmp_path / "a", **settings) as site, Cluster(tmp_path / "b", **settings) as new:
@@ -86,22 +86,22 @@ def test_a_second_site_and_an_empty_cluster_are_problems_whose_advice_works(tmp_
 
 
 @pytest.mark.slow
-def test_an_idle_site_leaves_the_timeline_that_a_copy_of_it_has_continued(tmp_path):
+def test_idle_site_starts_new_timeline_when_a_clone_extends_its_timeline(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, 1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()
         archived(cluster, "n1", directory)
-        timeline = archived(cluster, "n1", directory)  # This has the entry of the base too.
+        timeline = archived(cluster, "n1", directory)  # Includes the base backup's entry.
         (last,) = timeline.entries(timeline.end.last, timeline.end.last)
         foreign = replace(last, index=last.index + 1, cluster_ms=last.cluster_ms + 1)
         write_segment(timeline, [foreign], after_ms=last.cluster_ms, machine="n1")
         wait_until(lambda: list(directory.glob("default/*-2/bases/*.base")), "a fork")
         told = cluster.raftctl("n1", "backup", str(tmp_path / "then"), "--as-of", "latest")
-        assert f"This is {timeline.cluster_id.hex()}-2" in told
+        assert f"selected timeline is {timeline.cluster_id.hex()}-2" in told
         assert not problem(cluster, "")
 
 
-def test_a_lone_clock_that_is_wrong_for_seconds_moves_no_time(tmp_path):
+def test_briefly_wrong_clock_on_single_node_does_not_shift_archive_times(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     began_ms, settings = (
         time.time_ns() // 10**6,

@@ -1,4 +1,4 @@
-"""Real nodes write the archive, whatever happens to the folder or to their own files."""
+"""Tests of archiving on real nodes when the archive directory or a node's files are lost."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.cluster
 
 
 def archived(cluster, name, directory, first=None):
-    """Wait until the archive leads to a node's present state, and return its timeline."""
+    """Wait until the archive covers a node's current state, and return the timeline."""
     index = applied_index(cluster.database(name))
 
     def reaching():
@@ -39,7 +39,7 @@ def items_in_base(timeline, index, path):
         return {name for (name,) in base.execute("SELECT name FROM project_item")}
 
 
-def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(tmp_path):
+def test_missing_directory_loses_no_entry_and_diverged_node_writes_no_base_backup(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30) as cluster:
         mounts = {name: tmp_path / name / "mount" for name in cluster.names}
@@ -50,7 +50,7 @@ def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(
             wait_until(
                 lambda n=name: "does not exist" in cluster.await_status(n)["archive"]["error"], "it"
             )
-        # No node knows that a value in this one's file has changed. It is the first to write.
+        # Change a value in one node's database unnoticed. That node is the first to archive.
         wrong, _ = cluster.followers()
         cluster.assert_equal()
         assert cluster.stop(wrong) == 0
@@ -75,7 +75,7 @@ def test_a_missing_folder_loses_no_entry_and_a_node_that_differs_writes_no_base(
         cluster.assert_quiet_logs()
 
 
-def test_one_node_archives_a_restore_its_last_write_and_a_disk_that_was_put_back(tmp_path):
+def test_single_node_archives_restore_and_last_write_and_forks_after_disk_rollback(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()
@@ -112,7 +112,7 @@ def test_one_node_archives_a_restore_its_last_write_and_a_disk_that_was_put_back
         cluster.assert_quiet_logs()
 
 
-def test_a_node_drops_its_verdicts_with_its_database_and_keeps_none_without_an_archive(tmp_path):
+def test_feed_file_is_deleted_when_database_is_lost_or_archiving_is_disabled(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, size=2, COMMIT_TIMEOUT_S=30) as cluster:
         cluster.own_settings = {name: {"ARCHIVE": str(directory)} for name in cluster.names}
@@ -139,14 +139,14 @@ def test_a_node_drops_its_verdicts_with_its_database_and_keeps_none_without_an_a
 
 @pytest.mark.slow
 @carries_out(Kind.ARCHIVE)
-def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
+def test_long_archive_outage_is_reported_and_delays_log_compaction(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()
         first = archived(cluster, "n2", directory).bases[0].last
         directory.rename(tmp_path / "away")
         cluster.worker("n2").call("large_blocks", ["a", "b", "c"], 150, 100_000)
-        # A new machine lacks the entries, and is the first to step in.
+        # The new machine does not have the entries, and is the first to take over archiving.
         cluster.kill("n1")
         cluster.lose_disk("n1")
         cluster.start("n1", options=["--join"])
@@ -157,7 +157,7 @@ def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
             return cluster.await_status("n1")
 
         wait_until(
-            lambda: "archived. The folder" in await_problem(Kind.ARCHIVE, status), "the cause"
+            lambda: "archived. The directory" in await_problem(Kind.ARCHIVE, status), "the cause"
         )
         assert not cluster.await_status("n2")["log_compacted"]
         cluster.signal(signal.SIGSTOP, "n2", "n3")
@@ -171,7 +171,7 @@ def test_a_long_outage_is_a_problem_and_the_log_is_kept_for_it(tmp_path):
 
 
 @pytest.mark.slow
-def test_machines_with_folders_of_their_own_each_keep_a_whole_archive_and_prune_it(tmp_path):
+def test_machines_with_separate_directories_each_keep_and_prune_a_complete_archive(tmp_path):
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE_DAYS=10 / 86400) as cluster:
         directories = {name: tmp_path / name / "archive" for name in cluster.names}
         for name, directory in directories.items():

@@ -1,4 +1,4 @@
-"""On real nodes, no command takes entries that have the cluster's id but are not the cluster's."""
+"""Tests that restores ignore archived entries from another history with the same cluster ID."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def copy_disk(cluster, name, target):
 
 
 def items(cluster, name, *options):
-    """Return the items of the archive's latest moment, or the refusal."""
+    """Return the items at the archive's latest restore point, or the error output."""
     file = cluster.directory / "then"
     done = cluster.manage(name, "raftctl", "backup", str(file), "--as-of=latest", *options)
     if done.returncode:
@@ -44,14 +44,14 @@ def await_new_timeline(cluster, name, directory):
     wait_until(is_whole, "a new timeline")
 
 
-def test_an_idle_site_does_not_take_what_a_copy_has_added_to_its_timeline(tmp_path):
+def test_restore_ignores_entries_that_a_clone_added_to_the_timeline(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(directory)}
     with Cluster(tmp_path / "a", **settings) as site, Cluster(tmp_path / "b", **settings) as copy:
         site.start_and_migrate()
         site.worker("n1").call("create_item", "real")
         first = archived(site, "n1", directory).name
-        assert site.stop("n1") == 0  # The copy begins while the site is out of its reach.
+        assert site.stop("n1") == 0  # The clone must not reach the site when it starts.
         copy_disk(site, "n1", copy.directory / "n1")
         copy.start()
         copy.worker("n1").call("create_item", "staging")
@@ -69,7 +69,7 @@ def test_an_idle_site_does_not_take_what_a_copy_has_added_to_its_timeline(tmp_pa
 
 
 @pytest.mark.slow
-def test_writes_that_the_cluster_has_lost_are_taken_only_by_name_and_unmixed(tmp_path):
+def test_lost_writes_are_recovered_only_by_selecting_their_timeline(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
         cluster.start_and_migrate()

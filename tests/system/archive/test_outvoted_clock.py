@@ -1,4 +1,4 @@
-"""The writer of the archive goes by the other members' clocks if its own differs."""
+"""Tests that the archiver uses the other members' clocks if its own clock disagrees."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from tests.system.archive.proof import prove
 pytestmark = [pytest.mark.cluster, pytest.mark.needs("weed")]
 
 
-def test_files_from_the_archive_equal_the_database_as_it_was(tmp_path):
+def test_point_in_time_backups_match_the_database_at_that_time(tmp_path):
     told = prove(
         tmp_path,
         workloads=("bank", "unique", "parents"),

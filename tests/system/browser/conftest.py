@@ -25,7 +25,7 @@ START_TIMEOUT_S = 400
 
 @dataclass(frozen=True)
 class Demo:
-    """The folder and the ports of a demo, which may be running or stopped."""
+    """The directory and ports of a demo, which may be running or stopped."""
 
     directory: Path
     layout: Layout

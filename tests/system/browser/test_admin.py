@@ -1,4 +1,4 @@
-"""An operator watches and mends a real cluster through the admin's page, in a real browser.
+"""Browser tests of monitoring and repairing a real cluster through the admin page.
 
 All tests share one cluster, and leave it healthy. The site's settings are the worst for the page.
 """
@@ -26,7 +26,7 @@ IMPATIENT = """
 const later = setTimeout;
 window.setTimeout = (call, ms, ...rest) => later(call, Math.min(ms, 400), ...rest);
 """
-"""Has the page ask more often, which shortens the tests."""
+"""A script that makes the page poll more often, to shorten the tests."""
 Open = Callable[..., Any]
 Look = Callable[[Any, str], None]
 
@@ -115,7 +115,7 @@ def await_healthy(*pages: Any) -> None:
         page.wait_for_selector(f".raft-healthy >> text={HEALTHY}")
 
 
-def verbs(where: Any) -> set[str]:
+def actions(where: Any) -> set[str]:
     return {link.get_attribute("data-key") for link in where.locator(".raft-button").all()}
 
 
@@ -135,7 +135,7 @@ def await_logged(sites: Sites, name: str, line: str) -> None:
     wait_until(lambda: (line,) in rows(sites, name, query), f"{line!r} in the admin's log")
 
 
-def test_every_machine_says_the_same_also_without_javascript(
+def test_every_machine_shows_the_same_status_without_javascript(
     sites: Sites, open_page: Open, new_page: Open, look: Look
 ) -> None:
     page = open_page("n1")
@@ -153,7 +153,7 @@ def test_every_machine_says_the_same_also_without_javascript(
         assert plain.is_visible("text=Reload")
 
 
-def test_an_open_page_writes_nothing_and_keeps_what_the_operator_does(
+def test_live_updates_write_nothing_and_preserve_focus_and_selection(
     sites: Sites, open_page: Open
 ) -> None:
     query = "SELECT expire_date FROM django_session"
@@ -191,7 +191,9 @@ def test_the_page_says_when_it_is_out_of_date(open_page: Open, look: Look) -> No
     page.wait_for_selector("[name=password]")
 
 
-def test_actions_by_keyboard(sites: Sites, open_page: Open, look: Look) -> None:
+def test_operator_can_transfer_by_keyboard_and_add_and_remove_a_node(
+    sites: Sites, open_page: Open, look: Look
+) -> None:
     here, chosen = sites.followers()
     page = open_page(here)
     member(page, chosen).locator("[data-key=transfer]").press("Enter")
@@ -211,7 +213,7 @@ def test_actions_by_keyboard(sites: Sites, open_page: Open, look: Look) -> None:
     assert "n4 is no longer allowed to join" in confirm(page)
 
 
-def test_a_killed_leader(sites: Sites, open_page: Open, look: Look) -> None:
+def test_killed_leader_is_shown_as_down(sites: Sites, open_page: Open, look: Look) -> None:
     leader = sites.leader()
     other = next(name for name in sites.names if name != leader)
     page = open_page(other)
@@ -219,14 +221,14 @@ def test_a_killed_leader(sites: Sites, open_page: Open, look: Look) -> None:
     try:
         card = member(page, leader, "down")
         card.locator("[data-key=replace]").wait_for()
-        assert "transfer" not in verbs(card)
+        assert "transfer" not in actions(card)
         assert "for " in card.locator("time").inner_text()
         page.wait_for_selector(f".raft-summary >> text=Degraded: {leader} is down.")
         assert not page.is_visible(".raft-health [data-key=replace]")
         look(page, "killed")
 
         own = open_page(other)
-        own.click("text=Home")  # This saves the session: a write that the dead node lacks.
+        own.click("text=Home")  # This saves the session: a write that the killed node misses.
         own.wait_for_selector("text=Site administration")
         assert own.goto(sites.page(leader)).status == 200
         member(own, leader, "down")
@@ -237,7 +239,7 @@ def test_a_killed_leader(sites: Sites, open_page: Open, look: Look) -> None:
     await_healthy(page, own)
 
 
-def test_a_partition(sites: Sites, open_page: Open, look: Look) -> None:
+def test_partition_is_shown_on_both_sides(sites: Sites, open_page: Open, look: Look) -> None:
     leader = sites.leader()
     alone, other = (name for name in sites.names if name != leader)
     inside, outside = open_page(leader), open_page(alone)
@@ -252,7 +254,7 @@ def test_a_partition(sites: Sites, open_page: Open, look: Look) -> None:
     await_healthy(inside, outside)
 
 
-def test_a_differing_copy_is_mended_from_another_machine(
+def test_diverged_node_can_be_resynced_from_another_machine(
     sites: Sites, open_page: Open, look: Look
 ) -> None:
     wrong, here = sites.followers()
@@ -272,7 +274,9 @@ def test_a_differing_copy_is_mended_from_another_machine(
     await_logged(sites, wrong, f"resync {wrong} (default)")
 
 
-def test_a_full_disk(sites: Sites, open_page: Open, look: Look) -> None:
+def test_node_with_full_disk_is_shown_as_not_ready(
+    sites: Sites, open_page: Open, look: Look
+) -> None:
     full, here = sites.followers()
     page, marker = open_page(here), sites.directory / full / MARKER
     marker.touch()
@@ -288,13 +292,13 @@ def test_a_full_disk(sites: Sites, open_page: Open, look: Look) -> None:
     await_healthy(page)
 
 
-def test_a_lost_majority(sites: Sites, open_page: Open, look: Look) -> None:
+def test_page_and_backup_work_without_a_majority(sites: Sites, open_page: Open, look: Look) -> None:
     page = open_page("n1")
     sites.kill("n2", "n3")
     try:
         page.wait_for_selector(".raft-summary >> text=Read-only: n2 and n3 are down")
         assert page.reload().status == 200
-        assert verbs(page) == {"backup"}
+        assert actions(page) == {"backup"}
         look(page, "no-majority")
 
         sites.kill("n1")

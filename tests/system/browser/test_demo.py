@@ -1,4 +1,4 @@
-"""What a visitor of the demo does on one node in a real browser shows on the other nodes."""
+"""Browser tests of the demo: changes made on one node appear on the other nodes."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_the_seat_plan_follows_bookings_on_other_nodes(demo: Demo, new_page: New
     assert visitor.inner_text("main .left") == left
 
 
-def test_account_made_on_one_node_serves_another(
+def test_account_created_on_one_node_works_on_another(
     demo: Demo, new_page: NewPage, picture: Picture
 ) -> None:
     page = new_page()
@@ -130,7 +130,9 @@ def test_account_made_on_one_node_serves_another(
     until_shown(page, demo.url("n3", "bookings/"), "text=You have no bookings yet.")
 
 
-def test_key_value(demo: Demo, new_page: NewPage, picture: Picture) -> None:
+def test_key_value_pair_written_on_one_node_is_readable_on_another(
+    demo: Demo, new_page: NewPage, picture: Picture
+) -> None:
     page = new_page()
     page.goto(demo.url("n1", "kv/"))
     page.fill("[name=key]", "greeting")
@@ -147,7 +149,7 @@ def test_key_value(demo: Demo, new_page: NewPage, picture: Picture) -> None:
     until_shown(page, demo.url("n1", "kv/"), "td:has-text('hello from n2')")
 
 
-def test_cluster_page(demo: Demo, new_page: NewPage) -> None:
+def test_cluster_page_shows_health_and_updates_live(demo: Demo, new_page: NewPage) -> None:
     page = new_page()
     log_in(page, demo)
     page.click("nav >> text=Admin")
@@ -179,7 +181,7 @@ def test_admin_edits_show_on_another_node(demo: Demo, new_page: NewPage) -> None
 
 
 @pytest.mark.parametrize("path", ["", "cities/?q=san", "kv/", "login/", "bookings/"])
-def test_nothing_is_cut_off_on_a_phone(
+def test_pages_do_not_overflow_on_a_phone(
     demo: Demo, new_page: NewPage, picture: Picture, path: str
 ) -> None:
     page = new_page(viewport={"width": 360, "height": 740}, color_scheme="dark")
@@ -191,15 +193,15 @@ def test_nothing_is_cut_off_on_a_phone(
     picture(page, f"phone-{re.sub('[^a-z]+', '-', path).strip('-') or 'events'}")
 
 
-def test_raftctl_reads_well_on_every_node(demo: Demo) -> None:
+def test_raftctl_status_lists_all_members_on_every_node(demo: Demo) -> None:
     for node_id in NODES:
         text = demo.command("raftctl", "status", "--database", "default", node_id=node_id)
-        assert f"asked {node_id}, " in text
+        assert f"reported by {node_id}, " in text
         for other in NODES:
             assert re.search(rf"^\*?\s+{other}\s+http://127\.0\.0\.1:", text, re.MULTILINE)
 
 
-def test_stopped_and_started_it_goes_on_with_its_data(demo: Demo, new_page: NewPage) -> None:
+def test_demo_keeps_its_data_across_a_restart(demo: Demo, new_page: NewPage) -> None:
     write = urllib.request.Request(demo.url("n1", "kv/kept"), b"still here", method="PUT")
     urllib.request.urlopen(write, timeout=TIMEOUT_S).close()
     assert "Stopped." in demo.stop()

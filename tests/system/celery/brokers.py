@@ -13,7 +13,7 @@ from tests.support.needs import find
 
 
 class Broker(Server):
-    """A message broker that keeps its data in a folder."""
+    """A message broker that keeps its data in a directory."""
 
     settings: dict[str, Any]
     """The settings with which Celery uses this broker."""
@@ -45,7 +45,7 @@ class Redis(Broker):
         super().__init__(command, port=port, log=directory / "log", cwd=directory)
         self.settings = {
             "CELERY_BROKER_URL": f"redis://127.0.0.1:{port}/0",
-            # A killed worker's tasks come back after so many seconds, not after an hour.
+            # A killed worker's tasks are redelivered after this many seconds instead of an hour.
             "CELERY_BROKER_TRANSPORT_OPTIONS": {
                 "visibility_timeout": 10,
                 "unacked_restore_interval": 1,

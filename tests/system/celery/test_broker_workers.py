@@ -1,4 +1,4 @@
-"""The cluster is the broker of three real workers, one of each kind of pool."""
+"""Tests of the cluster as the broker for three real Celery workers, one per pool type."""
 
 from __future__ import annotations
 
@@ -95,10 +95,10 @@ def test_a_task_that_kills_its_process_is_dead_lettered(
     await_empty_queues(site)
 
 
-def test_a_worker_that_ends_acknowledges_the_task_that_its_process_has_just_got(
+def test_task_is_neither_lost_nor_duplicated_when_worker_exits_just_after_dispatch(
     site: Machines,
 ) -> None:
-    """The process stands still meanwhile, so it has not confirmed the task to the worker."""
+    """The pool process is paused, so it has not confirmed the task when the worker exits."""
     command = "celery -A tests.support.shop worker -n own -Q own --concurrency=1 --loglevel=DEBUG"
     worker = site.spawn("n1", command.split(), log="own.log")
 
@@ -123,7 +123,7 @@ def test_a_worker_that_ends_acknowledges_the_task_that_its_process_has_just_got(
 
 
 def test_only_a_killed_workers_task_runs_again(site: Machines, tmp_path: Path) -> None:
-    """The two others run theirs for longer than a lease, in the middle of a warm shutdown."""
+    """The other two workers run their tasks for longer than a lease during a warm shutdown."""
 
     def begun() -> list[str]:
         return sorted(note["name"] for note in site.notes("until") if note["name"] in POOLS)
@@ -155,10 +155,10 @@ def test_only_a_killed_workers_task_runs_again(site: Machines, tmp_path: Path) -
 @pytest.mark.parametrize(
     ("command", "says"), [(["queues"], "celery: "), (["inspect", "ping", "--timeout=30"], "pong")]
 )
-def test_celerys_command_line_knows_the_broker(
+def test_celery_commands_work_with_the_broker(
     site: Machines, command: list[str], says: str
 ) -> None:
-    """`inspect` loads none of Django's apps, so only the package's entry point tells it."""
+    """`inspect` loads none of Django's apps, so it finds the broker through the entry point."""
     only = ["--destination=celery@n3"] if "ping" in command else []
     log = f"{command[0]}.log"
     process = site.spawn("n2", ["celery", "-A", "tests.support.shop", *command, *only], log=log)

@@ -1,4 +1,4 @@
-"""With real brokers, no task is lost or doubled when they die, block or refuse the scheduler."""
+"""Tests that no task is lost or duplicated when a real broker dies, blocks or denies access."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_no_task_is_lost_with_rabbitmq(machine: Machines) -> None:
     wait_until(lambda: machine.notes("end"), "the interrupted task")
 
 
-def test_a_disk_alarm(machine: Machines) -> None:
+def test_due_tasks_are_sent_once_after_a_rabbitmq_disk_alarm(machine: Machines) -> None:
     machine.call("n1", "send_in_block", "before the alarm")
     wait_until(lambda: machine.runs("before the alarm"), "a task")
     machine.broker.control("set_disk_free_limit", "1000000GB")
@@ -73,7 +73,7 @@ def test_a_disk_alarm(machine: Machines) -> None:
     assert len(due) == len(set(due)) >= waiting
 
 
-def test_a_refused_password_and_a_result_backend_that_is_down(
+def test_outbox_retries_after_rejected_password_and_result_backend_outage(
     machine: Machines, tmp_path: Path
 ) -> None:
     with closing(Redis(tmp_path / "redis")) as results:

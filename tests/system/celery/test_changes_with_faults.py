@@ -1,4 +1,4 @@
-"""On real nodes with faults, tasks and watchers are told of exactly the rows that clients changed."""
+"""Tests that tasks and watchers are notified of exactly the changed rows, despite faults."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def test_one_scheduler_is_active_and_another_takes_over(machines: Machines) -> N
     wait_until(has_no_gap, "a run for every second")
     all_runs = sorted(machines.runs("often"), key=lambda run: run["due"])
     runs = list({run["id"]: run for run in all_runs}.values())
-    # What the killed one had sent and not yet deleted from the outbox comes again, with the same id.
+    # Tasks that the killed scheduler sent but left in the outbox are sent again with the same ID.
     assert all(all_runs.count(run) == 1 for run in runs if run["token"] != runs[0]["token"])
     assert len({run["due"] for run in runs}) == len(runs), "a due time has two ids"
     tokens = [run["token"] for run in runs]
@@ -57,7 +57,7 @@ def test_a_scheduler_that_stops_hands_over_at_once(machines: Machines) -> None:
     machines.run("beat", first)
 
 
-def test_the_outbox_follows_the_transaction(machines: Machines) -> None:
+def test_outbox_sends_only_tasks_of_committed_transactions(machines: Machines) -> None:
     task_id = machines.call("n2", "send_in_block", "kept")
     machines.call("n2", "send_in_block", "undone", True)
     machines.call("n2", "send_in_block", "later")
@@ -81,8 +81,8 @@ def test_on_commit_sends_once_a_majority_has_the_write(machines: Machines) -> No
     wait_until(lambda: machines.runs("patient"), "the task")
 
 
-def test_a_broker_that_is_away(machines: Machines) -> None:
-    """The sender of a task does not notice, and nothing is lost."""
+def test_outbox_delivers_task_after_broker_outage(machines: Machines) -> None:
+    """Sending a task succeeds while the broker is down, and the task is not lost."""
     machines.call("n1", "send_in_block", "before")
     wait_until(lambda: machines.runs("before"), "a task")
     log = machines.directory / machines.active() / "beat.log"
@@ -95,8 +95,8 @@ def test_a_broker_that_is_away(machines: Machines) -> None:
     wait_until(lambda: machines.call("n1", "outbox") == [], "an empty outbox")
 
 
-def test_a_task_sees_what_its_sender_saw(machines: Machines) -> None:
-    """On whatever machine it runs, one that is behind included."""
+def test_task_sees_the_writes_of_its_sender(machines: Machines) -> None:
+    """The writes are visible even if the task runs on a machine that is lagging."""
     behind = machines.followers()[-1]
     machines.signal(signal.SIGSTOP, behind)
     try:
@@ -138,8 +138,8 @@ def test_maintenance_tasks_run_and_write_backups(machines: Machines, tmp_path: P
         assert backup.execute("SELECT count(*) FROM django_migrations").fetchone()[0] > 0
 
 
-def test_a_lock_outlives_its_holder(machines: Machines) -> None:
-    """Killed, it makes room for the next in line."""
+def test_lock_passes_to_next_waiter_when_holder_is_killed(machines: Machines) -> None:
+    """Each new holder also gets a larger fencing token."""
     first, second = machines.worker("n1"), machines.worker("n2")
     first.begin("with_lock", "import", 3.0, 600)
     wait_until(lambda: machines.notes("lock"), "the first holder")
@@ -152,7 +152,7 @@ def test_a_lock_outlives_its_holder(machines: Machines) -> None:
     assert tokens == sorted(set(tokens))
 
 
-def test_leader_only(machines: Machines) -> None:
+def test_leader_only_function_runs_only_on_the_leader(machines: Machines) -> None:
     leader = machines.leader()
     ran = {name: machines.call(name, "on_the_leader") for name in machines.names}
     assert ran == {name: "ran" if name == leader else None for name in machines.names}

@@ -1,11 +1,11 @@
-"""The tests of tasks read the notes while other processes write them."""
+"""Tests of reading the notes file while other processes append to it."""
 
 from types import SimpleNamespace
 
 from tests.system.celery.machines import Machines
 
 
-def test_a_note_that_is_half_written_is_left_for_the_next_look(tmp_path):
+def test_partially_written_note_is_skipped_until_complete(tmp_path):
     machines = SimpleNamespace(notes_file=tmp_path / "notes")
     machines.notes_file.write_text('{"kind": "run", "n": 1}\n{"kind": "ru')
     assert Machines.notes(machines, "run") == [{"kind": "run", "n": 1}]

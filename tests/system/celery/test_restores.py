@@ -1,4 +1,4 @@
-"""Queued tasks in a backup that fills a new cluster, and that is then restored once more."""
+"""Tests of queued tasks in a backup that initializes a new cluster and is then restored again."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ class Count:
 def accelerated(
     machines: Machines, *, minutes: int, speed: int, seed: int, between_s: float = BETWEEN_S
 ) -> Count:
-    """Let so many minutes pass, with kills, and count. Schedulers must not run yet, workers must."""
+    """Simulate the given minutes with kills, and count. Start workers, but no schedulers, first."""
     rng = random.Random(seed)
     begin = datetime.now(UTC).replace(microsecond=0)
     end = begin + timedelta(minutes=minutes)

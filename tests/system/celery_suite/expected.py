@@ -1,4 +1,4 @@
-"""Which of Celery's tests run, and which of them may end otherwise than with Redis."""
+"""The Celery tests to run, and the tests whose outcomes may differ from those with Redis."""
 
 from __future__ import annotations
 

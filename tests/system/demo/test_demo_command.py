@@ -1,4 +1,4 @@
-"""Tests of what `manage.py demo` refuses before it starts, and of how it treats its processes."""
+"""Tests of the startup checks and process management of `manage.py demo`."""
 
 from __future__ import annotations
 
@@ -96,59 +96,65 @@ def demo(**options: Any) -> str:
     return out.getvalue()
 
 
-class TestRefusals:
-    def refused(self, **options: Any) -> CommandError:
+class TestStartupErrors:
+    def start_error(self, **options: Any) -> CommandError:
         with pytest.raises(CommandError) as caught:
             demo(**options)
         return caught.value
 
-    def test_port_in_use(self, directory: Path) -> None:
+    def test_start_fails_when_port_is_in_use(self, directory: Path) -> None:
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()
             port = taken.getsockname()[1]
-            error = self.refused(nodes=1, base_port=port - 1)
+            error = self.start_error(nodes=1, base_port=port - 1)
         assert f"port {port} is in use" in str(error)
         assert "make demo PORT=" in str(error)
         assert "demo-clean" not in str(error), "there is nothing to forget"
         assert list(directory.iterdir()) == []
 
-    def test_ports_of_existing_data_in_use(self, directory: Path) -> None:
-        """Other ports alone would be refused in turn: its log has the addresses."""
+    def test_port_conflict_with_existing_data_suggests_demo_clean_first(
+        self, directory: Path
+    ) -> None:
+        """Changing only the ports would fail too, because the log records the addresses."""
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", 0))
             taken.listen()
             save_layout(directory, Layout(nodes=1, base_port=taken.getsockname()[1] - 1))
-            text = str(self.refused())
+            text = str(self.start_error())
         assert text.index("make demo-clean") < text.index("make demo PORT=")
 
     @pytest.mark.parametrize(
         "options", [{"nodes": 0}, {"nodes": 10}, {"base_port": 80}, {"base_port": 65000}]
     )
-    def test_the_demo_refuses_invalid_options(
+    def test_invalid_options_exit_with_status_2(
         self, directory: Path, options: dict[str, int]
     ) -> None:
-        assert self.refused(**options).returncode == 2
+        assert self.start_error(**options).returncode == 2
 
     @pytest.mark.parametrize("options", [{"nodes": 5}, {"base_port": 17000}])
-    def test_data_of_another_shape(self, directory: Path, options: dict[str, int]) -> None:
+    def test_start_fails_when_existing_data_has_another_layout(
+        self, directory: Path, options: dict[str, int]
+    ) -> None:
         save_layout(directory, Layout(nodes=3, base_port=7000))
-        error = self.refused(**options)
+        error = self.start_error(**options)
         assert "3 node(s) starting at port 7001" in str(error)
         assert "PORT" in str(error)
         assert "make demo-clean" in str(error)
 
-    def test_demo_that_runs_already(
+    def test_start_fails_when_demo_is_already_running(
         self, directory: Path, sleeper: subprocess.Popen[bytes]
     ) -> None:
         ProcessList(directory).save([DemoProcess.of("n1 node", sleeper.pid)])
-        error = self.refused()
+        error = self.start_error()
         assert str(sleeper.pid) in str(error)
         assert "demo --stop" in str(error)
 
-    def test_raftnode_that_was_started_by_hand(self, directory: Path, by_hand: ByHand) -> None:
+    def test_start_fails_when_manually_started_raftnode_is_running(
+        self, directory: Path, by_hand: ByHand
+    ) -> None:
         process = by_hand("n2", "node")
-        error = self.refused()
+        error = self.start_error()
         assert f"n2 node ({process.pid})" in str(error)
         assert "make demo-stop" in str(error)
 
@@ -175,7 +181,7 @@ def test_logs_go_to_files_and_a_failure_shows_its_cause(
 
 
 class TestMake:
-    """What the demo's messages tell to type."""
+    """The make commands that the demo's messages suggest."""
 
     def runs(self, *arguments: str, **environment: str) -> str:
         """The last command that make would run for `demo`."""
@@ -190,7 +196,7 @@ class TestMake:
         )
         return " ".join(done.stdout.splitlines()[-1].split())
 
-    def test_ports_and_options(self) -> None:
+    def test_make_passes_port_and_arguments_to_the_command(self) -> None:
         assert self.runs("PORT=9000").endswith("manage.py demo --base-port 9000")
         assert self.runs("ARGS=--base-port 9000").endswith("manage.py demo --base-port 9000")
         assert self.runs("PORT=9000", "ARGS=--nodes 5").endswith("--base-port 9000 --nodes 5")
@@ -228,7 +234,7 @@ class TestStop:
     def test_stop_says_that_no_demo_runs(self, directory: Path) -> None:
         assert "No demo is running." in demo(stop=True)
 
-    def test_left_behind_processes_are_ended(
+    def test_stop_terminates_leftover_processes(
         self, directory: Path, sleeper: subprocess.Popen[bytes]
     ) -> None:
         ProcessList(directory).save([DemoProcess.of("n1 node", sleeper.pid)])
@@ -236,7 +242,7 @@ class TestStop:
         assert sleeper.wait(10) == -signal.SIGTERM
         assert not (directory / "processes.json").exists()
 
-    def test_a_stranger_with_the_same_number_is_left_alone(
+    def test_stop_ignores_unrelated_process_with_reused_pid(
         self, directory: Path, sleeper: subprocess.Popen[bytes]
     ) -> None:
         stranger = ["n1 node", sleeper.pid, "another start"]
@@ -245,30 +251,34 @@ class TestStop:
         DemoProcess("n1 node", sleeper.pid, "another start").signal(signal.SIGKILL)
         assert sleeper.poll() is None
 
-    def test_what_was_started_by_hand_is_ended(self, directory: Path, by_hand: ByHand) -> None:
+    def test_stop_terminates_manually_started_processes(
+        self, directory: Path, by_hand: ByHand
+    ) -> None:
         processes = [by_hand("n1", "site"), by_hand("n2", "node")]
         assert [p.name for p in find_manually_started(directory)] == ["n1 site", "n2 node"]
         assert "Stopped." in demo(stop=True)
         assert [process.wait(30) for process in processes] == [-signal.SIGTERM] * 2
         assert find_manually_started(directory) == []
 
-    def test_raftnodes_of_other_folders_are_left_alone(
+    def test_stop_ignores_raftnodes_of_other_directories(
         self, directory: Path, by_hand: ByHand, tmp_path_factory: pytest.TempPathFactory
     ) -> None:
-        """Even if a stale lock file here names one."""
+        """A stale lock file in this directory contains the other raftnode's process ID."""
         other = by_hand("n1", "node", tmp_path_factory.mktemp("other"))
         (directory / "n1/raft").mkdir(parents=True)
         (directory / "n1/raft/lock").write_text(f"{other.pid}\n")
         assert "No demo is running." in demo(stop=True)
         assert other.poll() is None
 
-    def test_start_time_tells_processes_apart(self, sleeper: subprocess.Popen[bytes]) -> None:
+    def test_start_time_is_stable_and_empty_after_exit(
+        self, sleeper: subprocess.Popen[bytes]
+    ) -> None:
         assert started_at(sleeper.pid) == started_at(sleeper.pid) != ""
         sleeper.kill()
         sleeper.wait()
         assert started_at(sleeper.pid) == ""
 
-    def test_zombie_counts_as_ended(self) -> None:
+    def test_zombie_counts_as_exited(self) -> None:
         child = os.fork()
         if child == 0:
             os._exit(0)
@@ -301,7 +311,7 @@ class TestSupervisor:
         assert (node.exit_code, site.exit_code) == (0, 0)
         assert supervisor.process_list.load() == []
 
-    def test_what_was_started_by_hand_stops_too(
+    def test_supervisor_also_stops_manually_started_processes(
         self, supervisor: Supervisor, by_hand: ByHand
     ) -> None:
         self.start(supervisor, "node", CALM)
@@ -317,7 +327,7 @@ class TestSupervisor:
         assert supervisor.stop() == ["n1 node"]
         assert child.exit_code == -signal.SIGKILL
 
-    def test_a_death_is_reported_once(self, supervisor: Supervisor) -> None:
+    def test_child_exit_is_reported_once(self, supervisor: Supervisor) -> None:
         child = self.start(supervisor, "node", SLEEP)
         assert supervisor.collect_exited() == []
         child.send(signal.SIGKILL)

@@ -64,7 +64,7 @@ def test_the_commands_of_the_manual_print_what_it_shows(site: Site, tmp_path: Pa
         assert VARYING.sub("…", done.stdout + done.stderr) == VARYING.sub("…", shown), commands
 
 
-def test_all_four_agree_with_their_oracles_when_the_leader_is_killed(site: Site) -> None:
+def test_all_examples_match_their_oracles_when_the_leader_is_killed(site: Site) -> None:
     keys = Keys(site)
     users = [keys, Services(site), Measurements(site), Files(site)]
     clients = [(user, node) for user in [keys, *users] for node in ("n2", "n3")]
@@ -121,14 +121,14 @@ def test_a_watcher_on_another_node_sees_a_key_expire(site: Site) -> None:
 
 
 @pytest.mark.parametrize("after", [0, 10**18])
-def test_a_watcher_with_an_unknown_index_gets_the_present_one(site: Site, after: int) -> None:
+def test_watcher_with_unknown_index_gets_the_current_index(site: Site, after: int) -> None:
     site.insist("n1", "PUT", "kv/known", data="1")
     answer = site.insist("n1", "GET", f"watch/known?after={after}").json()
     assert 0 < answer["index"] < 10**18
     assert [pair["key"] for pair in answer["pairs"]] == ["known"]
 
 
-def test_an_instance_that_does_not_renew_leaves_the_answers(site: Site) -> None:
+def test_instance_that_does_not_renew_is_removed_from_dns_answers(site: Site) -> None:
     for name, address, ttl in [("a", "10.0.0.1", 1), ("a", "10.0.0.1", 600), ("b", "10.0.0.2", 1)]:
         lease = {**LEASE, "address": address, "ttl": ttl}
         assert site.insist("n1", "PUT", f"services/brief/{name}", json=lease).ok
@@ -153,13 +153,15 @@ def test_an_instance_that_does_not_renew_leaves_the_answers(site: Site) -> None:
         ("there.other.test", "A", "REFUSED"),
     ],
 )
-def test_dns_says_why_it_has_no_answer(site: Site, name: str, kind: str, code: str) -> None:
+def test_dns_response_code_explains_a_missing_answer(
+    site: Site, name: str, kind: str, code: str
+) -> None:
     site.insist("n1", "PUT", "services/there/a", json={**LEASE, "ttl": 600})
     response = site.resolve("n1", name, kind)
     assert (dns.rcode.to_text(response.rcode()), response.answer) == (code, [])
 
 
-def test_dns_sends_a_long_answer_over_tcp_and_ignores_what_is_no_query(site: Site) -> None:
+def test_dns_sends_long_answer_over_tcp_and_ignores_invalid_queries(site: Site) -> None:
     for number in range(12):
         site.insist("n1", "PUT", f"services/many/{'x' * 50}{number}", json={**LEASE, "ttl": 600})
     query = dns.message.make_query("_many._tcp.demo.test", "SRV")
@@ -175,7 +177,7 @@ def test_dns_sends_a_long_answer_over_tcp_and_ignores_what_is_no_query(site: Sit
     assert len(site.resolve("n1", "_many._tcp.demo.test", "SRV").answer[0]) == 12
 
 
-def test_old_points_count_no_longer_and_are_deleted_in_every_shard(site: Site) -> None:
+def test_expired_points_are_excluded_and_deleted_in_every_shard(site: Site) -> None:
     def keep(name: str, days: int | None) -> str:
         return site.insist("n1", "PUT", f"series/{name}", json={"keep_days": days}).json()["shard"]
 
@@ -197,7 +199,7 @@ def test_old_points_count_no_longer_and_are_deleted_in_every_shard(site: Site) -
         assert site.insist("n3", "GET", f"series/{name}").json() == [{"count": 1, "mean": 1}]
 
 
-def test_an_uploaded_page_is_a_download_until_it_is_deleted(site: Site) -> None:
+def test_uploaded_page_is_served_as_a_download_until_deleted(site: Site) -> None:
     stored = site.insist("n1", "POST", "files/", files={"file": ("../Ü x.HTML", b"<p>")})
     path = f"files/{stored.json()['id']}"
     assert stored.headers["Location"] == site.layout.site_url("n1") + path
@@ -301,7 +303,7 @@ BAD_INPUT: list[tuple[int, str, str, dict[str, Any]]] = [
 ]
 
 
-def test_bad_input_is_refused_with_a_reason_and_stores_nothing(site: Site) -> None:
+def test_bad_input_is_rejected_with_a_reason_and_stores_nothing(site: Site) -> None:
     site.insist("n1", "PUT", "series/good", json={"keep_days": None})
     too_large = (413, "POST", "files/", {"files": {"file": bytes(64 * 1024**2 + 1)}})
     for status, method, path, options in [*BAD_INPUT, too_large]:
@@ -315,7 +317,7 @@ def test_bad_input_is_refused_with_a_reason_and_stores_nothing(site: Site) -> No
     assert site.insist("n1", "GET", "series/good").json() == [{"count": 0, "mean": None}]
 
 
-def test_a_value_that_is_cut_off_is_not_stored(site: Site) -> None:
+def test_truncated_value_is_not_stored(site: Site) -> None:
     with socket.create_connection(("127.0.0.1", site.layout.site_port("n1")), TIMEOUT_S) as client:
         client.sendall(b"PUT /kv/cut HTTP/1.0\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nhalf")
         client.shutdown(socket.SHUT_WR)

@@ -1,4 +1,4 @@
-"""A user of each example, who notes what it should hold by now, and compares a node with that.
+"""A simulated user for each example, which tracks the expected state and checks nodes against it.
 
 `step()` may run in several threads at once. It is given a node that stays alive.
 """
@@ -134,7 +134,7 @@ def _figures(values: list[float | None]) -> dict[str, Any]:
 
 
 class Files:
-    """Uploads files of none, one and several pieces. The oracle is their bytes."""
+    """Uploads files of zero, one and several chunks, and checks their contents."""
 
     def __init__(self, site: Site) -> None:
         self.site = site

@@ -80,7 +80,7 @@ PROCESSES = {"cache": 6}
 
 
 def fetch() -> Path:
-    """The folder of Django's tests, of the version that is installed."""
+    """Return the directory of the tests for the installed version of Django."""
     return sources("Django", f"=={django.get_version()}") / "tests"
 
 
@@ -113,7 +113,7 @@ def command(labels: list[str], options: list[str]) -> list[str]:
 
 
 def environment() -> dict[str, str]:
-    """The repository is to be importable from the folder of Django's tests."""
+    """The repository must be importable from Django's test directory."""
     path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
     return {**os.environ, "PYTHONPATH": path}
 

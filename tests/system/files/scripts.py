@@ -1,4 +1,4 @@
-"""What workers do in the tests with real nodes."""
+"""Scripts that application processes run in the file storage tests."""
 
 import hashlib
 import random
@@ -66,7 +66,7 @@ def peak_mebibytes():
 
 
 def time_both(size, directory):
-    """Return the seconds to save a file in a folder and in the cluster, and to read it there."""
+    """Return the seconds to save a file in a directory and in the cluster, and to read it there."""
     saves, reads = [], []
     with tempfile.TemporaryFile() as source:
         for start in range(0, size, MIB):

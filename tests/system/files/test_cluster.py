@@ -24,7 +24,7 @@ def cluster(tmp_path):
         yield cluster
 
 
-def test_files_through_kills_a_new_machine_and_a_backup(cluster, tmp_path):
+def test_files_survive_kills_a_new_machine_and_a_backup(cluster, tmp_path):
     leader = wait_until(
         lambda: cluster.status("n1", "files").get("leader"), "a leader of the files"
     )
@@ -75,7 +75,7 @@ def test_files_through_kills_a_new_machine_and_a_backup(cluster, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_gigabyte_goes_in_and_out_in_flat_memory(cluster):
+def test_gigabyte_file_is_written_and_read_in_constant_memory(cluster):
     uploader, reader = cluster.worker("n1"), cluster.worker("n2")
     name, digest = uploader.call("upload", "huge", 1100, timeout_s=900)
     assert reader.call("download", name, timeout_s=900) == digest

@@ -1,4 +1,4 @@
-"""docs/ref/api.md says exactly what the code offers, and the code still offers what was released."""
+"""Tests that docs/ref/api.md matches the code, and that the released API still exists."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def parameters(signature: str) -> list[inspect.Parameter]:
 
 
 @pytest.mark.parametrize("module", PAGE)
-def test_the_page_lists_the_names_of_all(module: str, code: dict[str, Any]) -> None:
+def test_api_page_lists_every_exported_name(module: str, code: dict[str, Any]) -> None:
     assert sorted(name for name in PAGE[module] if "." not in name) == sorted(code[module])
 
 

@@ -1,4 +1,4 @@
-"""The page on disaster recovery works as written. `--yes` answers its question.
+"""Runs the commands of the disaster recovery page, adding `--yes` to skip confirmation.
 
 One site is lost twice, so the second recovery finds two earlier sites in the archive.
 """
@@ -120,7 +120,7 @@ def assert_is_back(cluster: Cluster) -> None:
 
 
 @pytest.mark.needs("weed")
-def test_the_site_comes_back_after_and_before_its_raftnodes_start(
+def test_site_is_restored_with_raftnodes_running_or_not_yet_started(
     s3: S3Server, tmp_path: Path
 ) -> None:
     with empty_machines(tmp_path / "a") as lost:
@@ -156,7 +156,7 @@ with mock.patch("raftdjango.ops.clone.copy_into", side_effect=KeyboardInterrupt)
 """
 
 
-def test_an_interrupted_restore_from_a_folder_is_finished_by_the_next(tmp_path: Path) -> None:
+def test_interrupted_restore_from_a_directory_completes_when_rerun(tmp_path: Path) -> None:
     (directory := tmp_path / "backups").mkdir()
     stock_database(directory / "default.sqlite3")
     restore = ("raftctl", "restore", str(directory), "--all", "--yes")

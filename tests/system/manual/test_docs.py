@@ -1,4 +1,4 @@
-"""The reference names all that there is, and nothing that there is not."""
+"""Tests that the reference is complete and mentions only things that exist."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ def sections(page: str, level: str = "###") -> dict[str, str]:
     return dict(zip(names, texts, strict=True))
 
 
-def test_every_setting() -> None:
+def test_every_setting_is_documented() -> None:
     assert sorted(sections("ref/settings.md")) == sorted(conf.KEYS)
 
 
-def test_defaults_of_settings() -> None:
+def test_documented_defaults_match_the_settings() -> None:
     found = sections("ref/settings.md")
     for field in fields(conf.Settings):
         if isinstance(field.default, int | float):
             assert f"Default `{field.default}`" in found[field.name.upper()], field.name
 
 
-def test_every_exception() -> None:
+def test_every_exception_is_documented() -> None:
     known = {
         name
         for name, kind in inspect.getmembers(exceptions, inspect.isclass)
@@ -54,7 +54,7 @@ def test_every_exception() -> None:
     assert sorted(named) == sorted(known - {"ReplicationError"})
 
 
-def test_every_command() -> None:
+def test_every_command_is_documented() -> None:
     ours = {p.stem for p in (ROOT / "raftdjango/management/commands").glob("[a-z]*.py")}
     assert set(sections("ref/commands.md", "##")) == ours | {"dbshell"}
     text = (DOCS / "ref/commands.md").read_text()
@@ -62,7 +62,7 @@ def test_every_command() -> None:
         assert f"`{path.stem}`" in text
 
 
-def test_what_each_verb_covers() -> None:
+def test_documented_scope_of_each_subcommand_matches_the_code() -> None:
     text = (DOCS / "ref/commands.md").read_text().partition("### Several databases and replicas")[2]
     rows = re.findall(r"^\| (\[?`.+) \| (.+) \| (.+) \| (.+) \|$", text, re.MULTILINE)
     told = {verb: facts for verbs, *facts in rows for verb in re.findall(r"`(\w+)`", verbs)}
@@ -75,7 +75,7 @@ def test_what_each_verb_covers() -> None:
         assert (on_replica == "yes") == (kind.works_on_replica or not kind.needs_settings), verb
 
 
-def test_every_url() -> None:
+def test_every_url_is_documented() -> None:
     served = {"/" + str(each.pattern).replace("<str:", "<") for each in urlpatterns}
     text = (DOCS / "ref/urls.md").read_text()
     assert set(re.findall(r"^\| `(?:GET|POST) ([^`]+)` \|", text, re.MULTILINE)) == served
@@ -128,8 +128,8 @@ def test_examples_are_python_and_import_what_exists(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_names_of_the_code_exist(page: Path) -> None:
-    """A class or function is written as `name` (`folder/file.py`)."""
+def test_code_names_and_paths_in_the_docs_exist(page: Path) -> None:
+    """A class or function is written as `name` (`directory/file.py`)."""
     text = prose(page)
     for name, file in re.findall(r"`([\w.]+)` \(`([\w/]+/\w+\.py)`\)", text):
         code = source(file).read_text()
@@ -143,7 +143,7 @@ def test_names_of_the_code_exist(page: Path) -> None:
 
 
 def source(place: str) -> Path:
-    """A file or folder of the code; those of the packages are named without these."""
+    """Resolve a documented source path, which may omit the name of its package."""
     found = [
         ROOT / directory / place for directory in (".", "raftdjango", "raftcore", "tests/raftcore")
     ]

@@ -1,4 +1,4 @@
-"""A staging site gets shards and uploaded files, also from a storage, or `clone` refuses."""
+"""Tests of `raftctl clone` with shards, uploaded files and backups in a storage."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def back_up(production: Cluster, staging: Cluster) -> None:
     shutil.copytree(*(each.directory / "n1" / "raft.backups" for each in (production, staging)))
 
 
-def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Path) -> None:
+def test_clone_includes_shards_and_files_and_rejects_too_few_shards(tmp_path: Path) -> None:
     with sharded_site(tmp_path / "a") as production, sharded_site(tmp_path / "b") as staging:
         production.start()
         production.settle()
@@ -45,8 +45,11 @@ def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Pa
         back_up(production, staging)
 
         (count := staging.directory / "n1" / "count").write_text("1")
-        for name, why in (("site", "keys in shard_1"), ("site/default.sqlite3", "DIRECTORY --all")):
-            assert why in staging.manage("n1", "raftctl", "clone", name, *STORAGE).stderr
+        for name, message in (
+            ("site", "not configured: shard_1"),
+            ("site/default.sqlite3", "DIRECTORY --all"),
+        ):
+            assert message in staging.manage("n1", "raftctl", "clone", name, *STORAGE).stderr
         count.write_text("2")
         staging.raftctl("n1", "clone", "site", *STORAGE)
         staging.start()
@@ -58,7 +61,7 @@ def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Pa
         staging.assert_quiet_logs()
 
 
-def test_one_database_comes_from_a_storages_folder_or_file(tmp_path: Path) -> None:
+def test_single_database_is_cloned_from_a_directory_or_file_in_a_storage(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "a", 1, COMMIT_TIMEOUT_S=60) as production,
         Cluster(tmp_path / "b", 1) as staging,

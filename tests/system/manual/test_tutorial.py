@@ -76,7 +76,7 @@ class Terminal:
 
 @pytest.fixture
 def terminal() -> Iterator[Terminal]:
-    # The paths of pytest's own folders are too long for the nodes' sockets.
+    # The paths of pytest's temporary directories are too long for the nodes' sockets.
     with tempfile.TemporaryDirectory(prefix="tutorial") as directory:
         terminal = Terminal(Path(directory))
         yield terminal
@@ -113,7 +113,7 @@ def check_output(terminal: Terminal, commands: str, shown: str) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.smoke
-def test_the_tutorial(terminal: Terminal) -> None:
+def test_tutorial_works_as_written(terminal: Terminal) -> None:
     page = (ROOT / "docs/tutorial.md").read_text()
     ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
     page = re.sub("|".join(PORTS), lambda port: str(ports[port[0]]), page)

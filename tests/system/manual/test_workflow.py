@@ -1,4 +1,4 @@
-"""GitHub's workflow is valid, and calls what exists."""
+"""Tests that the GitHub workflow is valid and calls only existing make targets."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.support.needs import find
 WORKFLOW = ROOT / ".github/workflows/ci.yml"
 
 
-def test_it_calls_targets_of_the_makefile() -> None:
+def test_workflow_calls_only_existing_make_targets() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     assert {"test"} <= set(re.findall(r"run: make ([a-z-]+)", WORKFLOW.read_text())) <= targets
 
 
 @pytest.mark.needs("actionlint")
-def test_actionlint_accepts_it() -> None:
+def test_workflow_passes_actionlint() -> None:
     done = subprocess.run([find("actionlint"), WORKFLOW], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

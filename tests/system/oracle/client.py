@@ -1,4 +1,4 @@
-"""The scripts of a client, a worker that runs programs on its node and keeps a journal of them."""
+"""Scripts for a client process, which runs programs on its node and records them in a journal."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ SETTINGS = {
 
 
 def create() -> bool:
-    """Create the tables; that is refused until the leader has heard from every node."""
+    """Create the tables. This fails until the leader has heard from every node."""
     with suppress(NotReplicable):
         catch_up()
         schema.create()
@@ -77,7 +77,7 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> N
     file = f"file:{connection.settings_dict['NAME']}?mode=ro"
     with (
         override_settings(RAFTDJANGO=settings.RAFTDJANGO | SETTINGS[round_.faults]),
-        # Small inserts travel in pieces too; but not where keys have to be in commit order.
+        # Send even small inserts in chunks, unless keys must be in commit order.
         nullcontext()
         if round_.faults == "none"
         else mock.patch.object(large_inserts, "CHUNK_ROWS", 25),

@@ -1,4 +1,4 @@
-"""Faults inside a worker, which come at any line of the product or in the middle of a statement."""
+"""Faults injected into an application process at any line of raftdjango or during a statement."""
 
 from __future__ import annotations
 

@@ -77,7 +77,7 @@ class Stock:
         self._round, self._own_keys = round_, own_keys
 
     def restore(self, state: bytes) -> None:
-        """Connect anew, since prepared statements and full-text tables do not survive the change."""
+        """Reconnect, because prepared statements and full-text tables do not survive the change."""
         if connection.connection is not None:
             connection.connection.close()
         connection.connect()

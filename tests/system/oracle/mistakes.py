@@ -1,4 +1,4 @@
-"""Mistakes that a worker can be told to make, to show that the oracle notices them."""
+"""Bugs that can be injected into an application process to show that the oracle detects them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftdjango.entries import WriteSet
 
 
 def no_reads() -> None:
-    """A write-set does not say which state it was made on."""
+    """Omit the record of the state that each write-set is based on."""
     encode = proposer.encode_command
 
     def without_reads(command: Any, **options: Any) -> bytes:
@@ -23,7 +23,7 @@ def no_reads() -> None:
 
 
 def careless_replay() -> None:
-    """A replay does not compare its answers with those that the program got."""
+    """Skip the comparison of replayed results with the original results."""
     mock.patch.object(history.StatementResult, "matches", lambda self, now: True).start()
 
 

@@ -10,7 +10,7 @@ from django.db.models.functions import Length, Lower, Now
 
 
 class Key(models.BigAutoField):
-    """This automatic key can be given from outside, as the judge does after a lost lock."""
+    """An auto-increment key that can be supplied, as the judge does after a lost lock."""
 
     give: Callable[[models.Model], int | None]
     """The running program is asked for each new object; None leaves the choice to SQLite."""

@@ -1,4 +1,4 @@
-"""A program is one transaction. Its seed and the answers that it gets decide all that it does."""
+"""A program is one transaction, fully determined by its seed and its query results."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Program:
         return self.one(*self._hints[model._meta.db_table] or [1])
 
     def give(self, new: Model) -> int | None:
-        """Note an object that gets an automatic key, and answer the key if it is given."""
+        """Track a new object with an auto-increment key. Return its preset key, if any."""
         self._new.append(new)
         return next(self._given, None)
 

@@ -37,7 +37,7 @@ REPLICA_FAULTS = ["kill replica", "pause replica", "stop replica"]
 
 
 class Run:
-    """A failed round leaves its journals and both databases in a folder of its name."""
+    """A failed round leaves its journals and both databases in a directory named after it."""
 
     def __init__(
         self, directory: Path, seed: int, clients: int = 6, *, on_replicas: bool = False
@@ -96,7 +96,7 @@ class Run:
         (directory / "round.json").write_text(json.dumps(arguments))
         wrong = self._judge.call("judge", *arguments)
         if is_calm:
-            wrong += list(_refused_without_reason(records))[:3]
+            wrong += list(_unexpected_failures(records))[:3]
         self._count(records, is_calm)
         if not wrong:
             rmtree(directory)
@@ -176,8 +176,8 @@ class Run:
             self.counts.update(f.split()[0] for f in record.faults if not f.startswith("idle"))
 
 
-def _refused_without_reason(records: list[Record]) -> Iterator[str]:
-    """Without faults, nothing is refused but a deferred transaction, and that by a conflict."""
+def _unexpected_failures(records: list[Record]) -> Iterator[str]:
+    """Yield unexpected failures. Without faults, only deferred transactions may conflict."""
     for record in records:
         is_deferred = record.conditions.startswith("DEFERRED")
         if record.refusal and not (

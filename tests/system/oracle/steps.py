@@ -1,4 +1,4 @@
-"""The steps that programs are made of. Each draws its arguments and returns the answer it got.
+"""The steps of a program. Each step picks random arguments and returns its query result.
 
 Every query has an order, and none shows a key of `Event`, `Audit` or a many-to-many table.
 """
@@ -132,7 +132,7 @@ CREATING: dict[str, Step] = {
     "create sample": create_sample,
     "insert raw": insert_raw,
 }  # fmt: skip
-"""Each of these is one transaction, and is told automatic keys."""
+"""Steps that run as a single transaction and receive auto-increment keys."""
 
 SINGLE: dict[str, Step] = {
     "create tag": lambda p: Tag.objects.create(name=p.name()).uses,

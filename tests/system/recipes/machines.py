@@ -1,4 +1,4 @@
-"""Machines made of Linux namespaces, on a network that has no way out.
+"""Simulated machines built from Linux namespaces, on an isolated network.
 
 Each process has a user, mount and PID namespace of its own, made by bubblewrap. It sees this
 computer's files read-only, the project at `/srv/mysite`, and its machine's own `/etc`.
@@ -44,7 +44,7 @@ class Sandbox:
 
     environment: Mapping[str, str] = field(default_factory=dict)
     writable: Sequence[str] = ()
-    """The folders that it may write to, each of which its machine keeps."""
+    """The writable directories, which persist on the machine."""
     user: int = USER_ID
     directory: str = HOME
 
@@ -88,7 +88,7 @@ class Service:
 
 
 class Machine:
-    """A network namespace with one address, and a folder that stands for its disk."""
+    """A network namespace with one address, and a directory that serves as its disk."""
 
     def __init__(self, network: Network, address: str, enter: list[str]) -> None:
         self.address, self.enter = address, enter

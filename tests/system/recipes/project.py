@@ -95,7 +95,7 @@ def await_archived(order: str, machine: Machine, run: Callable[[str], object]) -
         run("python manage.py raftctl backup /backup/latest --as-of latest --timeout 60")
         return (order,) in rows(machine.path("/backup/latest"), "SELECT name FROM shop_order")
 
-    wait_until(lambda: list(machine.path("/archive").glob("**/*.base")), "the first base copy")
+    wait_until(lambda: list(machine.path("/archive").glob("**/*.base")), "the first base backup")
     wait_until(has_it, f"the order {order} in the archive")
 
 

@@ -34,7 +34,7 @@ def manifests(page: Page) -> dict[tuple[str, str], Any]:
         ("mysite.yaml", "kubernetes-validate --strict -k 1.29"),
     ],
 )
-def test_schema(tmp_path: Path, name: str, validator: str) -> None:
+def test_container_files_match_their_schemas(tmp_path: Path, name: str, validator: str) -> None:
     (tmp_path / name).write_text(Page("containers.md").take(f"# {name}"))
     program, *options = validator.split()
     command = [Path(sys.executable).with_name(program), *options, tmp_path / name]
@@ -42,7 +42,7 @@ def test_schema(tmp_path: Path, name: str, validator: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_what_only_kubernetes_would_notice() -> None:
+def test_manifests_have_the_settings_that_kubernetes_requires() -> None:
     found = manifests(Page("containers.md"))
     nodes = found["StatefulSet", "mysite"]
     assert nodes["podManagementPolicy"] == "Parallel"
@@ -65,7 +65,7 @@ def test_what_only_kubernetes_would_notice() -> None:
         assert labels == nodes["template"]["metadata"]["labels"]
 
 
-def test_no_block_is_left_out() -> None:
+def test_every_code_block_of_the_page_is_tested() -> None:
     page = Page("containers.md")
     for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO =", "# mysite.yaml"):
         page.take(mark)
@@ -124,7 +124,7 @@ class Compose:
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_compose(network: Network) -> None:
+def test_compose_recipe_works(network: Network) -> None:
     page = Page("containers.md")
     write_project(network.project, Page("deployment.md").take("CONN_MAX_AGE"))
     share_folders(network)
@@ -208,7 +208,7 @@ def await_ready(*pods: Pod) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_kubernetes(network: Network) -> None:
+def test_kubernetes_recipe_works(network: Network) -> None:
     page = Page("containers.md")
     settings = Page("deployment.md").take("CONN_MAX_AGE") + page.take("RAFTDJANGO =")
     write_project(network.project, settings)

@@ -88,7 +88,7 @@ def await_raftnodes(network: Network, raftnodes: list[Service], scheme: str = "h
 
 
 @pytest.mark.needs("haproxy")
-def test_the_way_to_production(network: Network) -> None:
+def test_deployment_checklist_works_as_written(network: Network) -> None:
     page, (first, second, _) = Page("deployment.md"), network.machines
     write_project(network.project, page.take("CONN_MAX_AGE"))
     install_units(page, network)
@@ -150,7 +150,7 @@ def test_the_way_to_production(network: Network) -> None:
 
 @pytest.mark.slow
 @pytest.mark.needs("haproxy", "redis-server")
-def test_with_tls_and_celery(network: Network) -> None:
+def test_deployment_works_with_tls_and_celery(network: Network) -> None:
     page, first = Page("deployment.md"), network.machines[0]
     settings = page.take("CONN_MAX_AGE") + Page("security.md").take("CA_FILE")
     write_project(network.project, settings, celery=True)

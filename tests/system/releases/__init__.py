@@ -1,1 +1,1 @@
-"""Releases have numbers, and what earlier releases left on disk opens whole."""
+"""Tests of version reporting and of compatibility with files written by earlier releases."""

@@ -30,6 +30,7 @@ from tests.system.releases.stored import (
 
 LEVELS = {"0.1": 1, "0.2": 7, "0.3": 9, "0.4": 9}
 RACES = ("update", "locked read", "query", "deleted row", "row count", "keys", "keys alone")
+# `sources()` patches these constants in the old releases, so they keep their old names.
 FEW_ROWS = {"PIECE_BYTES, PIECE_ROWS": "2**21, 10", "ROWS_MIN": "20", "DELETED_ROWS_MIN": "20"}
 EARLY_COMPACTION = {"LOG_COMPACT_BYTES": "4096", "FIRST_SEGMENT_BYTES": "8192"}
 NOT_STORED = ("raftnode.log", "worker.log")

@@ -43,7 +43,7 @@ def pack(release: str, files: dict[str, bytes], facts: dict[str, Any]) -> None:
 
 
 def unpack(release: str, directory: Path) -> dict[str, Any]:
-    """Write a release's files into `folder`, and return its facts."""
+    """Write a release's files into a directory, and return their metadata."""
     with tarfile.open(archive_of(release)) as archive:
         for member in archive:
             path = directory / member.name
@@ -56,5 +56,5 @@ def unpack(release: str, directory: Path) -> dict[str, Any]:
 
 
 def archived_index(archive: Path) -> int:
-    """Return the last log index in the folder of an `ARCHIVE`, which the files' names tell."""
+    """Return the last log index in an `ARCHIVE` directory, based on the file names."""
     return max((int(path.name.split("_")[1]) for path in archive.rglob("*.entries")), default=0)

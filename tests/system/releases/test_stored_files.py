@@ -1,4 +1,4 @@
-"""What the nodes of each earlier release left on disk opens whole. No test here needs git."""
+"""Tests that files written by each earlier release are still readable. They do not need git."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def read_log(node):
 
 
 @each_release
-def test_the_files_have_what_the_other_tests_rely_on(release, tmp_path):
+def test_stored_files_contain_the_cases_that_other_tests_rely_on(release, tmp_path):
     facts = unpack(release, tmp_path)
     applied = applied_index(tmp_path / "n3/db.sqlite3")
     assert applied < read_log(tmp_path / "n3")[-1].index == facts["index"]
@@ -54,7 +54,7 @@ def test_the_files_have_what_the_other_tests_rely_on(release, tmp_path):
 
 @each_release
 @pytest.mark.parametrize("batch", [1, 1000])
-def test_the_whole_log_gives_the_rows_and_verdicts_that_it_gave_then(release, batch, tmp_path):
+def test_replaying_the_stored_log_gives_the_same_rows_and_apply_results(release, batch, tmp_path):
     unpack(release, tmp_path)
     entries = read_log(tmp_path / "n3")
     with closing(open_database(tmp_path / "again.sqlite3")) as connection:
@@ -63,7 +63,7 @@ def test_the_whole_log_gives_the_rows_and_verdicts_that_it_gave_then(release, ba
         for first in range(0, len(entries), batch):
             applier.apply_batch(entries[first : first + batch])
         applier.finish_checkpoint()
-    # The system tables are compared too, and one of them has each entry's verdict.
+    # The system tables are compared too, and one of them has each entry's apply result.
     assert dump(tmp_path / "again.sqlite3") == dump(tmp_path / "n1/db.sqlite3")
 
 
@@ -93,7 +93,7 @@ def assert_takes_writes(cluster, rows):
 
 @pytest.mark.cluster
 @each_release
-def test_nodes_start_on_the_files_and_go_on(release, cluster):
+def test_nodes_start_from_stored_files_and_accept_writes(release, cluster):
     if has(release, "0.3"):
         cluster.add_replica("r1", "n2", start=False)
     facts = unpack(release, cluster.directory)
@@ -103,8 +103,8 @@ def test_nodes_start_on_the_files_and_go_on(release, cluster):
 
     for name in cluster.machines:
         assert cluster.worker(name).call("read_all") == facts["rows"], name
-        # A node that took a copy would show the rows without having opened its own files.
-        assert not re.search("Downloaded a snapshot|Copying", cluster.log_of(name))
+        # A node that downloaded a snapshot would show the rows without having opened its own files.
+        assert not re.search("Download(ed|ing) a snapshot", cluster.log_of(name))
     wait_until(lambda: cluster.await_status("n3")["health"]["state"] == "healthy", "health")
     assert_takes_writes(cluster, facts["rows"])
     migrated = cluster.manage("n2", "migrate", "--skip-checks")
@@ -114,7 +114,7 @@ def test_nodes_start_on_the_files_and_go_on(release, cluster):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", ["0.3", "0.4"])
-def test_the_subscription_and_the_archive_go_on(release, cluster):
+def test_subscription_and_archive_continue_after_upgrade(release, cluster):
     facts = unpack(release, cluster.directory)
     # The stored archive gets older every day.
     cluster.settings |= {"ARCHIVE": str(cluster.directory / "archive"), "ARCHIVE_DAYS": 36500}
@@ -145,7 +145,7 @@ def test_the_subscription_and_the_archive_go_on(release, cluster):
         ("0.4", "archive"),
     ],
 )
-def test_a_new_cluster_restores(release, source, tmp_path):
+def test_new_cluster_restores_data_of_an_earlier_release(release, source, tmp_path):
     facts = unpack(release, tmp_path / "old")
     if source == "backup":
         rows, arguments = facts["earlier_rows"], [tmp_path / "old/backup.sqlite3"]

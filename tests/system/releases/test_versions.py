@@ -1,4 +1,4 @@
-"""An operator sees which members run which release."""
+"""Tests of how nodes report their release and warn about mixed releases."""
 
 from __future__ import annotations
 

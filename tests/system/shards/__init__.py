@@ -1,1 +1,1 @@
-"""Each key has one shard, and its queries, tasks and backups reach that one."""
+"""Tests that the queries, tasks and backups for a shard key reach the right shard."""

@@ -1,4 +1,4 @@
-"""Shards on three real nodes. One test adds a shard, so the others may find two or three."""
+"""Tests of shards on three real nodes. One test adds a third shard to the shared cluster."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def cluster(running: Cluster) -> Iterator[Cluster]:
     running.assert_equal()
 
 
-def test_migrate_puts_each_table_in_its_place(cluster: Cluster) -> None:
+def test_migrate_creates_each_table_in_the_right_database(cluster: Cluster) -> None:
     worker = cluster.worker("n2")
     tables = {alias: worker.call("tables", alias) for alias in ALIASES}
     shop = ["shop_currency", "shop_line", "shop_order", "shop_order_currencies"]
@@ -83,7 +83,7 @@ def test_migrate_puts_each_table_in_its_place(cluster: Cluster) -> None:
     assert {"auth_user", "shop_order", "raft_shard_key"} & {*tables["default"]} == {"auth_user"}
 
 
-def test_machines_that_meet_new_keys_at_once_agree(cluster: Cluster) -> None:
+def test_machines_agree_on_concurrently_assigned_shard_keys(cluster: Cluster) -> None:
     keys = [f"new {n}" for n in range(12)]
     workers = [cluster.worker(name) for name in cluster.names]
     for worker in workers:
@@ -120,7 +120,7 @@ def test_a_user_sees_their_writes_to_all_shards(cluster: Cluster) -> None:
     assert reader.call("everywhere", "get", token)[0] == count != "0"
 
 
-def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
+def test_status_and_backup_cover_all_databases(cluster: Cluster, tmp_path: Path) -> None:
     (alias,) = cluster.worker("n1").call("order", "saved")
     rows = [line.split()[0] for line in cluster.raftctl("n1", "status").splitlines() if line]
     assert sorted(each for each in rows if each in ALIASES) == sorted(ALIASES)
@@ -141,7 +141,7 @@ def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
         "n1", "raftctl", "restore", PATIENT, keys, "--database=shard_keys", "--yes"
     )
     assert (back.returncode, "remove or reassign shard keys" in back.stderr) == (1, True)
-    for file, target, why in (
+    for file, target, message in (
         ("shard_1", "shard_0", "Add --database shard_1"),
         ("shard_1", "default", "Add --database shard_1"),
         ("default", "shard_0", "not a backup of shard_0"),
@@ -150,7 +150,7 @@ def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
         back = cluster.manage(
             "n1", "raftctl", "restore", PATIENT, path, f"--database={target}", "--yes"
         )
-        assert (back.returncode, why in back.stderr) == (1, True), back.stderr
+        assert (back.returncode, message in back.stderr) == (1, True), back.stderr
     rows = ["--database=shard_0", "--yes", "--missing-rows", "shop.Order"]
     back = cluster.manage(
         "n1", "raftctl", "restore", PATIENT, f"{tmp_path}/all/shard_1.sqlite3", *rows
@@ -161,14 +161,16 @@ def test_status_and_backup_of_all(cluster: Cluster, tmp_path: Path) -> None:
     assert cluster.manage("n1", "raftctl", "backup", PATIENT, "-", "--all").returncode == 2
 
 
-def test_restore_of_all(cluster: Cluster, tmp_path: Path) -> None:
+def test_restore_all_validates_the_files_and_restores_every_database(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     def restore() -> Any:
         arguments = ["restore", PATIENT, str(tmp_path), "--all", "--yes", "--json"]
         return cluster.manage("n1", "raftctl", *arguments)
 
-    def refuses(why: str) -> None:
+    def assert_restore_fails(message: str) -> None:
         done = restore()
-        assert (done.returncode, why in done.stderr) == (1, True), done.stderr
+        assert (done.returncode, message in done.stderr) == (1, True), done.stderr
 
     def record(alias: str) -> None:
         with closing(sqlite3.connect(tmp_path / "shard_keys.sqlite3")) as keys, keys:
@@ -179,12 +181,12 @@ def test_restore_of_all(cluster: Cluster, tmp_path: Path) -> None:
     cluster.raftctl("n1", "backup", str(tmp_path), "--all")
     later = worker.call("order", "kept", "later")[1]
     (tmp_path / "files.sqlite3").rename(tmp_path / "away")
-    refuses("Database files: ")
+    assert_restore_fails("Database files: ")
     (tmp_path / "away").rename(tmp_path / "files.sqlite3")
     record("shard_7")
-    refuses("not configured: shard_7")
+    assert_restore_fails("not configured: shard_7")
     record("shard_1" if home == "shard_0" else "shard_0")
-    refuses("remove or reassign shard keys")
+    assert_restore_fails("remove or reassign shard keys")
     assert worker.call("orders", "kept") == {home: 2}
     record(home)
     done = restore()
@@ -195,7 +197,7 @@ def test_restore_of_all(cluster: Cluster, tmp_path: Path) -> None:
     assert worker.call("find", "later") == later
 
 
-def test_the_leader_is_killed_and_comes_back_behind(cluster: Cluster) -> None:
+def test_shard_keys_stay_consistent_when_leader_is_killed_and_restarts(cluster: Cluster) -> None:
     leader = wait_until(lambda: cluster.status("n1", "shard_keys").get("leader"), "a leader")
     workers = [cluster.worker(name) for name in cluster.names if name != leader]
     behind = cluster.worker(leader)
@@ -206,7 +208,7 @@ def test_the_leader_is_killed_and_comes_back_behind(cluster: Cluster) -> None:
         worker.begin("order", *keys)
     first, second = (worker.result() for worker in workers)
     assert first == second
-    # Its machine has not applied the new records. It answers only for those that it has.
+    # The killed machine has not applied the new shard keys, so it can look up only the old keys.
     assert [behind.call("find", "known")] == known
     behind.begin("find", keys[-1])
     cluster.start(leader)
@@ -214,7 +216,7 @@ def test_the_leader_is_killed_and_comes_back_behind(cluster: Cluster) -> None:
     assert [behind.call("orders", key) for key in keys] == [{alias: 2} for alias in first]
 
 
-def test_the_count_grows(cluster: Cluster) -> None:
+def test_shard_can_be_added_with_a_rolling_restart(cluster: Cluster) -> None:
     old = cluster.worker("n3")
     keys = ["old 1", "old 2", "old 3"]
     before = old.call("order", *keys)
@@ -236,7 +238,7 @@ def test_the_count_grows(cluster: Cluster) -> None:
     assert new.call("orders", "young") == {"shard_2": 1}
     assert old.call("order", "by the old") == new.call("order", "by the old")
 
-    # A database with data is not new, however many machines lack it.
+    # A database with data is not new, no matter how many machines are missing it.
     cluster.assert_equal()
     restart(cluster, "n2", "n3", count=2)
     wait_until(lambda: not is_ready(cluster, "n1"), "n1 to miss the majority of shard_2")

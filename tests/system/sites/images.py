@@ -1,4 +1,4 @@
-"""Wagtail's images on `ReplicatedStorage`: one that n1 was given outlasts n1."""
+"""Checks that a Wagtail image uploaded to `ReplicatedStorage` on n1 survives the loss of n1."""
 
 from __future__ import annotations
 

@@ -27,12 +27,12 @@ PACKAGES = """
 
 
 def installed() -> Path:
-    """Install the packages if they are missing, and return their folder."""
+    """Install the packages if they are missing, and return their directory."""
     digest = hashlib.sha256(PACKAGES.encode()).hexdigest()[:8]
     target = CACHE / "installed" / f"sites-{sys.implementation.cache_tag}-{digest}"
     if not target.exists():
         target.parent.mkdir(parents=True, exist_ok=True)
-        # The folder is moved when it is whole, so an interrupted run leaves nothing.
+        # The directory is moved into place when complete, so an interrupted run leaves nothing.
         with tempfile.TemporaryDirectory(dir=target.parent) as temporary:
             directory = Path(temporary) / "packages"
             _pip("install", "--no-deps", "--no-compile", f"--target={directory}", *PACKAGES.split())

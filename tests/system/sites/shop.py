@@ -1,4 +1,4 @@
-"""Oscar: guests buy one product until it is sold out, and then all want the last piece of another."""
+"""Oscar: guests buy a product until it sells out, then compete for the last item of another."""
 
 from __future__ import annotations
 

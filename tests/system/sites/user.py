@@ -1,4 +1,4 @@
-"""A person at a browser, who remembers what the site has confirmed."""
+"""A simulated browser user that records what the site has confirmed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which isolation level a history of list-append transactions excludes: cycles of dependencies.
+"""Finds isolation anomalies as dependency cycles in a history of list-append transactions.
 
 Names are those of Adya (1999): G0 a cycle of ww; G1c of ww and wr; G-single with one rw; G2 with
 several. G-nonadjacent: several rw, of which no two follow each other. A cycle that needs the order
@@ -46,7 +46,7 @@ def find_anomalies(
     *,
     timed: bool = True,
 ) -> list[Anomaly]:
-    """All that is wrong by serializability; the gravest of what is knotted together.
+    """Find serializability anomalies, reporting the most severe in each connected component.
 
     `timed`: sessions and time count, which is strong session snapshot isolation and more; without,
     a history may be from any moments.

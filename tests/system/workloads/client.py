@@ -1,4 +1,4 @@
-"""The scripts of a worker that runs the clients of one node, each in its own thread."""
+"""Scripts for the application process that runs a node's clients, each in its own thread."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The harness' cluster, with links that can be cut and a worker of clients on each node."""
+"""A test cluster with links that can be cut and a client process on each node."""
 
 from __future__ import annotations
 

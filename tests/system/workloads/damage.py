@@ -1,4 +1,4 @@
-"""Faults that damage a node's files. The node has to heal by itself while its clients go on."""
+"""Faults that corrupt a node's files. The node must repair itself while its clients continue."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HEALED = "healed itself from a snapshot"
 
 
 def damage_log(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A node is killed, and its log or its identity is damaged before it starts again."""
+    """Kill a node, corrupt its log or identity file, and restart it."""
     harm = rng.choice(damage.OF_THE_LOG)
 
     def act(name: str) -> None:
@@ -25,7 +25,7 @@ def damage_log(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def damage_page(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A page that no client reads is overwritten, and a comparison meets it."""
+    """Overwrite a page that no client reads, and let `raftctl verify` find it."""
 
     def act(name: str) -> None:
         database = cluster.database(name)

@@ -1,4 +1,4 @@
-"""Transactions that append to lists and read them: which had to come before which.
+"""Derives the ordering dependencies between transactions that append to and read lists.
 
 The idea is that of Elle (Kingsbury and Alvaro, 2020): a list that was read tells in which order its
 elements were appended, so the order of versions need not be guessed. Elements are unique. From

@@ -1,4 +1,4 @@
-"""The fault of a migration that keeps the appliers busy for longer than a write's timeout."""
+"""A fault that runs a migration, keeping the appliers busy for longer than the write timeout."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def long_migration(cluster: WorkloadCluster, rng: random.Random) -> str:
             gate.open()
             time.sleep(rng.random())
     if victim != "migrate":
-        # A raftnode that is slow to restart may cost the command its verdict or its lock.
+        # If a raftnode restarts slowly, the command may lose its apply result or its lock.
         with suppress(*(() if victim == "nobody" else (WorkerError,))):
             first.result()
     assert "No migrations to apply" in second.result()

@@ -48,7 +48,7 @@ def schema_version(database: Path) -> int:
 
 
 def progress(cluster: WorkloadCluster, *names: str) -> None:
-    """Wait until nodes have applied more entries, which only clients make so many of."""
+    """Wait until nodes have applied more entries than an idle cluster would produce."""
     for name in names:
         before = cluster.await_status(name)["applied_index"]
         wait_until(
@@ -74,7 +74,7 @@ def kill_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def pause_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """The leader stands still until another has been elected, then wakes and believes it leads."""
+    """Pause the leader until another node is elected, then resume it as a stale leader."""
     leader = cluster.leader()
     before = term(cluster, leader)
     others = [name for name in cluster.names if name != leader]
@@ -221,7 +221,7 @@ def kill_clients(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def pause_clients(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A process with clients stands still, some of them amid a block; the other nodes go on."""
+    """Pause a client process, possibly inside transactions, while the other nodes continue."""
     name = rng.choice(cluster.names)
     others = [other for other in cluster.names if other != name]
     process = cluster.processes[name]

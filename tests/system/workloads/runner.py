@@ -103,7 +103,7 @@ def run(plan: Plan, directory: Path) -> Report:
         cluster.assert_equal(*cluster.machines)
         cluster.assert_quiet_logs()
     except BaseException as error:
-        for text in (f"What clients were told: {directory / HISTORY}", *grave(cluster)):
+        for text in (f"What clients were told: {directory / HISTORY}", *logged_errors(cluster)):
             error.add_note(text)
         error.add_note(f"Run it again: {plan.line()}")
         raise
@@ -162,8 +162,8 @@ def assert_whole(cluster: Cluster) -> None:
             connection.close()
 
 
-def grave(cluster: Cluster) -> list[str]:
-    """What the nodes have printed that is worse than a warning."""
+def logged_errors(cluster: Cluster) -> list[str]:
+    """Return the lines in the nodes' logs that are more severe than a warning."""
     return [
         f"{name}: {line}"
         for name in cluster.machines
@@ -173,7 +173,7 @@ def grave(cluster: Cluster) -> list[str]:
 
 
 def narrate(report: Report) -> str:
-    """All of it, for people."""
+    """Format the whole report as human-readable text."""
     begin = report.operations[0].called if report.operations else time.monotonic()
     lines = [
         f"{began - begin:6.1f} s to {until - begin:5.1f} s  {name}: {proof}"

@@ -1,4 +1,4 @@
-"""A disk whose syncs of the log take as long as a file in the machine's folder says."""
+"""Delays each log sync by the number of seconds given in a file in the machine's directory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def install(directory: Path) -> None:
 
 @contextmanager
 def slow_syncs(directory: Path, seconds: float) -> Iterator[None]:
-    """Make the disk of the machine with this folder slow."""
+    """Slow down the log syncs of the machine that uses `directory`."""
     draft = directory / f"{FILE}.new"
     draft.write_text(f"{seconds}")
     draft.replace(directory / FILE)

@@ -1,4 +1,4 @@
-"""Faults of an operator who uses a snapshot of a machine's disk, while the clients go on."""
+"""Faults that clone or roll back a machine's disk from a snapshot while the clients continue."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def copy_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def put_disk_back(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A follower's disk goes back to the snapshot, so it forgets what it has confirmed since."""
+    """Roll a follower's disk back to a snapshot, so that it loses entries it has acknowledged."""
     leader = cluster.leader()
     name = rng.choice([each for each in cluster.names if each != leader])
     with TemporaryDirectory() as directory:

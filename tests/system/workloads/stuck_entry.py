@@ -1,4 +1,4 @@
-"""The fault of an entry that no node can apply."""
+"""A fault that proposes an entry that no node can apply."""
 
 from __future__ import annotations
 

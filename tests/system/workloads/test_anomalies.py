@@ -72,12 +72,12 @@ BAD = {
 
 
 @pytest.mark.parametrize("case", GOOD)
-def test_good_histories(case: str) -> None:
+def test_valid_histories_have_no_anomalies(case: str) -> None:
     assert find_anomalies(history(*GOOD[case])) == []
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_bad_histories(case: str) -> None:
+def test_anomalies_are_found_in_invalid_histories(case: str) -> None:
     name, texts = BAD[case]
     found = find_anomalies(history(*texts))
     assert names(found) - {name} <= ({"G-single"} if name == "G1b" else set())
@@ -87,7 +87,7 @@ def test_bad_histories(case: str) -> None:
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_bad_histories_amid_good_ones(case: str) -> None:
+def test_anomalies_are_found_among_valid_transactions(case: str) -> None:
     name, texts = BAD[case]
     around = [f"a{key}1 a{other}1" for key, other in zip("abcdef", "bcdefg", strict=True)]
     assert names(find_anomalies(history(*around[:3], *texts, *around[3:], "ra1"))) >= {name}
@@ -102,7 +102,7 @@ def test_an_anomaly_names_its_transactions_and_cause() -> None:
     ]
 
 
-def test_a_grave_anomaly_is_not_told_again_by_lesser_names() -> None:
+def test_severe_anomaly_is_not_also_reported_as_a_weaker_anomaly() -> None:
     found = find_anomalies(history("rx ax1 ay1", "rx ax2 ay2", "rx12 ry21"))
     assert names(found) == {"G0"}
 
@@ -110,24 +110,24 @@ def test_a_grave_anomaly_is_not_told_again_by_lesser_names() -> None:
 # ---------------------------------------------------------------- the end
 
 
-def test_lost_append() -> None:
+def test_append_missing_from_final_state_is_reported_as_lost() -> None:
     found = find_anomalies(history("ax1", "ax2", "rx2"), {"x": (2,)})
     assert names(found) == {"lost"}
 
 
-def test_a_failed_append_that_is_there_at_the_end() -> None:
+def test_failed_append_in_final_state_is_g1a() -> None:
     assert names(find_anomalies(history("fail: ax1"), {"x": (1,)})) == {"G1a"}
 
 
-def test_one_of_unknown_outcome_that_is_there_in_part() -> None:
+def test_partially_applied_transaction_of_unknown_outcome_is_torn() -> None:
     assert names(find_anomalies(history("unknown: ax1 ay1"), {"x": (1,)})) == {"torn"}
 
 
-def test_own_appends_in_another_order() -> None:
+def test_reordered_appends_of_one_transaction_are_an_internal_anomaly() -> None:
     assert names(find_anomalies(history("ax1 ax2"), {"x": (2, 1)})) >= {"internal"}
 
 
-def test_what_was_read_is_not_there_at_the_end() -> None:
+def test_read_element_missing_from_final_state_is_incompatible_order() -> None:
     found = find_anomalies(history("unknown: ax1", "rx1"), {"x": ()})
     assert names(found) == {"incompatible-order"}
 
@@ -142,18 +142,18 @@ def timed(*parts: tuple[str, str, float, float]) -> list[Transaction]:
     ]
 
 
-def test_a_node_goes_back_in_time() -> None:
+def test_non_monotonic_reads_on_a_node_are_a_session_anomaly() -> None:
     past = timed(("n1", "ax1", 0, 1), ("n2", "rx1", 2, 3), ("n2", "rx", 4, 5))
     assert names(find_anomalies(past)) == {"G-single-session"}
     assert find_anomalies(past, timed=False) == []
 
 
-def test_a_node_does_not_see_what_was_written_on_it() -> None:
+def test_node_that_misses_its_own_write_is_a_session_anomaly() -> None:
     past = timed(("n1", "ax1", 0, 1), ("n1", "rx", 2, 3), ("n1", "rx1", 4, 5))
     assert names(find_anomalies(past)) == {"G-single-session"}
 
 
-def test_another_node_may_be_behind() -> None:
+def test_stale_read_on_another_node_is_allowed() -> None:
     assert find_anomalies(timed(("n1", "ax1", 0, 1), ("n2", "rx", 2, 3), ("n2", "rx1", 9, 9))) == []
 
 
@@ -161,14 +161,14 @@ def test_an_overlapping_transaction_may_see_either_state() -> None:
     assert find_anomalies(timed(("n1", "ax1", 0, 3), ("n1", "rx", 2, 4), ("n1", "rx1", 2, 4))) == []
 
 
-def test_writes_on_different_nodes_in_another_order_than_that_of_time() -> None:
+def test_writes_out_of_real_time_order_are_a_violation() -> None:
     past = timed(("n1", "ax1", 0, 1), ("n2", "ax2", 2, 3), ("n3", "rx21", 4, 5))
     found = find_anomalies(past)
     assert names(found) == {"G0-realtime"}
     assert violations(found, serializable=False) == found
 
 
-def test_a_writer_that_read_the_past_is_allowed_by_snapshots_only() -> None:
+def test_writer_with_stale_read_is_allowed_only_under_snapshot_isolation() -> None:
     past = timed(("n1", "ax1", 0, 1), ("n2", "rx ay1", 2, 3), ("n3", "rx1 ry1", 4, 5))
     found = find_anomalies(past)
     assert names(found) == {"G-single-realtime"}
@@ -214,7 +214,7 @@ def snapshot_isolated(seed: int, count: int, clients: int = 8) -> tuple[list[Tra
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_long_histories_of_a_store_with_snapshot_isolation(seed: int) -> None:
+def test_long_snapshot_isolated_histories_have_only_g2_anomalies(seed: int) -> None:
     found = find_anomalies(*snapshot_isolated(seed, 3000))
     assert violations(found, serializable=False) == []
     assert names(found) == {"G2", "G2-session"}

@@ -172,7 +172,7 @@ def test_the_anomaly_finder_agrees_with_the_definitions(
     assert (violations(found, serializable=False) == []) == is_snapshot_isolated(past, final)
 
 
-def test_the_histories_drawn_are_of_all_kinds() -> None:
+def test_random_histories_cover_all_kinds() -> None:
     """The property test would prove little if all of its histories were good, or all bad."""
     seen: dict[tuple[bool, bool], int] = {}
 

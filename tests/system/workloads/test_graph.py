@@ -31,7 +31,7 @@ def distances(edges: list[tuple[int, int]], start: int) -> dict[int, int]:
 
 
 @given(EDGES)
-def test_knots_are_what_reaches_each_other(edges: list[tuple[int, int]]) -> None:
+def test_knots_are_the_strongly_connected_components(edges: list[tuple[int, int]]) -> None:
     reach = {v: distances(edges, v) for v in range(8)}
     expected = {
         frozenset({v, *(w for w in reach[v] if v in reach[w])}) for v in reach if v in reach[v]
@@ -40,7 +40,7 @@ def test_knots_are_what_reaches_each_other(edges: list[tuple[int, int]]) -> None
 
 
 @given(EDGES)
-def test_the_shortest_cycle_of_a_knot(edges: list[tuple[int, int]]) -> None:
+def test_shortest_cycle_of_a_component_is_found(edges: list[tuple[int, int]]) -> None:
     graph = graph_of(edges)
     for knot in graph.knots():
         cycle = graph.shortest_cycle(knot)
@@ -49,7 +49,7 @@ def test_the_shortest_cycle_of_a_knot(edges: list[tuple[int, int]]) -> None:
         assert all((s, t) in edges and label == f"{s}-{t}" for s, label, t in cycle)
 
 
-def test_a_long_chain_is_no_matter_of_recursion() -> None:
+def test_long_chain_does_not_exceed_the_recursion_limit() -> None:
     graph = graph_of([(n, n + 1) for n in range(50_000)] + [(50_000, 49_990)])
     (knot,) = graph.knots()
     assert len(graph.shortest_cycle(knot)) == 11

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.system.workloads.history import Outcome, Recorder, load, read, write
 
 
-def test_what_was_recorded_is_read_back(tmp_path: Path) -> None:
+def test_recorded_operations_are_read_back(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "n1.jsonl")
     first = recorder.invoke("n1-0", "n1", "bank", "transfer", [1, 2, 5])
     second = recorder.invoke("n1-1", "n1", "bank", "read", None)
@@ -22,7 +22,7 @@ def test_what_was_recorded_is_read_back(tmp_path: Path) -> None:
     assert transfer.called <= balances.called <= balances.returned <= transfer.returned
 
 
-def test_what_never_returned_is_of_unknown_outcome(tmp_path: Path) -> None:
+def test_operation_that_never_returned_has_unknown_outcome(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "n1.jsonl")
     recorder.invoke("n1-0", "n1", "set", "add", 7)
     recorder.close()
@@ -32,7 +32,7 @@ def test_what_never_returned_is_of_unknown_outcome(tmp_path: Path) -> None:
     assert "unknown" in str(operation)
 
 
-def test_a_line_that_is_not_whole_is_none(tmp_path: Path) -> None:
+def test_truncated_line_is_ignored(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "n1.jsonl")
     number = recorder.invoke("n1-0", "n1", "set", "add", 7)
     recorder.end("n1-0", number, Outcome.OK)

@@ -128,12 +128,16 @@ BAD: list[tuple[str, list[Operation], Any, str]] = [
 
 
 @pytest.mark.parametrize(("name", "operations", "final"), GOOD)
-def test_good_histories(name: str, operations: list[Operation], final: Any) -> None:
+def test_valid_histories_have_no_violations(
+    name: str, operations: list[Operation], final: Any
+) -> None:
     assert WORKLOADS[name].judge(operations, final).violations == []
 
 
 @pytest.mark.parametrize(("name", "operations", "final", "text"), BAD)
-def test_bad_histories(name: str, operations: list[Operation], final: Any, text: str) -> None:
+def test_violations_are_found_in_invalid_histories(
+    name: str, operations: list[Operation], final: Any, text: str
+) -> None:
     found = WORKLOADS[name].judge(operations, final)
     assert any(text in violation for violation in found.violations), found
 
@@ -143,7 +147,7 @@ def test_every_workload_has_a_good_and_a_bad_history() -> None:
     assert {name for name, *_ in BAD} == set(WORKLOADS)
 
 
-def test_a_run_in_which_nothing_happened_is_told() -> None:
+def test_empty_run_is_reported_as_missing_coverage() -> None:
     finals: dict[str, Any] = {"bank": balances(), "counter": {"1": 0, "2": 0}, "append": {}}
     finals["append-deferred"] = {}
     finals["parents"] = {"parents": [], "children": []}

@@ -43,14 +43,16 @@ def peer(port: int, name: bytes = b"n2") -> socket.socket:
     return connection
 
 
-def test_both_directions_pass(links: Links, node: socket.socket) -> None:
+def test_link_forwards_data_in_both_directions(links: Links, node: socket.socket) -> None:
     with closing(peer(reached(links, node))) as other, closing(node.accept()[0]) as here:
         assert here.recv(1000) == REQUEST % b"n2"
         here.sendall(b"answer")
         assert other.recv(1000) == b"answer"
 
 
-def test_what_is_cut_waits_in_both_directions(links: Links, node: socket.socket) -> None:
+def test_cut_link_holds_data_in_both_directions_until_healed(
+    links: Links, node: socket.socket
+) -> None:
     with closing(peer(reached(links, node))) as other, closing(node.accept()[0]) as here:
         here.recv(1000)
         for one, another in ((here, other), (other, here)):
@@ -65,7 +67,7 @@ def test_what_is_cut_waits_in_both_directions(links: Links, node: socket.socket)
             assert another.recv(1000) == b"late"
 
 
-def test_new_connections_over_what_is_cut_wait(links: Links, node: socket.socket) -> None:
+def test_cut_link_holds_new_connections_until_healed(links: Links, node: socket.socket) -> None:
     port = reached(links, node)
     links.cut([("n2", "n1")])
     with closing(peer(port)):
@@ -79,14 +81,14 @@ def test_new_connections_over_what_is_cut_wait(links: Links, node: socket.socket
             assert here.recv(1000)
 
 
-def test_others_are_not_cut_off(links: Links, node: socket.socket) -> None:
+def test_cutting_a_link_does_not_affect_other_peers(links: Links, node: socket.socket) -> None:
     port = reached(links, node)
     links.cut([("n2", "n1")])
     with closing(peer(port, b"n3")), closing(node.accept()[0]) as here:
         assert here.recv(1000) == REQUEST % b"n3"
 
 
-def test_an_end_is_passed_on(links: Links, node: socket.socket) -> None:
+def test_link_forwards_connection_close(links: Links, node: socket.socket) -> None:
     with closing(peer(reached(links, node))) as other, closing(node.accept()[0]) as here:
         here.recv(1000)
         other.close()

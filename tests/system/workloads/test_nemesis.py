@@ -1,4 +1,4 @@
-"""A fault that did not happen fails the run, and so does a run that proves less than it says."""
+"""Tests that a run fails if a fault had no effect or a required case was not covered."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ NEEDS_PROOF = sorted(
 
 
 @pytest.mark.parametrize("name", NEEDS_PROOF)
-def test_a_fault_without_effect_is_none(name: str) -> None:
+def test_fault_without_effect_fails_the_run(name: str) -> None:
     with pytest.raises(AssertionError, match=r"no election|committed|heard|hand over"):
         FAULTS[name](Unmoved(), random.Random(1))  # type: ignore[arg-type]
 
@@ -80,7 +80,7 @@ def nemesis_of(seed: int, *faults: str) -> Nemesis:
     return Nemesis(Unmoved(), faults, seed)  # type: ignore[arg-type]
 
 
-def test_each_demanded_fault_strikes_though_there_is_no_time(struck: list[str]) -> None:
+def test_each_requested_fault_is_injected_even_with_zero_duration(struck: list[str]) -> None:
     demanded = ("kill-leader", "no-majority", "kill-all")
     made = nemesis_of(1, *demanded)
     made.run(0, calm_s=0)
@@ -88,7 +88,7 @@ def test_each_demanded_fault_strikes_though_there_is_no_time(struck: list[str]) 
     assert [name for name, *_ in made.happened] == struck
 
 
-def test_the_seed_decides_about_the_order(struck: list[str]) -> None:
+def test_seed_determines_the_order_of_faults(struck: list[str]) -> None:
     for seed in (1, 1, *range(2, 9)):
         nemesis_of(seed, *FAULTS).run(0, calm_s=0)
     runs = [tuple(struck[n : n + len(FAULTS)]) for n in range(0, len(struck), len(FAULTS))]
@@ -129,14 +129,14 @@ def test_every_node_must_serve_after_the_last_fault() -> None:
     assert not judge("set", report(operation(called=5.0, returned=6.0), faults=[fault])).missing
 
 
-def test_outcomes_must_get_unknown_where_there_was_no_majority() -> None:
+def test_run_with_lost_majority_must_include_an_uncertain_commit() -> None:
     fault = ("no-majority", 0.0, 0.5, "proof")
     assert judge("set", report(operation(), faults=[fault])).missing
     resolved = operation(result="resolved")
     assert not judge("set", report(resolved, faults=[fault])).missing
 
 
-def test_the_line_that_runs_a_plan_again_is_understood(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rerun_command_line_reproduces_the_plan(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = Plan(("bank", "set"), ("kill-leader",), 7, 1.5, clients=3)
     seen = []
 

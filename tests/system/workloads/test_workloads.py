@@ -37,5 +37,5 @@ def test_a_workload_shows_no_violation(report: Report, name: str) -> None:
     )
 
 
-def test_the_faults_happened(report: Report) -> None:
+def test_every_requested_fault_was_injected(report: Report) -> None:
     assert {name for name, *_ in report.faults} == set(FAULTS)

@@ -1,4 +1,4 @@
-"""A time of day that is ahead by as many seconds as a file in the machine's folder says."""
+"""Offsets the wall clock by the number of seconds given in a file in the machine's directory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def install(directory: Path) -> None:
 
 
 def set_clock(directory: Path, ahead_s: int) -> None:
-    """Set the clock of all processes of the machine with this folder."""
+    """Set the clock of all processes of the machine that uses `directory`."""
     draft = directory / f"{FILE}.new"
     draft.write_text(f"{ahead_s}")
     draft.replace(directory / FILE)

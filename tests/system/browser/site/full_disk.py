@@ -1,4 +1,4 @@
-"""Has a raftnode find its disk full for as long as its machine's folder has the file `full`."""
+"""Simulates a full disk while the file `full` exists in the machine's directory."""
 
 from __future__ import annotations
 

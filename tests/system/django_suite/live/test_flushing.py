@@ -17,7 +17,7 @@ class NamesItsApplications(Plain):
 
 
 class Database:
-    """Stands for the replicas; counts comparisons, and whether flushes made content types anew."""
+    """A fake database that counts comparisons and records which flushes recreate content types."""
 
     def __init__(self) -> None:
         self.applied = 7
@@ -47,7 +47,7 @@ def database(monkeypatch: pytest.MonkeyPatch) -> Database:
     return database
 
 
-def test_what_a_test_wrote_is_compared_and_flushed(database: Database) -> None:
+def test_database_is_compared_and_flushed_after_a_test_that_wrote(database: Database) -> None:
     worker._compare_and_flush(Plain())
     database.applied += 1
     worker._compare_and_flush(Plain())
@@ -56,21 +56,23 @@ def test_what_a_test_wrote_is_compared_and_flushed(database: Database) -> None:
 
 
 @pytest.mark.parametrize("case", [Plain, NamesItsApplications])
-def test_nothing_written_nothing_flushed(database: Database, case: type[TestCase]) -> None:
+def test_flush_is_skipped_after_a_test_that_wrote_nothing(
+    database: Database, case: type[TestCase]
+) -> None:
     worker._compare_and_flush(case())
     worker._compare_and_flush(case())
     assert len(database.flushes) == 1
     assert database.comparisons == 1
 
 
-def test_content_types_come_back_after_a_test_that_wrote_nothing(database: Database) -> None:
+def test_content_types_are_recreated_after_a_test_that_wrote_nothing(database: Database) -> None:
     worker._compare_and_flush(NamesItsApplications())
     worker._compare_and_flush(Plain())
     assert database.flushes == [False, True]
     assert database.comparisons == 1
 
 
-def test_content_types_go_after_a_test_that_wrote_nothing(database: Database) -> None:
+def test_content_types_are_removed_after_a_test_that_wrote_nothing(database: Database) -> None:
     worker._compare_and_flush(Plain())
     worker._compare_and_flush(NamesItsApplications())
     assert database.flushes == [True, False]

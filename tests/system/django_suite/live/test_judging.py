@@ -30,11 +30,13 @@ def told(outcome: str | None, reason: str = "", **entries: int) -> Outcomes:
         (told(None), told(FAILED), False),
     ],
 )
-def test_what_counts_as_equal(stock: Outcomes, live: Outcomes, equal: bool) -> None:
+def test_only_unexpected_outcomes_are_reported_as_differences(
+    stock: Outcomes, live: Outcomes, equal: bool
+) -> None:
     assert (not list(differences(stock, live))) == equal
 
 
-def test_the_worst_of_a_test_with_subtests_counts() -> None:
+def test_failed_subtest_marks_the_test_as_failed() -> None:
     class Test:
         def id(self) -> str:
             return "a.test"
@@ -45,12 +47,12 @@ def test_the_worst_of_a_test_with_subtests_counts() -> None:
     assert outcomes.tests == {"a.test": FAILED}
 
 
-def test_a_label_without_entries_is_refused() -> None:
+def test_label_whose_tests_wrote_no_entries_is_reported() -> None:
     (problem,) = judge(told(PASSED), told(PASSED, flushes=9), moved=20)
     assert "Nothing that the tests wrote" in problem
 
 
-def test_entries_that_are_in_no_log_are_refused() -> None:
+def test_entries_missing_from_the_log_are_reported() -> None:
     (problem,) = judge(told(PASSED), told(PASSED, tests=5, flushes=4), moved=8)
     assert "9 entries" in problem
     assert not list(judge(told(PASSED), told(PASSED, tests=5, flushes=4), moved=9))

@@ -1,4 +1,4 @@
-"""Make a test process the web worker of a node: count its writes, and compare the nodes."""
+"""Makes the test process an application process of a node, counts writes and compares nodes."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ class Flush:
     index: int
     """To where it brought the log."""
     restores: bool
-    """Whether content types and permissions were made anew, rather than left away."""
+    """Whether content types and permissions were recreated rather than omitted."""
 
 
 _replicas: dict[str, Replicas] = {}
@@ -175,7 +175,7 @@ def _compare_and_flush(case: TransactionTestCase) -> None:
 
 
 def _restores(case: TransactionTestCase | type[TestCase]) -> bool:
-    """Whether Django's flush after it makes content types anew.
+    """Whether Django's flush after this test recreates the content types.
 
     Not if it names its applications, or has the rows of migrations back: then they are made before
     the next test.

@@ -1,1 +1,1 @@
-"""Transactions that overlap and pause, in two databases: only those may fail that fail on SQLite."""
+"""Overlapping transactions in two databases, which may fail only if they fail on SQLite too."""

@@ -1,4 +1,4 @@
-"""Has stock SQLite go through the steps of overlapping programs, in the order that they had."""
+"""Replays the steps of overlapping programs on stock SQLite in their original order."""
 
 from __future__ import annotations
 

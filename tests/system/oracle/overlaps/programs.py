@@ -1,4 +1,4 @@
-"""The scripts of a worker, which runs random programs and notes when each step happened."""
+"""Scripts that run random programs in an application process and record the time of each step."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ ROUNDS = int(os.environ.get("ORACLE_ROUNDS", len(MODES)))
 
 @pytest.fixture(scope="module")
 def play(tmp_path_factory):
-    """Run one round on six workers. Return what was wrong in it, and how the programs ended."""
+    """Run one round in six processes. Return the violations and the counts of outcomes."""
     directory, settings = (
         tmp_path_factory.mktemp("overlaps"),
         "tests.system.oracle.overlaps.settings",
@@ -47,7 +47,7 @@ def play(tmp_path_factory):
         yield play
 
 
-def test_only_those_fail_that_fail_on_sqlite(play):
+def test_transactions_fail_only_if_they_also_fail_on_sqlite(play):
     counts = Counter()
     for number, mode in enumerate(islice(cycle(MODES), ROUNDS + ROUNDS_MAX), 1):
         wrong, ended = play(mode)
@@ -58,6 +58,6 @@ def test_only_those_fail_that_fail_on_sqlite(play):
     pytest.fail(f"Too little has happened: {counts}")
 
 
-def test_a_writer_that_yields_as_soon_as_a_reader_is_caught(play):
+def test_oracle_detects_a_writer_that_yields_the_lock_too_early(play):
     rounds = (play(None, LOCK_YIELD_MS=200) for _ in range(ROUNDS_MAX))
     assert any("lets this program through" in each for wrong, _ in rounds for each in wrong)

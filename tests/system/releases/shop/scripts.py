@@ -1,4 +1,4 @@
-"""What workers do, with the earlier releases and with this one."""
+"""Scripts for application processes. They must also run under the earlier releases."""
 
 from contextlib import ExitStack, suppress
 from decimal import Decimal
@@ -22,7 +22,7 @@ def sql(statement, *parameters):
 
 
 def read_all():
-    """Return the rows of each table as text, since JSON lacks most of their types."""
+    """Return the rows of each table as text, since JSON cannot represent most of their types."""
     rows = {
         model._meta.db_table: list(model.objects.order_by("pk").values_list())
         for model in (Account, Coupon, Order, Reading)
@@ -35,7 +35,7 @@ def read_all():
 
 
 def insert(name):
-    """Insert into each table with automatic keys, outside and inside a block. Return the keys."""
+    """Insert into each auto-increment table, outside and inside a block. Return the keys."""
 
     def keys(name):
         account = Account.objects.create(name=name)
@@ -81,7 +81,7 @@ def write_rows(name):
 
 
 def write_many_rows():
-    """Insert in pieces and delete by a condition, where the release can."""
+    """Insert in chunks and delete by condition, if the release supports that."""
     Reading.objects.bulk_create(Reading(value=-1 - number % 10) for number in range(40))
     Reading.objects.filter(value__lt=-1).delete()
 
@@ -93,7 +93,7 @@ def change_schema(has_triggers):
     with connection.schema_editor() as editor:
         editor.execute("ALTER TABLE notes ADD COLUMN stars integer NOT NULL DEFAULT 3")
         editor.add_index(Order, models.Index(fields=["price"], name="by_price"))
-    with connection.schema_editor() as editor:  # This makes the table anew and copies its rows.
+    with connection.schema_editor() as editor:  # This recreates the table and copies its rows.
         shorter = models.CharField(max_length=30, unique=True)
         shorter.set_attributes_from_name("name")
         editor.alter_field(Account, shorter, Account._meta.get_field("name"))

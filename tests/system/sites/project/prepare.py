@@ -17,7 +17,7 @@ def create(model: str, **fields: object) -> django.db.models.Model:
 
 
 def main(rounds: int, users: int, stock: int) -> None:
-    """Make the users, and for each round a parent page, a product and a product's last piece."""
+    """Create the users and, for each round, a parent page, a product and a last item in stock."""
     gc.set_threshold(200_000)
     django.setup()
     # Oscar's migrations would take longer than all the rest: its tables are made from its models.

@@ -1,4 +1,4 @@
-"""The demo's key-value store works for programs and for people."""
+"""The demo's key-value store works through its HTTP API and its HTML page."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class EndpointTests(TestCase):
         assert Pair.objects.get().value == "2"
 
     def test_curl_form_data_is_a_plain_value(self) -> None:
-        """`curl -d` calls its body a form, whatever is in it."""
+        """`curl -d` sends any body with the content type of a form."""
         kind = "application/x-www-form-urlencoded"
         self.client.post("/kv/a", b"x=1&y", content_type=kind)
         assert self.client.get("/kv/a").content == b"x=1&y"
@@ -48,7 +48,7 @@ class EndpointTests(TestCase):
         assert self.client.delete("/kv/a").status_code == 404
         assert self.client.get("/kv/a").status_code == 404
 
-    def test_keys_with_slashes_and_letters_of_all_kinds(self) -> None:
+    def test_keys_may_contain_slashes_and_non_ascii_characters(self) -> None:
         for key in ("a/b/c", "é ü", "日本"):
             self.write(key, key.encode())
             assert self.client.get(f"/kv/{key}").content.decode() == key
@@ -70,7 +70,7 @@ class EndpointTests(TestCase):
         for accept in ("text/html", "application/json;q=0.1, text/plain", "nonsense"):
             assert self.client.get("/kv/a", headers={"Accept": accept}).content == b"1"
 
-    def test_a_key_that_comes_back_repeats_no_version(self) -> None:
+    def test_recreated_key_does_not_reuse_an_old_version(self) -> None:
         first = self.write("a", b"1").headers["ETag"]
         self.client.delete("/kv/a")
         self.write("a", b"1")
@@ -109,5 +109,5 @@ class PageTests(TestCase):
         assert "second" in self.client.get("/kv/?q=SEC").content.decode()
         assert "No matching keys found" in self.client.get("/kv/?q=first").content.decode()
 
-    def test_key_is_needed(self) -> None:
+    def test_form_requires_a_key(self) -> None:
         assert "errorlist" in self.client.post("/kv/", {"value": "x"}).content.decode()

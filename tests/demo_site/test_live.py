@@ -26,7 +26,7 @@ class LiveTests(TestCase):
         assert next(messages).startswith(b"retry:")
         return messages
 
-    def test_it_tells_of_this_event_from_the_page_on(self) -> None:
+    def test_stream_reports_changes_of_its_event_since_the_page_was_rendered(self) -> None:
         index = self.client.get(self.event.get_absolute_url()).context["index"]
         book_seats(self.other.pk, self.ana, [1])
         book_seats(self.event.pk, self.ana, [1])
@@ -38,7 +38,7 @@ class LiveTests(TestCase):
     def test_a_page_that_is_too_old_is_fetched_again(self) -> None:
         assert b"data: changed" in next(self.stream(0))
 
-    def test_it_needs_an_index(self) -> None:
+    def test_stream_rejects_an_invalid_log_index(self) -> None:
         for after in ("", "x", "-1", "²", "9" * 30):
             assert self.client.get(self.url, {"after": after}).status_code == 400
 

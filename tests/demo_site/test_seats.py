@@ -28,7 +28,7 @@ class SeatsTests(TestCase):
         cls.ana, cls.ben = make_user("ana"), make_user("ben")
 
     def taken(self) -> list[int]:
-        """Seats booked, after a look that the event's count says the same."""
+        """Return the booked seats, and check that the event's counter agrees."""
         seats = sorted(Booking.objects.filter(event=self.event).values_list("seat", flat=True))
         assert Event.objects.get(pk=self.event.pk).seats_taken == len(seats)
         return seats
@@ -38,13 +38,13 @@ class SeatsTests(TestCase):
         assert [(b.seat, b.user) for b in booked] == [(2, self.ana), (3, self.ana)]
         assert self.taken() == [2, 3]
 
-    def test_one_taken_seat_means_none(self) -> None:
+    def test_booking_fails_entirely_if_one_seat_is_taken(self) -> None:
         book_seats(self.event.pk, self.ana, [2])
         with pytest.raises(SeatsUnavailable, match="seat 2 is taken"):
             book_seats(self.event.pk, self.ben, [1, 2])
         assert self.taken() == [2]
 
-    def test_seats_that_are_not_there(self) -> None:
+    def test_booking_rejects_invalid_seat_numbers(self) -> None:
         for seats in ([], [0], [5], [1, 5]):
             with pytest.raises(SeatsUnavailable, match="from 1 to 4"):
                 book_seats(self.event.pk, self.ana, seats)
@@ -54,7 +54,7 @@ class SeatsTests(TestCase):
         book_seats(self.event.pk, self.ana, [1, 3])
         assert [b.seat for b in book_any_seats(self.event.pk, self.ben, 2)] == [2, 4]
 
-    def test_more_than_are_left_means_none(self) -> None:
+    def test_booking_more_seats_than_remain_books_none(self) -> None:
         book_any_seats(self.event.pk, self.ana, 3)
         with pytest.raises(SeatsUnavailable, match="Only 1 seat is"):
             book_any_seats(self.event.pk, self.ben, 2)
@@ -76,8 +76,8 @@ class SeatsTests(TestCase):
             cancel(booking.pk, self.ben)
         assert self.taken() == [2]
 
-    def test_second_guard_holds_alone(self) -> None:
-        """Code that forgets `seats.py` meets the constraints."""
+    def test_database_constraints_prevent_double_booking_and_overbooking(self) -> None:
+        """The constraints also stop code that bypasses `seats.py`."""
         Booking.objects.create(event=self.event, seat=1, user=self.ana)
         with pytest.raises(IntegrityError), transaction.atomic():
             Booking.objects.create(event=self.event, seat=1, user=self.ben)
@@ -119,7 +119,7 @@ class RaceTests(TransactionTestCase):
     """Connections that book at the same moment, each on a snapshot of its own."""
 
     def race(self, attempts: int, book: Callable[[int], object]) -> list[str]:
-        """What became of each attempt, made by threads that start together."""
+        """Run the attempts in concurrent threads, and return their sorted results."""
         start = Barrier(attempts)
 
         def attempt(number: int) -> str:
@@ -135,13 +135,13 @@ class RaceTests(TransactionTestCase):
         with ThreadPoolExecutor(attempts) as threads:
             return sorted(threads.map(attempt, range(attempts)))
 
-    def test_one_seat_has_one_owner(self) -> None:
+    def test_concurrent_bookings_of_one_seat_have_one_winner(self) -> None:
         event, user = make_event(seats=4), make_user()
         results = self.race(6, lambda number: book_seats(event.pk, user, [3]))
         assert results == ["booked", *["gone"] * 5]
         assert Booking.objects.count() == 1
 
-    def test_no_more_seats_than_there_are(self) -> None:
+    def test_concurrent_bookings_do_not_exceed_capacity(self) -> None:
         event, user = make_event(seats=5), make_user()
         results = self.race(8, lambda number: book_any_seats(event.pk, user, 1))
         assert results == [*["booked"] * 5, *["gone"] * 3]

@@ -37,7 +37,7 @@ class PagesTests(TestCase):
         assert response.status_code == 200
         return response.content.decode()
 
-    def test_list_shows_what_is_on(self) -> None:
+    def test_event_list_shows_only_upcoming_events(self) -> None:
         page = self.text(reverse("booking:events"))
         assert "A Quorum of Owls" in page
         assert "Yesterday" not in page
@@ -56,8 +56,8 @@ class PagesTests(TestCase):
         for missed in ("?q=quito", "?q=owls&kind=sport"):
             assert "A Quorum of Owls" not in self.text(url + missed), missed
 
-    def test_all_kinds_is_one_click_away(self) -> None:
-        """An empty link would lead to the page that one is on."""
+    def test_all_link_clears_the_kind_filter(self) -> None:
+        """An empty `href` would reload the current page with its filter."""
         page = self.text(reverse("booking:events") + "?kind=talk")
         assert re.search(r'class="chip" href="/\??">All<', page)
 
@@ -94,12 +94,12 @@ class PagesTests(TestCase):
         self.client.force_login(self.ana)
         assert "You booked seat 1 for" in self.book(how="any", count="1")
 
-    def test_seat_taken_meanwhile(self) -> None:
+    def test_booking_a_taken_seat_shows_an_error(self) -> None:
         book_seats(self.event.pk, make_user("ben"), [2])
         self.client.force_login(self.ana)
         assert "seat 2 is taken" in self.book(how="picked", seat=["2"])
 
-    def test_nonsense_is_answered_in_words(self) -> None:
+    def test_invalid_booking_form_shows_an_error(self) -> None:
         self.client.force_login(self.ana)
         assert "Select at least one seat" in self.book(how="picked")
         assert "how many" in self.book(how="any")
@@ -146,7 +146,7 @@ class FooterTests(TestCase):
             page = self.client.get(reverse("booking:cities")).content.decode()
         return " ".join(page.split("<footer")[1].split())
 
-    def test_node_leader_and_applied_index(self) -> None:
+    def test_footer_shows_node_leader_and_applied_index(self) -> None:
         footer = self.footer({**LEADER_STATUS, "leader": "n3"})
         assert "<strong data-node>n1</strong>" in footer
         assert "<strong data-leader>n3</strong>" in footer
@@ -155,7 +155,7 @@ class FooterTests(TestCase):
     def test_the_footer_reports_a_missing_leader(self) -> None:
         assert "There is no leader" in self.footer({**LEADER_STATUS, "leader": None})
 
-    def test_raftnode_does_not_answer(self) -> None:
+    def test_footer_reports_an_unresponsive_raftnode(self) -> None:
         footer = self.footer(None)
         assert "raftnode is not responding" in footer
         assert "/x/node.sock" in footer
@@ -165,7 +165,7 @@ class FooterTests(TestCase):
 
 
 class UnavailableTests(TestCase):
-    """A cluster that cannot write now is explained, not shown as a broken site."""
+    """When the cluster cannot accept writes, the demo returns a 503 that explains why."""
 
     def explained(self, error: Exception, words: str) -> None:
         with mock.patch("demo_site.booking.views.render", side_effect=error):
@@ -179,29 +179,29 @@ class UnavailableTests(TestCase):
         error = CommitUncertain("lost touch", resolver=lambda timeout_s: None)
         self.explained(error, "may have been saved")
 
-    def test_the_reason_is_the_one_that_the_backend_gives(self) -> None:
-        """A raftnode that is down here is no matter of majorities, and its message has the remedy."""
+    def test_error_response_shows_the_backends_reason(self) -> None:
+        """If the local raftnode is down, the page says how to start it and blames no majority."""
         down = ClusterUnavailable(
             "Nothing was written: no raftnode; start it with: manage.py raftnode"
         )
         with mock.patch("demo_site.booking.views.render", side_effect=down):
             page = self.client.get(reverse("booking:events")).content.decode()
         assert "No raftnode; start it with: manage.py raftnode" in page
-        assert "few nodes" not in page
+        assert "majority" not in page
         assert page.count("Nothing was written") == 2, "in the title and in the heading, no more"
         with mock.patch("demo_site.booking.models.Pair.save", side_effect=down):
             response = self.client.post("/kv/a", b"b", content_type="text/plain")
         assert response.status_code == 503
         assert response.json() == {"error": "ClusterUnavailable", "detail": str(down)}
 
-    def test_a_form_of_a_page_is_answered_with_a_page(self) -> None:
+    def test_failed_form_submission_gets_an_html_error_page(self) -> None:
         down = ClusterUnavailable("Nothing was written: no majority")
         with mock.patch("demo_site.booking.models.Pair.save", side_effect=down):
             response = self.client.post("/kv/", {"key": "a", "value": "b"})
         assert response.status_code == 503
         assert response.headers["Content-Type"].startswith("text/html")
 
-    def test_nothing_is_said_twice(self) -> None:
+    def test_error_page_does_not_repeat_its_heading_in_the_reason(self) -> None:
         lost = TransactionConflict(
             "Another transaction changed booking.Event 3 first. Nothing was written. Retry the transaction."
         )
@@ -210,8 +210,8 @@ class UnavailableTests(TestCase):
         assert '<p class="soft">Another transaction changed booking.Event 3 first.</p>' in page
         assert page.count("Nothing was written") == 2, "in the title and in the heading"
 
-    def test_session_that_cannot_be_saved(self) -> None:
-        """The session is written after the view, where only the last resort sees it."""
+    def test_failed_session_save_returns_503(self) -> None:
+        """The session is written after the view, so only the 500 handler sees the error."""
         self.client.raise_request_exception = False
         user = make_user()
         error = ClusterUnavailable("no majority")

@@ -13,6 +13,6 @@ __all__ = ["accounts", "proposed", "sent"]
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
-    """Each test gets a new connection: which way a write takes depends on what an old one has met."""
+    """Give each test a new connection, because a connection's history affects how it writes."""
     if not connection.in_atomic_block:
         connection.close()

@@ -1,4 +1,4 @@
-"""Exceptions travel: copied, pickled, by their arguments alone, and what is in doubt stays resolvable."""
+"""Exceptions can be copied and pickled, resolved if uncertain, and turned into responses."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ KINDS = [kind for kind in vars(exceptions).values() if isinstance(kind, type)]
 @pytest.mark.parametrize(
     "kind", [kind for kind in KINDS if issubclass(kind, ReplicationError)], ids=lambda k: k.__name__
 )
-def test_every_exception_travels(kind: type[ReplicationError], way: Callable[[Any], Any]) -> None:
+def test_exceptions_survive_copying_and_pickling(
+    kind: type[ReplicationError], way: Callable[[Any], Any]
+) -> None:
     error = kind("what happened")
     if isinstance(error, TransactionConflict):
         error = type(error)("what happened", table="t", key=(1, "b"), log_index=7, stale_read=True)
@@ -56,12 +58,12 @@ def test_every_exception_travels(kind: type[ReplicationError], way: Callable[[An
     assert vars(twin) == vars(error)
 
 
-def test_a_lost_unique_race_is_among_them() -> None:
+def test_tested_classes_include_commit_uncertain_and_constraint_conflict() -> None:
     assert {CommitUncertain, ConstraintConflict} <= set(KINDS)
 
 
-class Doubts:
-    """In Django's `TestCase` and outside of it."""
+class UncertainCommitTests:
+    """Tests that run both in a `TestCase` and in a `TransactionTestCase`."""
 
     def caught(self, *, applied: bool) -> CommitUncertain:
         with inject(uncertain, applied=applied), pytest.raises(CommitUncertain) as caught:
@@ -81,34 +83,34 @@ class Doubts:
             Tag.objects.all().delete()
 
 
-class TestInTestCase(Doubts, TestCase):
+class TestInTestCase(UncertainCommitTests, TestCase):
     pass
 
 
-class TestOutside(Doubts, TransactionTestCase):
+class TestOutside(UncertainCommitTests, TransactionTestCase):
     def test_another_connection_can_resolve_a_token(self) -> None:
         token = self.caught(applied=True).token
         assert elsewhere(lambda: resolve(token)) is True
 
 
-def test_one_that_names_no_write_stays_unknown() -> None:
+def test_commit_uncertain_without_a_token_resolves_to_none() -> None:
     assert CommitUncertain("who knows").resolve() is None
 
 
 @pytest.mark.parametrize("alias", ["default", "with-dash", "with space\n"])
 @pytest.mark.parametrize("cluster_id", [b"", b"\x01" * 16])
-def test_tokens_are_read_back(alias: str, cluster_id: bytes) -> None:
+def test_commit_token_round_trips_through_text(alias: str, cluster_id: bytes) -> None:
     named = CommitToken(alias, b"\x02" * 24, 12345, cluster_id)
     assert CommitToken.parse(str(named)) == named
 
 
 @pytest.mark.parametrize("wrong", ["", "default", "zz-1--default", "ab-1-", None, 5])
-def test_what_is_no_token(wrong: Any) -> None:
+def test_resolve_rejects_an_invalid_token(wrong: Any) -> None:
     with pytest.raises(ValueError, match="not a valid CommitUncertain token"):
         resolve(wrong)
 
 
-def test_a_token_of_what_is_not_replicated() -> None:
+def test_resolve_rejects_a_token_of_an_unreplicated_database() -> None:
     with pytest.raises((ValueError, ImproperlyConfigured), match="not replicated"):
         resolve(str(CommitToken("plain", b"\x02" * 24, 12345)))
 
@@ -139,7 +141,7 @@ def site(settings: Any, transactional_db: None) -> Any:
     return settings
 
 
-def test_only_a_request_that_saved_nothing_is_asked_to_come_again(site: Any) -> None:
+def test_retry_after_is_sent_only_if_nothing_was_saved(site: Any) -> None:
     with inject(unavailable), inject(uncertain, applied=True):
         responses = [Client().get("/write/", headers={"Accept": "application/json"}) for _ in "12"]
     responses.append(Client().get("/twice/", headers={"Accept": "application/json"}))
@@ -150,7 +152,7 @@ def test_only_a_request_that_saved_nothing_is_asked_to_come_again(site: Any) -> 
     ]
 
 
-def test_the_projects_template_answers_also_under_asgi(site: Any) -> None:
+def test_projects_503_template_is_used_under_asgi(site: Any) -> None:
     loader = "django.template.loaders.locmem.Loader", {"503.html": "<p>{{ detail }}"}
     backend = "django.template.backends.django.DjangoTemplates"
     site.TEMPLATES = [{"BACKEND": backend, "OPTIONS": {"loaders": [loader]}}]
@@ -160,7 +162,7 @@ def test_the_projects_template_answers_also_under_asgi(site: Any) -> None:
     assert response.content.startswith(b"<p>Nothing was saved.")
 
 
-def test_the_middleware_of_the_docs(site: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_middleware_in_the_docs_works(site: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (ROOT / "docs/ref/exceptions.md").read_text()
     (code,) = re.findall(r"```python\n(# myproject/middleware\.py\n.*?)```", page, re.DOTALL)
     asked: list[tuple[str, str]] = []

@@ -1,4 +1,4 @@
-"""Imports point downwards and form no large circle, those for type checking included."""
+"""Imports, including type-checking imports, follow the layers and form no large cycle."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ layered = pytest.mark.parametrize(
     [("raftdjango", LAYERS), ("raftdjango.node", NODE_LAYERS)],
     ids=["all", "node"],
 )
-CIRCLE_MAX = 3
+CYCLE_MAX = 3
 
 
 def modules(package: str) -> dict[str, Path]:
@@ -97,7 +97,7 @@ def test_every_part_has_a_layer(package, layers):
     assert found == set(" ".join(layers).split())
 
 
-def test_the_root_has_only_the_settings_and_what_projects_import():
+def test_root_package_has_only_settings_and_public_modules():
     found = {path.stem for path in (ROOT / "raftdjango").glob("*.py")}
     assert found - {"__main__"} == {
         "__init__",
@@ -124,9 +124,9 @@ def test_imports_point_downwards(package, layers):
 
 
 @pytest.mark.parametrize("package", ["raftcore", "raftdjango"])
-def test_no_large_circle_of_imports(package):
+def test_there_are_no_large_import_cycles(package):
     graph = imports(package)
     reach = {name: reachable(graph, name) for name in graph}
-    circles = {frozenset(other for other in reach[name] if name in reach[other]) for name in graph}
-    large = [" ".join(sorted(circle)) for circle in circles if len(circle) > CIRCLE_MAX]
+    cycles = {frozenset(other for other in reach[name] if name in reach[other]) for name in graph}
+    large = [" ".join(sorted(cycle)) for cycle in cycles if len(cycle) > CYCLE_MAX]
     assert not large, "\n\n".join(large)

@@ -25,15 +25,15 @@ from tests.support.backend.models import Account
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 
-def place(name: str = "report", lease_s: float = 15.0) -> HeldLock:
-    """Take a place in the queue that no thread renews."""
+def join_queue(name: str = "report", lease_s: float = 15.0) -> HeldLock:
+    """Join the lock's queue with a slot that no thread renews."""
     held = HeldLock(name, using="default", lease_s=lease_s)
     held.join()
     return held
 
 
 class TestQueue(TransactionTestCase):
-    def test_one_at_a_time_and_tokens_grow(self) -> None:
+    def test_lock_is_exclusive_and_fencing_tokens_increase(self) -> None:
         inside: list[int] = []
         tokens: list[int] = []
 
@@ -51,7 +51,7 @@ class TestQueue(TransactionTestCase):
         assert len(tokens) == 12
         assert not LockPlace.objects.exists()
 
-    def test_other_names_are_other_locks(self) -> None:
+    def test_locks_with_different_names_are_independent(self) -> None:
         with lock("report"), lock("mail", timeout=0):
             pass
 
@@ -70,9 +70,9 @@ class TestQueue(TransactionTestCase):
                 pytest.fail("two have the lock")
             assert LockPlace.objects.count() == 1
 
-    def test_a_place_that_is_not_renewed_is_removed(self) -> None:
+    def test_slot_that_is_not_renewed_is_removed(self) -> None:
         began = time.monotonic()
-        dead = place(lease_s=0.2)
+        dead = join_queue(lease_s=0.2)
         with lock("report", timeout=TIMEOUT_S) as held:
             assert time.monotonic() - began >= 0.2
             assert held.token > dead.token
@@ -80,13 +80,13 @@ class TestQueue(TransactionTestCase):
                 dead.renew()
             assert dead.lost
 
-    def test_a_place_of_another_clusters_backup_is_removed(self) -> None:
-        place()
+    def test_slot_from_another_clusters_backup_is_removed(self) -> None:
+        join_queue()
         LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
         with lock("report", timeout=0):
             assert LockPlace.objects.count() == 1
 
-    def test_a_renewed_place_stays(self) -> None:
+    def test_renewed_slot_keeps_the_lock(self) -> None:
         # The test moves the cluster's time, so that a late renewal cannot let the lease end.
         clock = mock.Mock(return_value=HeldLock("", using="default", lease_s=0)._now_ms())
         with mock.patch.object(HeldLock, "_now_ms", clock), lock("report", lease=0.3):
@@ -96,16 +96,16 @@ class TestQueue(TransactionTestCase):
                 pytest.fail("the lease ended under its holder")
 
     def test_a_renewal_beats_a_process_that_saw_the_old_lease(self) -> None:
-        first = place()
+        first = join_queue()
         LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
-        second = place()
+        second = join_queue()
         seen = second._slots().order_by("token").first()
         first.renew()
         assert not second._remove_if_expired(seen)
         assert not second.is_first()
         assert first.is_first()
 
-    def test_a_holder_is_spared_for_a_lease_after_a_pause_of_all_writes(self) -> None:
+    def test_holder_gets_one_more_lease_after_all_writes_were_paused(self) -> None:
         """Its machine may be slower to apply a migration than that of the process that waits."""
         clock, now_ms = mock.Mock(return_value=0.0), HeldLock._now_ms_under_write_lock
 
@@ -116,10 +116,10 @@ class TestQueue(TransactionTestCase):
         pause = mock.patch.object(HeldLock, "_now_ms_under_write_lock", after_a_pause)
         self.enterContext(mock.patch.object(locks, "time", mock.Mock(monotonic=clock)))
         for joins_in_the_pause in (False, True):
-            holder = place()
+            holder = join_queue()
             LockPlace.objects.update(renewed_ms=F("renewed_ms") + 10**9)
             with pause if joins_in_the_pause else nullcontext():
-                waiter = place()
+                waiter = join_queue()
             with nullcontext() if joins_in_the_pause else pause:
                 assert not waiter.is_first()
             clock.return_value += holder.lease_s - 1
@@ -140,13 +140,13 @@ class TestQueue(TransactionTestCase):
         assert [report(), report()] == ["done", "done"]
         assert held == [1, 1]
 
-    def test_what_would_run_too_late_is_refused(self) -> None:
+    def test_decorating_a_coroutine_function_is_rejected(self) -> None:
         async def report() -> None: ...
 
         with pytest.raises(TypeError, match="after the lock is released"):
             lock("report")(report)
 
-    def test_tokens_grow_over_a_restore(self) -> None:
+    def test_fencing_tokens_increase_across_a_restore(self) -> None:
         with lock("report") as before:
             pass
         time.sleep(0.01)
@@ -162,7 +162,7 @@ class TestQueue(TransactionTestCase):
                 with lock("report"):
                     pass
 
-    def test_needs_a_replicated_database(self) -> None:
+    def test_lock_requires_a_replicated_database(self) -> None:
         with (
             pytest.raises(ValueError, match="'plain' is not replicated"),
             lock("report", using="plain"),
@@ -172,7 +172,7 @@ class TestQueue(TransactionTestCase):
 
 class TestConfirm(TransactionTestCase):
     def test_a_block_that_lost_the_lock_writes_nothing(self) -> None:
-        old = place(lease_s=0.0)
+        old = join_queue(lease_s=0.0)
         time.sleep(0.01)
         with lock("report"):
             with pytest.raises(LockLost), transaction.atomic():
@@ -180,9 +180,9 @@ class TestConfirm(TransactionTestCase):
                 old.confirm()
         assert not Account.objects.exists()
 
-    def test_a_lock_lost_between_confirm_and_commit(self) -> None:
+    def test_commit_fails_if_the_lock_is_lost_after_confirm(self) -> None:
         """The applier rejects the commit, although the transaction saw the lock as held."""
-        old = place()
+        old = join_queue()
         with (
             overtaken(LockPlace.objects.all().delete),
             pytest.raises(TransactionConflict),
@@ -193,7 +193,7 @@ class TestConfirm(TransactionTestCase):
         assert not Account.objects.exists()
 
     def test_a_renewal_waits_for_the_block(self) -> None:
-        held = place()
+        held = join_queue()
         renewing = threading.Thread(target=lambda: elsewhere(held.renew))
         with transaction_mode("IMMEDIATE", timeout=TIMEOUT_S), transaction.atomic():
             Account.objects.create(name="in time")
@@ -204,9 +204,9 @@ class TestConfirm(TransactionTestCase):
         assert Account.objects.exists()
         assert not held.lost
 
-    def test_only_in_a_block(self) -> None:
+    def test_confirm_requires_an_atomic_block(self) -> None:
         with pytest.raises(transaction.TransactionManagementError, match="atomic"):
-            place().confirm()
+            join_queue().confirm()
 
 
 class TestInATest(TestCase):
@@ -231,7 +231,7 @@ class TestLeaderOnly(TransactionTestCase):
         patch.setattr(InProcessClient, "status", lambda *_, **__: status)
         assert job(3) is None
 
-    def test_a_leader_that_was_replaced_meanwhile(self) -> None:
+    def test_leader_only_does_not_run_if_the_term_changes_during_its_check(self) -> None:
         said: Any = iter([{"node": "n2", "leader": "n2", "term": term} for term in (1, 3)])
         patch = pytest.MonkeyPatch()
         self.addCleanup(patch.undo)

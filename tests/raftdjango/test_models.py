@@ -49,7 +49,7 @@ def test_system_models_are_read_only(model: type[SystemTableModel]) -> None:
 
 
 @pytest.mark.parametrize("model", SYSTEM_MODELS)
-def test_system_models_have_no_table_of_ours_and_no_permissions(model: type[models.Model]) -> None:
+def test_system_models_are_unmanaged_and_have_no_permissions(model: type[models.Model]) -> None:
     assert not model._meta.managed
     assert tuple(model._meta.default_permissions) == ()
 
@@ -103,7 +103,7 @@ class TestRouter:
             yield Customer, Order, Invoice
 
     @pytest.mark.usefixtures("_two_databases")
-    def test_models_go_home(self, shop: Any) -> None:
+    def test_models_are_routed_to_their_database(self, shop: Any) -> None:
         customer, order, invoice = shop
         through = order.tags.through
         for route in (self.router.db_for_read, self.router.db_for_write):
@@ -115,7 +115,7 @@ class TestRouter:
             ]
 
     @pytest.mark.usefixtures("_two_databases")
-    def test_relations_do_not_cross(self, shop: Any) -> None:
+    def test_relations_across_databases_are_not_allowed(self, shop: Any) -> None:
         customer, order, invoice = (model() for model in shop)
         assert self.router.allow_relation(customer, customer) is None
         assert self.router.allow_relation(order, order) is True
@@ -123,7 +123,9 @@ class TestRouter:
         assert self.router.allow_relation(order, invoice) is False
 
     @pytest.mark.usefixtures("_two_databases")
-    def test_tables_are_made_only_at_home(self, shop: Any, monkeypatch: Any) -> None:
+    def test_tables_are_created_only_in_the_models_database(
+        self, shop: Any, monkeypatch: Any
+    ) -> None:
         by_name = {model._meta.model_name: model for model in shop}
         monkeypatch.setattr(apps, "get_model", lambda label, name: by_name[name])
         allowed = {
@@ -140,10 +142,10 @@ class TestRouter:
         }
 
     @pytest.mark.usefixtures("_two_databases")
-    def test_no_opinion_about_data_migrations_and_lost_models(self) -> None:
+    def test_router_has_no_opinion_on_data_migrations_and_deleted_models(self) -> None:
         assert self.router.allow_migrate("shared", "checks") is None
         assert self.router.allow_migrate("shared", "checks", "gone") is None
 
-    def test_no_opinion_where_default_is_replicated(self, settings: Any) -> None:
+    def test_router_has_no_opinion_if_default_is_replicated(self, settings: Any) -> None:
         settings.DATABASES = {"default": REPLICATED}
         assert self.router.allow_migrate("default", "auth", "user") is None

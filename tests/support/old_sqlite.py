@@ -55,8 +55,8 @@ LEFT_OUT = {
         "test_rows_of_several_tables_keep_their_order",
         "test_returned_keys_survive_a_yield[by_bulk_create]",
         "test_returned_keys_survive_a_yield[by_upsert]",
-        "test_watching.py::TestAsInProduction::test_every_kind_of_write",
-        "test_watching.py::TestInTestCase::test_every_kind_of_write",
+        "test_watching.py::TestAsInProduction::test_every_kind_of_write_is_reported",
+        "test_watching.py::TestInTestCase::test_every_kind_of_write_is_reported",
     ],
     "Without RETURNING, Django's save() does not read what the database has computed": [
         "test_a_failed_constraint_does_not_replay_a_write_whose_result_would_differ",

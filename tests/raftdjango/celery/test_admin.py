@@ -64,7 +64,9 @@ class TestAdmin(TestCase):
         ("amqp://localhost", False, False),
     ],
 )
-def test_brokers_that_lose_tasks(url: str, debug: bool, warned: bool, settings: Any) -> None:
+def test_check_warns_about_lossy_brokers_unless_debug(
+    url: str, debug: bool, warned: bool, settings: Any
+) -> None:
     settings.DEBUG = debug
     before = current_app.conf.broker_url
     current_app.conf.broker_url = url

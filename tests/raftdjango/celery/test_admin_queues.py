@@ -41,7 +41,7 @@ class AllInDefault:
 
 
 def add(state: int, queue: str = "mail", hours: int = 0, **fields: Any) -> QueuedTask:
-    """Add a task that has been due for so many hours."""
+    """Add a task that has been due for this many hours."""
     due_at = timezone.now() - timedelta(hours=hours)
     return ROWS.create(state=state, queue=queue, due_at=due_at, **{"task": "shop.send", **fields})
 
@@ -88,7 +88,7 @@ def test_a_database_without_the_table_has_no_metrics() -> None:
     assert queues_by_group(["default", "other"]) == {"default": []}
 
 
-def test_text_stays_text() -> None:
+def test_task_fields_are_html_escaped() -> None:
     text = '"><script>&x=1'
     row = add(State.ASIDE, text, task=text, task_id=text, error=text, payload=text)
     add(State.ASIDE, error="of another queue")
@@ -178,7 +178,7 @@ def test_a_request_stops_cancelling_at_its_time_limit(monkeypatch: pytest.Monkey
     assert not ROWS.exists()
 
 
-def test_deleting_follows_the_broker_and_no_router(settings: Any) -> None:
+def test_deleting_uses_the_broker_database_and_ignores_routers(settings: Any) -> None:
     row = add(State.ASIDE)
     QueuedTask.objects.create(pk=row.pk, state=State.ASIDE, due_at=row.due_at)
     settings.DATABASE_ROUTERS = [AllInDefault()]

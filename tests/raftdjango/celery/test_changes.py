@@ -95,13 +95,13 @@ class TestOnChange(Listening, TransactionTestCase):
         assert [deliver("default") for _ in range(4)] == [2, 2, 1, 0]
         assert self.keys == ["a", "b", "c", 1, "d"]
 
-    def test_another_database(self) -> None:
+    def test_listener_gets_only_the_changes_of_its_database(self) -> None:
         self.listen(Tag, using="other")
         Tag.objects.create(slug="here")
         Tag.objects.using("other").create(slug="there")
         assert (deliver("default"), deliver("other"), self.keys) == (0, 1, ["there"])
 
-    def test_a_broker_that_is_away_loses_nothing(self) -> None:
+    def test_no_change_is_lost_while_the_broker_is_down(self) -> None:
         self.listen(Tag)
         Tag.objects.create(slug="a")
         self.sent.away = True
@@ -123,17 +123,17 @@ class TestOnChange(Listening, TransactionTestCase):
         assert again == [first, second]
         assert first != second
 
-    def test_no_change_passes_one_that_is_refused(self) -> None:
+    def test_later_changes_wait_for_a_change_that_the_broker_rejected(self) -> None:
         self.listen(Tag)
         Tag.objects.bulk_create(map(Tag, "abc"))
         delivery, take = Delivery("default", current_app, changes_of=["default"]), self.sent.before
 
-        def refuse_b(message: Any) -> None:
+        def reject_b(message: Any) -> None:
             if message.body[1]["pk"] == "b":
                 raise MessageNacked
             take(message)
 
-        self.sent.before = refuse_b
+        self.sent.before = reject_b
         with self.assertLogs(LOGGER) as logs:
             delivery.publish(delivery.next_batch())
         assert "backend.Tag 'b' could not be sent" in logs.output[0]
@@ -164,7 +164,7 @@ class TestOnChange(Listening, TransactionTestCase):
         on_change(Tag)(changed)
         assert deliver("default") == 1
 
-    def test_a_task_that_a_worker_does_not_know_comes_again(self) -> None:
+    def test_task_unknown_to_a_worker_is_sent_again(self) -> None:
         self.listen(Tag)
         Tag.objects.create(slug="a")
         deliver("default")
@@ -180,7 +180,7 @@ class TestOnChange(Listening, TransactionTestCase):
         assert deliver("default") == 1
         assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
 
-    def test_a_task_that_no_outbox_takes_goes_back_to_the_broker(self) -> None:
+    def test_unknown_task_returns_to_the_broker_if_the_outbox_is_unavailable(self) -> None:
         self.listen(Tag)
         Tag.objects.create(slug="a")
         deliver("default")
@@ -197,7 +197,7 @@ class TestOnChange(Listening, TransactionTestCase):
             task_unknown.send(None, message=message, name=changed.name, id=self.sent.ids[0])
         assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
 
-    def test_a_task_that_was_away_for_too_long_gets_a_reset(self) -> None:
+    def test_task_gets_a_reset_after_its_subscription_expired(self) -> None:
         self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_EVERY", 1))
         with patch("raftdjango.applier.subscriptions.LEASE_MS", -1):
             self.listen(Tag)
@@ -217,7 +217,7 @@ class TestOnChange(Listening, TransactionTestCase):
             indexes.append(Source(Tag).state().applied_index)
         assert indexes[0] < indexes[1] == indexes[2]
 
-    def test_a_task_that_cannot_be_subscribed_is_named_once(self) -> None:
+    def test_failed_subscription_is_logged_once(self) -> None:
         self.addCleanup(changes.declared_listeners.clear)
         on_change(Tag, using="plain")(changed)
         on_change(Tag)(changed)
@@ -234,7 +234,7 @@ class TestOnChange(Listening, TransactionTestCase):
         assert Source(Tag).subscription(changed.name) is None
 
 
-def test_the_decorator_says_what_it_needs() -> None:
+def test_on_change_rejects_invalid_arguments() -> None:
     with pytest.raises(TypeError, match="requires at least one model"):
         on_change()
     with pytest.raises(TypeError, match="has no table"):

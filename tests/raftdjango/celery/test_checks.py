@@ -25,7 +25,9 @@ __all__ = ["app"]
         ("task_queues", {"a": {"queue_arguments": {"x-max-length": 9}}}, "W084", "x-max-length"),
     ],
 )
-def test_an_option_of_another_broker_is_named(app: Celery, setting, value, number, name) -> None:
+def test_check_warns_about_an_option_of_another_broker(
+    app: Celery, setting, value, number, name
+) -> None:
     before = app.conf[setting]
     app.conf[setting] = value
     (message,) = check_broker_options()
@@ -37,7 +39,7 @@ def test_an_option_of_another_broker_is_named(app: Celery, setting, value, numbe
     assert not check_broker_options()
 
 
-def test_options_that_work_here_are_not_named(app: Celery) -> None:
+def test_check_accepts_supported_options(app: Celery) -> None:
     app.conf.broker_transport_options = {"max_retries": 3}
     app.conf.task_queues = [Queue("a", queue_arguments={"x-max-priority": 9})]
     assert not check_broker_options()

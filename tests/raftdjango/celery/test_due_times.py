@@ -1,4 +1,4 @@
-"""A periodic task's due times follow from its row alone, and none is left out or given twice."""
+"""A periodic task's due times follow from its row alone, and none is skipped or repeated."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def times(found: DueEntry, now: datetime, catch_up: timedelta = HOUR) -> list[da
 
 
 class TestDueTimes:
-    def test_an_interval_goes_on_from_the_last_due_time(self) -> None:
+    def test_interval_continues_from_the_last_due_time(self) -> None:
         found = entry(interval=every(20))
         assert times(found, NOON + MINUTE) == [
             NOON + timedelta(seconds=seconds) for seconds in (20, 40, 60)
@@ -66,14 +66,14 @@ class TestDueTimes:
             now = NOON + 50 * DAY + 30 * MINUTE
             assert times(entry(**schedule), now, 10 * MINUTE) == [NOON + 50 * DAY]
 
-    def test_a_year_of_seconds_takes_no_time(self) -> None:
+    def test_year_of_missed_seconds_yields_only_the_catch_up_window(self) -> None:
         found = times(entry(interval=every(1)), NOON + 365 * DAY, 3 * timedelta(seconds=1))
         assert found == [NOON + 365 * DAY - timedelta(seconds=n) for n in (2, 1, 0)]
 
-    def test_a_new_task_begins_when_it_was_made(self) -> None:
+    def test_new_task_counts_its_interval_from_its_last_edit(self) -> None:
         assert entry(last=None, interval=every(2, "hours")).next_due == NOON + HOUR
 
-    def test_a_start_time(self) -> None:
+    def test_start_time_determines_the_first_due_time(self) -> None:
         start = NOON + DAY
         for last in (None, NOON):
             assert entry(last=last, start_time=start, interval=every(7)).next_due == start
@@ -100,9 +100,11 @@ class TestDueTimes:
         assert found.next_due is None
         assert len(times(entry(last=None, interval=every(1), one_off=True), NOON + DAY)) == 1
 
-    def test_a_schedule_that_cannot_be_calculated(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_impossible_schedule_is_never_due_and_is_logged(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
         found = entry(crontab=crontab())
-        # Only some versions of Celery refuse the 30th of February themselves.
+        # Only some versions of Celery reject the 30th of February themselves.
         found.schedule.month_of_year, found.schedule.day_of_month = {2}, {30}
         assert found.next_due is None
         assert "will never run" in caplog.text
@@ -118,7 +120,7 @@ class TestDueTimes:
             assert step.call_count < 40
 
     @pytest.mark.parametrize("seconds", [1, 59, 60, 61, 119, 120, 3600.5])
-    def test_the_latest_is_found_at_every_edge(self, seconds: float) -> None:
+    def test_latest_due_time_is_found_at_interval_boundaries(self, seconds: float) -> None:
         now = NOON + timedelta(seconds=seconds)
         for schedule in ({"interval": every(60)}, {"crontab": crontab()}):
             found = entry(**schedule)
@@ -178,18 +180,20 @@ class TestTimeZones:
             ("2026-01-15", {"minute": "0", "hour": "22", "day_of_week": "wed"}, ["03:00"]),
         ],
     )
-    def test_new_york_in_utc(self, day: str, fields: dict[str, str], expected: list[str]) -> None:
+    def test_new_york_crontab_is_due_at_the_expected_utc_times(
+        self, day: str, fields: dict[str, str], expected: list[str]
+    ) -> None:
         begin = datetime.fromisoformat(day).replace(tzinfo=UTC)
         found = entry(last=begin, crontab=crontab(ZoneInfo("America/New_York"), **fields))
         assert [f"{due:%H:%M}" for due in times(found, begin + DAY - MINUTE, DAY)] == expected
 
-    def test_the_zone_of_celery_counts_without_those_of_crontabs(self, settings: Any) -> None:
+    def test_celery_time_zone_applies_if_beat_is_not_tz_aware(self, settings: Any) -> None:
         settings.DJANGO_CELERY_BEAT_TZ_AWARE = False
         found = entry(crontab=crontab(minute="0", hour="9"))
         found.schedule.app = Celery(set_as_current=False, changes={"timezone": "Asia/Tokyo"})
         assert found.next_due == NOON + 12 * HOUR
 
-    def test_the_rarest_date(self) -> None:
+    def test_crontab_for_sunday_february_29_is_found_40_years_ahead(self) -> None:
         fields = {"day_of_month": "29", "month_of_year": "2", "day_of_week": "sun"}
         found = entry(last=datetime(2088, 3, 1, tzinfo=UTC), crontab=crontab(**fields))
         assert found.next_due == datetime(2128, 2, 29, tzinfo=UTC)
@@ -221,7 +225,7 @@ class TestTimeZones:
 
 
 class TestEntriesOfCode(TestCase):
-    def test_written_only_if_they_differ(self) -> None:
+    def test_entry_is_written_only_if_it_has_changed(self) -> None:
         def install(**options: Any) -> DueEntry:
             return DueEntry.from_entry(
                 "report", task="report", schedule=schedules.crontab(minute="5"), **options

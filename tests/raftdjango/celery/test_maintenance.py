@@ -1,4 +1,4 @@
-"""The nightly backup never replaces good files with copies of a database that differs."""
+"""The maintenance tasks report divergence, and never replace good backups with diverged data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftdjango.celery.tasks import back_up
 from raftdjango.ops.errors import OperationAborted
 
 
-def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transactional_db):
+def test_diverged_node_neither_creates_nor_deletes_backups(tmp_path, transactional_db):
     old = tmp_path / "default-20260101T000000000000.sqlite3"
     old.touch()
     with (
@@ -25,7 +25,7 @@ def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transact
     assert list(tmp_path.iterdir()) == [old]
 
 
-def test_the_backups_of_a_database_with_a_similar_name_do_not_count(tmp_path):
+def test_retention_ignores_backups_of_a_database_with_a_similar_name(tmp_path):
     old, *others = (
         tmp_path / f"{group}-20200101T000000000000.sqlite3"
         for group in ("default", "default-1", "default-3")
@@ -43,7 +43,7 @@ def test_the_backups_of_a_database_with_a_similar_name_do_not_count(tmp_path):
     assert set(tmp_path.iterdir()) == {Path(new), *others}
 
 
-def test_a_difference_is_told_with_its_database():
+def test_verify_names_the_database_that_has_diverged():
     def compare(alias, timeout_s):
         return 9, [("n2", ["shop_item"] * (alias == "other"), "")]
 

@@ -1,4 +1,4 @@
-"""Tasks, locks and events work in a database without their tables, or say what to do."""
+"""In a database without their tables, tasks, locks and events work or raise a helpful error."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class OnlyDefault:
 
 @pytest.fixture
 def bare(settings):
-    """Takes the tables of locks and of groups from the database "other"."""
+    """Hide the lock and group tables of the database "other" by renaming them."""
 
     def rename(before: str, after: str) -> None:
         with connections["other"].cursor() as cursor:
@@ -49,7 +49,7 @@ def test_a_task_waits_for_the_commit_of_a_database_without_an_outbox(alias: str)
     assert list(Message.objects.values_list("task", "task_id")) == [("done", result.id)]
 
 
-def test_a_lock_names_a_database_that_lacks_its_tables(bare, settings) -> None:
+def test_lock_error_names_the_database_whose_tables_are_missing(bare, settings) -> None:
     with pytest.raises(OperationalError, match="migrate raftdjango --database other"):
         lock("a", using="other").__enter__()
     settings.DATABASE_ROUTERS = [OnlyDefault()]
@@ -59,7 +59,7 @@ def test_a_lock_names_a_database_that_lacks_its_tables(bare, settings) -> None:
         pass
 
 
-def test_watching_a_database_that_never_has_the_model_is_refused(bare, settings) -> None:
+def test_watch_rejects_a_database_from_which_the_router_excludes_the_model(bare, settings) -> None:
     settings.DATABASE_ROUTERS = [OnlyDefault()]
     with pytest.raises(ImproperlyConfigured, match="excludes the model from the database 'other'"):
         watch(Group, using="other")

@@ -84,7 +84,7 @@ class TestOutbox(TransactionTestCase):
         assert self.sent.ids == [result.id]
         assert deliver("default") == 0
 
-    def test_a_broker_that_is_away(self) -> None:
+    def test_task_stays_in_the_outbox_while_the_broker_is_down(self) -> None:
         result = send(greet.s("ada"))
         self.sent.away = True
         with pytest.raises(OperationalError):
@@ -100,17 +100,17 @@ class TestOutbox(TransactionTestCase):
         assert "takes 1 positional argument" in Message.objects.get().error
         assert deliver("default") == 0
 
-    def refuse(self, name: str) -> None:
+    def reject(self, name: str) -> None:
         def full_queue(message: Any) -> None:
             if message.body[0][0] == name:
                 raise MessageNacked
 
         self.sent.before = full_queue
 
-    def test_a_refused_task_is_tried_again_and_holds_up_no_others(self) -> None:
+    def test_rejected_task_is_retried_and_does_not_block_others(self) -> None:
         self.enterContext(patch("raftdjango.celery.outbox.BATCH", 2))
         self.enterContext(patch("raftdjango.celery.outbox.POSTPONED_S", 0))
-        *refused, other = (send(greet.s(name)).id for name in ("ada", "ada", "ada", "bob"))
+        *rejected, other = (send(greet.s(name)).id for name in ("ada", "ada", "ada", "bob"))
         delivery = Delivery("default", current_app)
 
         def two_batches() -> None:
@@ -118,23 +118,23 @@ class TestOutbox(TransactionTestCase):
                 delivery.publish(delivery.next_batch())
                 delivery.record()
 
-        self.refuse("ada")
+        self.reject("ada")
         two_batches()
         assert self.sent.ids == [other]
-        self.refuse("nobody")
+        self.reject("nobody")
         two_batches()
-        assert self.sent.ids == [other, *refused]
+        assert self.sent.ids == [other, *rejected]
         assert not Message.objects.exists()
 
-    def test_half_a_group_is_not_sent_over_and_over(self) -> None:
+    def test_partly_sent_group_is_not_retried(self) -> None:
         send(group(greet.s("ada"), greet.s("bob")))
-        self.refuse("bob")
+        self.reject("bob")
         for _ in range(2):
             deliver("default")
         assert len(self.sent.ids) == 1
         assert "MessageNacked" in Message.objects.get().error
 
-    def test_times_count_from_the_commit(self) -> None:
+    def test_countdown_and_expiry_count_from_send_not_from_delivery(self) -> None:
         before = timezone.now() - timedelta(hours=1)
         with patch.object(Celery, "now", lambda app: before):
             send(greet.s("ada").set(countdown=60, expires=300))
@@ -171,7 +171,7 @@ class SchedulerCase(TransactionTestCase):
 
 
 class TestScheduler(SchedulerCase):
-    def test_a_signal_during_a_write_gives_the_lock_back_after_it(self) -> None:
+    def test_signal_during_a_write_releases_the_lock_afterwards(self) -> None:
         scheduler = self.scheduler()
 
         def interrupted() -> None:
@@ -184,7 +184,7 @@ class TestScheduler(SchedulerCase):
             scheduler.tick()
         assert not LockPlace.objects.exists()
 
-    def test_rabbitmq_has_to_confirm_what_leaves_the_outbox(self) -> None:
+    def test_scheduler_enables_publisher_confirms_for_rabbitmq(self) -> None:
         for url, options in (("amqp://", {"confirm_publish": True}), ("memory://", {})):
             app = Celery(set_as_current=False)
             config = {"CELERY_BROKER_URL": url, "CELERY_BROKER_TRANSPORT_OPTIONS": {}}
@@ -192,7 +192,7 @@ class TestScheduler(SchedulerCase):
             Scheduler(app=app).close()
             assert app.pool.connection.transport_options == options
 
-    def test_one_is_active_and_the_other_follows_without_gap(self) -> None:
+    def test_standby_scheduler_takes_over_without_missing_a_due_time(self) -> None:
         self.task()
         first, second = self.scheduler(), self.scheduler()
         first.tick()
@@ -212,7 +212,7 @@ class TestScheduler(SchedulerCase):
         assert tokens[0] < tokens[1] == tokens[2]
         assert headers[0]["periodic_task_name"] == "greet"
 
-    def test_a_scheduler_stopped_while_it_becomes_active_leaves_its_place(self) -> None:
+    def test_scheduler_stopped_during_activation_releases_the_lock(self) -> None:
         with (
             patch.object(Scheduler, "all_as_schedule", side_effect=SystemExit),
             self.assertRaises(SystemExit),
@@ -268,7 +268,7 @@ class TestScheduler(SchedulerCase):
         scheduler.tick()
         assert len(self.sent.ids) == 1
 
-    def test_without_a_majority_the_scheduler_goes_on_later(self) -> None:
+    def test_scheduler_sends_a_due_task_once_the_majority_is_back(self) -> None:
         self.task()
         scheduler = self.scheduler()
         scheduler.tick()
@@ -290,7 +290,7 @@ class TestScheduler(SchedulerCase):
         task.refresh_from_db()
         assert not task.enabled
 
-    def test_an_edit_is_noticed(self) -> None:
+    def test_disabled_task_is_no_longer_sent(self) -> None:
         task = self.task()
         scheduler = self.scheduler()
         scheduler.tick()
@@ -301,7 +301,7 @@ class TestScheduler(SchedulerCase):
             scheduler.tick()
         assert not self.sent.ids
 
-    def test_an_edit_that_comes_between(self) -> None:
+    def test_edit_after_the_check_for_schedule_changes_is_respected(self) -> None:
         task = self.task()
         scheduler = self.scheduler()
         scheduler.tick()
@@ -313,8 +313,8 @@ class TestScheduler(SchedulerCase):
             scheduler.tick()
         assert not self.sent.ids
 
-    def test_a_task_that_is_switched_off_meanwhile(self) -> None:
-        """By the admin's action, which changes nothing else."""
+    def test_task_disabled_by_a_bulk_update_is_not_sent(self) -> None:
+        """The admin's action disables tasks with `update()`, which sends no signal."""
         task = self.task()
         scheduler = self.scheduler()
         scheduler.tick()
@@ -325,7 +325,7 @@ class TestScheduler(SchedulerCase):
         task.refresh_from_db()
         assert not task.enabled
 
-    def test_the_scheduler_sends_no_longer_than_its_lease(self) -> None:
+    def test_deliver_sends_nothing_after_its_deadline(self) -> None:
         send(greet.s("ada"))
         assert deliver("default", until=time.monotonic() - 1) == 0
         assert Message.objects.exists()
@@ -334,7 +334,7 @@ class TestScheduler(SchedulerCase):
         with self.settings(USE_TZ=False), pytest.raises(ImproperlyConfigured, match="USE_TZ"):
             self.scheduler()
 
-    def test_entries_of_code(self) -> None:
+    def test_beat_schedule_entries_are_stored_in_the_database(self) -> None:
         entry = {"task": greet.name, "schedule": crontab(), "args": ["bob"]}
         with patch.dict(current_app.conf.beat_schedule, {"each minute": entry}):
             self.scheduler().tick()
@@ -354,7 +354,7 @@ class TestScheduler(SchedulerCase):
         assert expires == [moment + timedelta(seconds=70) for moment in due]
         assert len(due) == 2
 
-    def test_celerys_deadline_for_crontabs(self) -> None:
+    def test_crontab_past_its_starting_deadline_is_skipped(self) -> None:
         entry = {"task": greet.name, "schedule": crontab(minute="*/5"), "args": ["bob"]}
         with patch.dict(current_app.conf.beat_schedule, {"each": entry}):
             scheduler = self.scheduler()
@@ -367,7 +367,7 @@ class TestScheduler(SchedulerCase):
         assert not self.sent.ids
         assert PeriodicTask.objects.get(name="each").last_run_at > moment - timedelta(minutes=5)
 
-    def test_a_wrong_row_stops_no_other_task(self) -> None:
+    def test_invalid_periodic_task_does_not_block_others(self) -> None:
         interval = self.task().interval
         for field, value in (("args", "5"), ("kwargs", "[1]"), ("headers", "[]"), ("args", "{")):
             PeriodicTask.objects.create(
@@ -407,7 +407,7 @@ class TestBrokerTrouble(SchedulerCase):
         assert self.sent.ids[0] == first
         assert len(self.sent.ids) == len(set(self.sent.ids) - {cancelled}) == 3
 
-    def test_a_scheduler_that_cannot_reach_the_broker_makes_way(self) -> None:
+    def test_scheduler_that_cannot_reach_the_broker_hands_over(self) -> None:
         self.enterContext(patch("raftdjango.celery.scheduler.HAND_OVER_S", 1e-9))
         cut_off, other = self.scheduler(), self.scheduler()
         cut_off.tick()
@@ -484,7 +484,7 @@ class TestPauses(SchedulerCase):
             expected += [begin + 1, begin + 9, begin + 10]
             assert self.minutes_sent() == expected, on
 
-    def test_a_pause_between_two_ticks(self) -> None:
+    def test_pause_between_two_ticks_neither_skips_nor_repeats_due_times(self) -> None:
         self.has_run()
         scheduler = self.scheduler()
         self.at(3.1, scheduler)
@@ -494,7 +494,7 @@ class TestPauses(SchedulerCase):
         self.at(4.1, scheduler)
         assert self.minutes_sent() == [1, 2, 3, 4]
 
-    def test_a_pause_that_no_scheduler_has_seen(self) -> None:
+    def test_due_times_are_skipped_in_a_pause_that_no_scheduler_saw(self) -> None:
         self.has_run()
         self.act("disable_tasks")
         self.at(5.5)
@@ -502,7 +502,7 @@ class TestPauses(SchedulerCase):
         self.at(7.1, self.scheduler())
         assert self.minutes_sent() == [6, 7]
 
-    def test_a_task_that_has_never_run(self) -> None:
+    def test_task_that_has_never_run_starts_when_it_is_enabled(self) -> None:
         scheduler = self.scheduler()
         for number, start_time in enumerate([None, self.now - timedelta(days=9)]):
             PeriodicTask.objects.update(total_run_count=0, start_time=start_time)
@@ -516,7 +516,7 @@ class TestPauses(SchedulerCase):
             self.at(10 * number + 6.1, scheduler)
         assert self.minutes_sent() == [6, 16]
 
-    def test_a_one_off_task_runs_once_more(self) -> None:
+    def test_re_enabled_one_off_task_runs_once_more(self) -> None:
         PeriodicTask.objects.update(one_off=True, date_changed=self.now)
         scheduler = self.scheduler()
         self.at(2.5, scheduler)

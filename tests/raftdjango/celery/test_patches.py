@@ -82,7 +82,7 @@ def test_the_table_has_every_private_name_that_the_code_uses() -> None:
     assert (used & theirs) - OF_OTHERS <= KNOWN
 
 
-def test_celery_has_no_function_of_ours_that_the_table_does_not_know() -> None:
+def test_every_patch_found_in_celery_is_in_the_table() -> None:
     for module in modules():
         import_module(module)
     found = set()

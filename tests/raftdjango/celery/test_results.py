@@ -47,11 +47,11 @@ class TestChords(TransactionTestCase):
             for result in header.results
         ]
 
-    def done(self, place: int, state: str = SUCCESS) -> None:
-        """As the worker does it after the task."""
-        request = self.requests[place]
-        self.backend.store_result(request.id, place + 1, state)
-        self.backend.on_chord_part_return(request, state, place + 1)
+    def done(self, position: int, state: str = SUCCESS) -> None:
+        """Store a task's result and notify the chord, as a worker does."""
+        request = self.requests[position]
+        self.backend.store_result(request.id, position + 1, state)
+        self.backend.on_chord_part_return(request, state, position + 1)
 
     def test_a_chord_calls_back_once_despite_a_repeated_result(self) -> None:
         self.done(0)
@@ -138,7 +138,7 @@ class TestChords(TransactionTestCase):
             self.done(0)
         assert self.backend.get_state(self.requests[0].id) == SUCCESS
 
-    def test_a_task_that_fails(self) -> None:
+    def test_failed_task_ends_the_chord_without_its_callback(self) -> None:
         self.done(0)
         self.done(1)
         request = self.requests[2]

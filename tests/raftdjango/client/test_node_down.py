@@ -1,4 +1,4 @@
-"""A worker without a raftnode waits for one that is restarting, but not for one never started."""
+"""A client waits for a raftnode that is restarting, but fails early if none was started."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from raftdjango.wire.commit_token import CommitToken
 TIMEOUT_S = 10 * GRACE_S
 
 
-wall_clock = time.time  # noqa: TID251 - files have its times
+wall_clock = time.time  # noqa: TID251 - file times use the wall clock
 
 
 class Clock:
@@ -99,7 +99,9 @@ def test_a_raftnode_that_was_not_started_is_reported(
     assert GRACE_S <= clock.now < TIMEOUT_S / 2
 
 
-def test_a_raftnode_that_serves_only_other_databases(clock: Clock, settings: Settings) -> None:
+def test_raftnode_that_serves_only_other_databases_is_reported(
+    clock: Clock, settings: Settings
+) -> None:
     other = settings.socket_path("ledger")
     other.parent.mkdir(parents=True)
     with socket.socket(socket.AF_UNIX) as listener:
@@ -109,13 +111,13 @@ def test_a_raftnode_that_serves_only_other_databases(clock: Clock, settings: Set
     assert "No raftnode is listening" in ask(settings), "a killed raftnode leaves its sockets"
 
 
-def test_one_that_ended_lately_is_waited_for(clock: Clock, settings: Settings) -> None:
+def test_client_waits_for_a_raftnode_that_exited_recently(clock: Clock, settings: Settings) -> None:
     lock_with(settings, f"{ended_process()}\n", seconds_ago=1)
     ask(settings)
     assert clock.now >= TIMEOUT_S
 
 
-def test_the_lock_file_records_when_a_raftnode_ended(settings: Settings) -> None:
+def test_lock_file_records_when_the_raftnode_exited(settings: Settings) -> None:
     lock = DataDirLock(settings.data_dir)
     lock.acquire()
     os.utime(settings.data_dir / "lock", (0, 0))
@@ -123,39 +125,47 @@ def test_the_lock_file_records_when_a_raftnode_ended(settings: Settings) -> None
     assert wall_clock() - (settings.data_dir / "lock").stat().st_mtime < RESTART_S
 
 
-def test_a_transaction_waits_once(clock: Clock, settings: Settings) -> None:
+def test_lock_request_raises_if_no_raftnode_is_listening(clock: Clock, settings: Settings) -> None:
     """The request for the write lock raises, so the commit does not wait for a raftnode again."""
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
     with pytest.raises(ClusterUnavailable, match="No raftnode is listening"):
         client.lock(LockRequest(proposal_id=b"id"), timeout_s=TIMEOUT_S)
 
 
-def test_a_shorter_deadline_holds(clock: Clock, settings: Settings) -> None:
+def test_timeout_shorter_than_the_grace_period_is_respected(
+    clock: Clock, settings: Settings
+) -> None:
     ask(settings, timeout_s=GRACE_S / 2)
     assert clock.now == pytest.approx(GRACE_S / 2)
 
 
 @pytest.mark.parametrize("text", ["{pid}\n", "", "{pid}?"])
-def test_one_that_starts_or_ends_is_waited_for(clock: Clock, settings: Settings, text: str) -> None:
+def test_client_waits_for_a_starting_or_stopping_raftnode(
+    clock: Clock, settings: Settings, text: str
+) -> None:
     lock_with(settings, text.format(pid=os.getpid()))
     ask(settings)
     assert clock.now >= TIMEOUT_S
 
 
-def test_one_that_comes_within_the_grace_is_waited_for(clock: Clock, settings: Settings) -> None:
+def test_client_waits_for_a_raftnode_that_starts_in_the_grace_period(
+    clock: Clock, settings: Settings
+) -> None:
     clock.at = [(GRACE_S / 2, lambda: lock_with(settings, f"{os.getpid()}\n"))]
     ask(settings)
     assert clock.now >= TIMEOUT_S
 
 
-def test_the_grace_begins_anew_after_one_was_there(clock: Clock, settings: Settings) -> None:
+def test_grace_period_restarts_when_the_raftnode_disappears(
+    clock: Clock, settings: Settings
+) -> None:
     lock_with(settings, f"{os.getpid()}\n")
     clock.at = [(2 * GRACE_S, lambda: (settings.data_dir / "lock").unlink())]
     ask(settings)
     assert 3 * GRACE_S <= clock.now < TIMEOUT_S / 2
 
 
-def test_one_that_was_killed_is_waited_for(clock: Clock, settings: Settings) -> None:
+def test_client_waits_for_a_killed_raftnode(clock: Clock, settings: Settings) -> None:
     """Its socket is still there: a killed raftnode is expected to restart."""
     path = settings.socket_path("default")
     path.parent.mkdir(parents=True)
@@ -166,7 +176,7 @@ def test_one_that_was_killed_is_waited_for(clock: Clock, settings: Settings) -> 
 
 
 class Vanishing:
-    """A connection whose raftnode goes away with the request."""
+    """A connection whose raftnode dies after receiving the request."""
 
     is_ours = is_open = True
 
@@ -179,7 +189,7 @@ class Vanishing:
         pass
 
 
-def test_a_proposal_that_may_have_been_taken_is_asked_for_until_the_deadline(
+def test_possibly_accepted_proposal_is_retried_until_the_deadline(
     clock: Clock, settings: Settings
 ) -> None:
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
@@ -191,7 +201,7 @@ def test_a_proposal_that_may_have_been_taken_is_asked_for_until_the_deadline(
     assert CommitToken.parse(caught.value.token) == ("default", bytes(24), 12345, b"")
 
 
-def test_what_is_waited_for_is_said_once(
+def test_reason_for_waiting_is_logged_once(
     clock: Clock, settings: Settings, caplog: pytest.LogCaptureFixture
 ) -> None:
     ask(settings)

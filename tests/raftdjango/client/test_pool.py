@@ -33,11 +33,11 @@ def left(node):
 
 
 def wait_for_connections(node, count):
-    """Wait until the node has so many connections, besides the one that asks for its status."""
+    """Wait until the node has `count` connections, not counting the status request."""
     wait_until(lambda: node.status()["queues"]["connections"] == count + 1, f"{count} connections")
 
 
-def test_the_next_client_goes_on_with_connection_level_and_time(node):
+def test_next_client_reuses_connection_format_version_and_cluster_time(node):
     first = node.client(pooled=True)
     version = make_table(first)
     stream, time_ms = first._stream, first.cluster_time_ms()
@@ -56,7 +56,7 @@ def test_the_next_client_goes_on_with_connection_level_and_time(node):
 
 
 @pytest.mark.parametrize("keys", [(1,), ()], ids=["rows", "write lock"])
-def test_closing_ends_locks(node, keys):
+def test_closing_a_pooled_client_releases_its_locks(node, keys):
     client, token = node.client(pooled=True), proposal_ids.next()
     assert lock(client, token, *keys).granted
     client.close()
@@ -64,14 +64,14 @@ def test_closing_ends_locks(node, keys):
     assert node.status()["turns"]["timed_out"] == 0
 
 
-def test_the_connection_to_a_node_that_has_ended_leaves_no_doubt(node):
+def test_pooled_connection_to_a_dead_node_raises_cluster_unavailable(node):
     left(node)
     node.kill()
     with pytest.raises(ClusterUnavailable):
         node.client(pooled=True).propose(b"id", b"command", timeout_s=0.1)
 
 
-def test_a_client_of_another_file_is_still_refused(node):
+def test_pooled_client_of_another_database_file_is_rejected(node):
     left(node)
     with pytest.raises(ClusterUnavailable, match="uses the database file"):
         node.client(pooled=True, database=node.directory / "other.db").refresh(
@@ -80,7 +80,7 @@ def test_a_client_of_another_file_is_still_refused(node):
 
 
 @pytest.mark.parametrize("why", ["forked", "old"])
-def test_a_connection_of_the_parent_or_of_long_ago_is_closed(node, monkeypatch, why):
+def test_inherited_or_long_idle_connection_is_closed(node, monkeypatch, why):
     stream = left(node)
     if why == "forked":
         stream._pid = -1  # as a child sees it
@@ -92,7 +92,7 @@ def test_a_connection_of_the_parent_or_of_long_ago_is_closed(node, monkeypatch, 
     client.close()
 
 
-def test_only_so_many_are_kept(node):
+def test_pool_size_is_limited(node):
     for client in [used(node) for _ in range(pool.STREAMS_MAX + 3)]:
         client.close()
     wait_for_connections(node, pool.STREAMS_MAX)

@@ -1,4 +1,4 @@
-"""What a worker's client knows of a request when the client or its node goes away."""
+"""What `SocketClient` reports about a request when it is interrupted or its node stops."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.waiting import wait_until
 
 
 def commit_nothing(cluster) -> str:
-    """Keep the leader's entries from its followers, which still hear it. Return its name."""
+    """Drop the leader's entries but not its heartbeats, and return the leader's name."""
     cluster.network.lose(lambda sender, to, item: type(item) is AppendEntries and item.entries)
     return cluster.leader()
 
@@ -37,7 +37,7 @@ def test_without_a_raftnode_the_error_names_the_command(node):
         client.propose(b"id", b"command", timeout_s=0.1)
 
 
-def test_a_client_outlives_its_node(cluster):
+def test_proposal_waits_for_the_node_to_restart(cluster):
     client = cluster.client("n1")
     proposal = command(insert(cluster.version, 1, "waited"), client=client)
     cluster.kill("n1")
@@ -48,7 +48,7 @@ def test_a_client_outlives_its_node(cluster):
     assert cluster.rows("n1") == [(1, "waited")]
 
 
-def test_a_restarted_node_leaves_an_idle_client_no_doubt(node):
+def test_idle_client_of_a_killed_node_raises_cluster_unavailable(node):
     """The broken connection is noticed before anything is sent over it."""
     client = node.client()
     client.refresh(timeout_s=NODE_TIMEOUT_S)
@@ -57,7 +57,7 @@ def test_a_restarted_node_leaves_an_idle_client_no_doubt(node):
         client.propose(b"id", b"command", timeout_s=0.1)
 
 
-def test_a_node_that_dies_with_the_proposal_leaves_doubt(cluster):
+def test_commit_is_uncertain_if_the_node_dies_with_the_proposal(cluster):
     client = cluster.client(leader := commit_nothing(cluster))
     asking = cluster.begin(client.propose, *command(Barrier(), client=client), timeout_s=1.0)
     wait_until(lambda: cluster.status(leader)["queues"]["proposals"], "the proposal")
@@ -66,7 +66,7 @@ def test_a_node_that_dies_with_the_proposal_leaves_doubt(cluster):
         asking.result()
 
 
-def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
+def test_commit_stays_uncertain_if_the_restarted_node_rejects_the_handshake(cluster):
     leader, client = cluster.leader(), cluster.client(cluster.leader())
     proposal = command(insert(cluster.version, 1, "made"), client=client)
     cluster.network.lose(lambda sender, to, item: to == leader)
@@ -74,7 +74,7 @@ def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
     cluster.pass_time(0.1)
     cluster.kill(leader)
     cluster.network.mend()
-    # The next raftnode has another file than the worker, and so refuses it.
+    # The restarted raftnode uses a different database file, so it rejects the client.
     moved = cluster.database(leader).with_name("moved.sqlite3")
     for end in ("", "-wal"):
         shutil.copy(f"{cluster.database(leader)}{end}", f"{moved}{end}")
@@ -86,19 +86,19 @@ def test_a_successor_that_refuses_the_greeting_does_not_end_the_doubt(cluster):
     assert cluster.rows(leader) == [(1, "made")]
 
 
-def test_doubt_is_told_without_what_only_one_node_knows(cluster):
-    """A node that has taken the proposal is gone, and its successor says that it wrote nothing."""
-    refusal = application_pb2.ErrorResponse(
+def test_rejection_of_a_possibly_accepted_proposal_omits_nothing_was_written(cluster):
+    """A restarted node cannot know whether the proposal was written before the restart."""
+    rejection = application_pb2.ErrorResponse(
         reason=application_pb2.ErrorResponse.UNAVAILABLE,
         message="Nothing was written: no leader is known.",
     )
     with pytest.raises(UnknownOutcome, match=r"^No leader is known\.$"):
-        cluster.client("n1")._handle_rejection(refusal, maybe_accepted=True)
+        cluster.client("n1")._handle_rejection(rejection, maybe_accepted=True)
     with pytest.raises(ClusterUnavailable, match="Nothing was written"):
-        cluster.client("n1")._handle_rejection(refusal, maybe_accepted=False)
+        cluster.client("n1")._handle_rejection(rejection, maybe_accepted=False)
 
 
-def test_a_verdict_of_expiry_proves_nothing_once_outcomes_are_pruned(cluster):
+def test_expired_proposal_is_uncertain_once_outcomes_are_pruned(cluster):
     client = cluster.client("n1")
     client.refresh(timeout_s=NODE_TIMEOUT_S)
     late = command(Barrier(), client=client, expires_in_ms=1 - client.cluster_time_ms())
@@ -111,7 +111,7 @@ def test_a_verdict_of_expiry_proves_nothing_once_outcomes_are_pruned(cluster):
         client.propose(*late, timeout_s=NODE_TIMEOUT_S)
 
 
-def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
+def test_client_reconnects_after_a_clean_restart_of_its_node(cluster):
     client = cluster.client("n1")
     proposal = command(insert(cluster.version, 1, "later"), client=client)
     cluster.stop("n1")
@@ -122,7 +122,7 @@ def test_a_stopping_node_takes_nothing_and_its_successor_does(cluster):
     )
 
 
-def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster, monkeypatch):
+def test_stopping_node_rejects_a_proposal_that_waits_for_a_batch(cluster, monkeypatch):
     monkeypatch.setattr(group_commit, "WAIT_PER_WRITER_S", 600)
     monkeypatch.setattr(group_commit, "WAIT_S_MAX", 600)
     leader, calls = commit_nothing(cluster), []
@@ -140,7 +140,7 @@ def test_a_stopping_node_leaves_no_doubt_about_what_waits_for_a_batch(cluster, m
 def test_a_proposal_that_the_node_fails_to_check_is_sent_again(cluster):
     client = cluster.client("n1")
     proposal = command(insert(cluster.version, 1, "once"), client=client)
-    with mock.patch.object(frames, "_find_fault", side_effect=[MemoryError, ""]):
+    with mock.patch.object(frames, "_validate_command", side_effect=[MemoryError, None]):
         assert client.propose(*proposal, timeout_s=5).apply_result.kind is ApplyResultKind.APPLIED
     assert cluster.rows("n1") == [(1, "once")]
 
@@ -154,7 +154,7 @@ def test_a_forked_child_makes_a_connection_of_its_own(node):
     assert client._stream is not parents
 
 
-def test_an_interrupted_call_does_not_leave_its_answer_to_the_next(node, monkeypatch):
+def test_interrupted_call_does_not_leave_its_response_to_the_next_call(node, monkeypatch):
     client = node.client()
     client.refresh(timeout_s=NODE_TIMEOUT_S)
 
@@ -169,7 +169,7 @@ def test_an_interrupted_call_does_not_leave_its_answer_to_the_next(node, monkeyp
     assert client.status(timeout_s=NODE_TIMEOUT_S)["node"] == "n1"
 
 
-def test_cluster_time_goes_on_without_asking(cluster):
+def test_cluster_time_advances_without_contacting_the_node(cluster):
     client = cluster.client("n1")
     first = client.cluster_time_ms()
     cluster.kill("n1")
@@ -178,7 +178,7 @@ def test_cluster_time_goes_on_without_asking(cluster):
 
 
 @pytest.mark.parametrize("pooled", [False, True])
-def test_the_time_of_a_node_that_has_not_heard_a_leader_yet_is_not_counted_on(cluster, pooled):
+def test_client_ignores_the_time_of_a_node_that_has_not_heard_from_a_leader(cluster, pooled):
     """That time misses the node's downtime, so a lease based on it would expire at once."""
     leader, name = cluster.leader(), cluster.followers()[0]
     settings, database = cluster.settings(name), cluster.database(name)

@@ -1,4 +1,4 @@
-"""The worker's end of the worker socket, against a fake node that splits its answers anywhere."""
+"""The client's end of the application socket, against a fake node that fragments responses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def frame(sequence: int, text: str = "") -> bytes:
 
 
 class Node:
-    """Accepts one worker and answers each request by what `answers` says for its sequence."""
+    """A fake node that accepts one client and sends `answers(sequence)` for each request."""
 
     def __init__(self, path: Path) -> None:
         self.listener = socket.socket(socket.AF_UNIX)
@@ -37,12 +37,12 @@ class Node:
         self.thread.start()
 
     def run(self) -> None:
-        worker, _ = self.listener.accept()
-        with worker, suppress(ConnectionError):  # A worker whose time is up does not wait.
-            while header := worker.recv(4, socket.MSG_WAITALL):
-                data = worker.recv(int.from_bytes(header, "big"), socket.MSG_WAITALL)
-                for piece in self.answers(application_pb2.Request.FromString(data).sequence):
-                    worker.sendall(piece)
+        client, _ = self.listener.accept()
+        with client, suppress(ConnectionError):  # A client disconnects when it times out.
+            while header := client.recv(4, socket.MSG_WAITALL):
+                data = client.recv(int.from_bytes(header, "big"), socket.MSG_WAITALL)
+                for fragment in self.answers(application_pb2.Request.FromString(data).sequence):
+                    client.sendall(fragment)
 
     def close(self) -> None:
         self.thread.join(NODE_TIMEOUT_S)
@@ -68,7 +68,7 @@ def ask(stream: Stream, wait_s: float = NODE_TIMEOUT_S) -> str:
     return answer.status.json
 
 
-def test_answers_in_pieces(node: Node, stream: Stream) -> None:
+def test_response_split_into_two_fragments_is_reassembled(node: Node, stream: Stream) -> None:
     text = "x" * 100_000
     whole = frame(1, text)
     for cut in (1, 3, 4, 5, 50, len(whole) - 1):
@@ -76,12 +76,12 @@ def test_answers_in_pieces(node: Node, stream: Stream) -> None:
         assert ask(stream) == text
 
 
-def test_answers_byte_by_byte(node: Node, stream: Stream) -> None:
+def test_response_sent_byte_by_byte_is_reassembled(node: Node, stream: Stream) -> None:
     node.answers = lambda n: [bytes([byte]) for byte in frame(n, "slow")]
     assert [ask(stream), ask(stream)] == ["slow", "slow"]
 
 
-def test_answers_to_earlier_requests_are_passed_over(node: Node, stream: Stream) -> None:
+def test_responses_to_other_requests_are_skipped(node: Node, stream: Stream) -> None:
     node.answers = lambda n: [frame(n + 90, "late") + frame(n, "mine")]
     assert ask(stream) == "mine"
     node.answers = lambda n: [frame(n + 90, "late") + frame(n, "mine")[:7], frame(n, "mine")[7:]]
@@ -90,25 +90,25 @@ def test_answers_to_earlier_requests_are_passed_over(node: Node, stream: Stream)
     assert ask(stream) == "mine"
 
 
-def test_no_answer_is_known_at_the_deadline(node: Node, stream: Stream) -> None:
+def test_missing_response_times_out(node: Node, stream: Stream) -> None:
     node.answers = lambda n: []
     with pytest.raises(ConnectionLost, match="did not respond in time"):
         ask(stream, 0.01)
 
 
-def test_half_an_answer_is_none(node: Node, stream: Stream) -> None:
+def test_incomplete_response_times_out(node: Node, stream: Stream) -> None:
     node.answers = lambda n: [frame(n, "half")[:-1]]
     with pytest.raises(ConnectionLost, match="did not respond in time"):
         ask(stream, 0.01)
 
 
-def test_what_is_no_answer(node: Node, stream: Stream) -> None:
+def test_undecodable_response_raises_connection_lost(node: Node, stream: Stream) -> None:
     node.answers = lambda n: [b"\0\0\0\3\xff\xff\xff"]
     with pytest.raises(ConnectionLost, match="could not be decoded"):
         ask(stream)
 
 
-def test_each_call_waits_as_long_as_it_may(
+def test_socket_timeout_follows_the_deadline_of_each_call(
     node: Node, stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits: list[float | None] = []
@@ -131,7 +131,7 @@ def test_each_call_waits_as_long_as_it_may(
 
 
 @pytest.mark.parametrize("call", ["sendall", "recv"])
-def test_a_signal_handlers_timeout_is_not_the_sockets(stream: Stream, call: str) -> None:
+def test_timeout_error_of_a_signal_handler_propagates(stream: Stream, call: str) -> None:
     broken = mock.Mock(**{f"{call}.side_effect": TimeoutError("the task took too long")})
     with mock.patch.object(stream, "_socket", broken), pytest.raises(TimeoutError, match="task"):
         ask(stream)

@@ -1,4 +1,4 @@
-"""A queryset may say itself how fresh it has to be."""
+"""A queryset can have its own consistency level."""
 
 from __future__ import annotations
 
@@ -55,26 +55,26 @@ QUERIES = {
 }
 
 WRITES = {"update", "delete"}
-"""Never say "no row" without asking, as it is."""
+"""Writes that match no local row contact the leader even without a consistency level."""
 
 
 @pytest.mark.parametrize("query", QUERIES.values(), ids=QUERIES)
-def test_every_evaluation(node: Node, query: Any) -> None:
+def test_every_kind_of_evaluation_uses_the_querysets_level(node: Node, query: Any) -> None:
     rows = accounts().linearizable()
     assert node.asked == [], "a queryset is lazy"
     assert query(rows) == 7
     asked = len(node.asked)
     list(accounts())
-    assert len(node.asked) == asked, "it is that queryset's business alone"
+    assert len(node.asked) == asked, "the level applies only to that queryset"
 
 
 @pytest.mark.parametrize("query", [QUERIES[name] for name in QUERIES if name not in WRITES])
-def test_every_evaluation_without_a_level_is_as_ever(node: Node, query: Any) -> None:
+def test_evaluation_without_a_level_reads_locally(node: Node, query: Any) -> None:
     assert query(accounts()) in (0, None, False)
     assert node.asked == []
 
 
-def test_each_level(node: Node) -> None:
+def test_querysets_level_overrides_the_enclosing_scope_and_earlier_levels(node: Node) -> None:
     with linearizable():
         assert accounts().local().get().balance == 0
         assert accounts().bounded(60).get().balance == 0
@@ -84,13 +84,13 @@ def test_each_level(node: Node) -> None:
     assert [round(timeout_s) for timeout_s in node.asked] == [3]
 
 
-def test_what_is_fetched_already_is_not_asked_for_again(node: Node) -> None:
+def test_cached_results_need_no_second_consistent_read(node: Node) -> None:
     rows = accounts().linearizable()
     assert [len(rows), len(rows)] == [1, 1]
     assert len(node.asked) == 1
 
 
-def test_what_is_prefetched_is_as_fresh(node: Node) -> None:
+def test_prefetched_rows_use_the_querysets_level(node: Node) -> None:
     ada = Account.objects.get()
     node.behind(lambda: Tag.objects.create(slug="one").accounts.add(Account.objects.get()))
     (fetched,) = accounts().linearizable().prefetch_related("tags")
@@ -102,7 +102,7 @@ def test_what_is_prefetched_is_as_fresh(node: Node) -> None:
     assert ada.balance == 0
 
 
-def test_between_the_rows_of_an_iterator_others_are_not_concerned(node: Node) -> None:
+def test_iterators_level_does_not_apply_to_other_queries(node: Node) -> None:
     Account.objects.create(name="bob")
     rows = accounts().linearizable().order_by("name").iterator()
     next(rows)
@@ -124,13 +124,13 @@ PARTS = {
 
 
 @pytest.mark.parametrize("combine", PARTS.values(), ids=PARTS)
-def test_a_part_of_another_query_would_be_forgotten(node: Node, combine: Any) -> None:
+def test_level_on_a_nested_queryset_is_rejected(node: Node, combine: Any) -> None:
     combine(accounts())
     with pytest.raises(ValueError, match="'linearizable' cannot be used inside another query"):
         combine(accounts().linearizable())
 
 
-def test_parts_of_one_level(node: Node) -> None:
+def test_combined_querysets_keep_their_level(node: Node) -> None:
     for combined in (
         accounts().linearizable() | accounts().linearizable(),
         accounts().linearizable() & accounts(),
@@ -159,6 +159,6 @@ def test_managers_offer_the_levels() -> None:
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "plain"])
-def test_another_database_has_no_levels() -> None:
+def test_level_on_an_unreplicated_database_is_rejected() -> None:
     with pytest.raises(ImproperlyConfigured, match="not a replicated database"):
         accounts().using("plain").linearizable().count()

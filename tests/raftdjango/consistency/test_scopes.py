@@ -1,4 +1,4 @@
-"""Which level is in force: blocks and functions, nested, in threads and tasks, for one database or all."""
+"""Which consistency level applies in nested blocks, decorated functions, threads and tasks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def level(alias: str = "default") -> str:
     return str(scope.level) if scope else "local"
 
 
-def test_the_innermost_counts() -> None:
+def test_innermost_scope_determines_the_level() -> None:
     assert level() == "local"
     with linearizable():
         assert level() == "linearizable"
@@ -34,20 +34,20 @@ def test_the_innermost_counts() -> None:
     assert level() == "local"
 
 
-def test_a_level_ends_with_an_error_too() -> None:
+def test_scope_ends_when_its_block_raises() -> None:
     with pytest.raises(ZeroDivisionError), linearizable():
         1 / 0
     assert level() == "local"
 
 
-def test_a_level_may_concern_one_database() -> None:
+def test_level_can_be_limited_to_one_database() -> None:
     with linearizable("other"), at_least(5, "default"):
         assert (level("default"), level("other")) == ("at least 5", "linearizable")
     with linearizable(), local("other"):
         assert (level("default"), level("other")) == ("linearizable", "local")
 
 
-def test_one_object_may_be_entered_many_times() -> None:
+def test_scope_object_is_reentrant() -> None:
     fresh = linearizable()
     with fresh, local(), fresh:
         assert level() == "linearizable"
@@ -72,7 +72,7 @@ def test_blocks_may_end_in_another_order_than_they_began() -> None:
         assert list(levels()) == ["linearizable", "linearizable"]
 
 
-def test_other_threads_are_not_concerned() -> None:
+def test_level_does_not_apply_to_other_threads() -> None:
     seen = []
     with linearizable():
         thread = threading.Thread(target=lambda: seen.append(level()))
@@ -120,7 +120,7 @@ def test_two_tasks_do_not_disturb_each_other() -> None:
     assert asyncio.run(both()) == ["linearizable", "bounded by 1 s"]
 
 
-def test_generators_are_refused() -> None:
+def test_decorating_a_generator_is_rejected() -> None:
     def numbers() -> Any:
         yield 1
 
@@ -150,7 +150,7 @@ def test_generators_are_refused() -> None:
         lambda: parse_level("linearizable:1"),
     ],
 )
-def test_what_is_no_level(wrong: Any) -> None:
+def test_invalid_level_raises_value_error(wrong: Any) -> None:
     with pytest.raises(ValueError):
         wrong()
 
@@ -164,12 +164,12 @@ def test_what_is_no_level(wrong: Any) -> None:
         (lambda: linearizable(timeout_s="5"), "a number of seconds, not '5'"),  # type: ignore[call-overload]
     ],
 )
-def test_arguments_in_the_wrong_place(wrong: Any, message: str) -> None:
+def test_argument_of_the_wrong_type_raises_type_error(wrong: Any, message: str) -> None:
     with pytest.raises(TypeError, match=message):
         wrong()
 
 
-def test_what_is_no_replicated_database() -> None:
+def test_unreplicated_or_ambiguous_database_is_rejected() -> None:
     with pytest.raises(ImproperlyConfigured, match="'plain' is not a replicated database"):
         linearizable("plain").__enter__()
     with pytest.raises(ImproperlyConfigured, match="databases: default, other"):
@@ -179,7 +179,7 @@ def test_what_is_no_replicated_database() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_last_write_of_a_coroutine_is_what_it_awaited() -> None:
+def test_last_write_in_a_coroutine_includes_awaited_writes() -> None:
     async def task() -> int:
         await Tag.objects.acreate(slug="of a task")
         return last_write("default")

@@ -28,7 +28,7 @@ from tests.support.backend.models import Account, Booking, Tag
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 
-def told(changes: Iterable[Change]) -> list[tuple[str, Any]]:
+def summarize(changes: Iterable[Change]) -> list[tuple[str, Any]]:
     return [(change.action, change.pk) for change in changes]
 
 
@@ -39,9 +39,9 @@ def execute(*statements: str) -> None:
 
 
 class InEveryMode:
-    """What holds in a `TestCase` as it does in production."""
+    """Tests that run both in a `TestCase` and with real commits."""
 
-    def test_every_kind_of_write(self) -> None:
+    def test_every_kind_of_write_is_reported(self) -> None:
         accounts, bookings = watch(Account, timeout=0), watch(Booking, timeout=0)
         ada = Account.objects.create(name="ada").pk
         assert list(accounts) == [Change("insert", ada, last_write("default"))]
@@ -50,13 +50,13 @@ class InEveryMode:
         execute("UPDATE backend_account SET balance = 7 WHERE name = 'b'")
         booking = Booking.objects.create(account_id=cy).pk
         Account.objects.filter(pk=cy).delete()
-        assert told(accounts) == [
+        assert summarize(accounts) == [
             *(("insert", bob), ("insert", cy)),
             *(("update", ada), ("update", cy), ("update", bob), ("delete", cy)),
         ]
-        assert told(bookings) == [("insert", booking), ("delete", booking)]
+        assert summarize(bookings) == [("insert", booking), ("delete", booking)]
 
-    def test_only_what_commits_and_differs(self) -> None:
+    def test_rolled_back_and_no_op_writes_are_not_reported(self) -> None:
         tags, account = watch(Tag, timeout=0), Account.objects.create(name="ada")
         accounts = watch(Account, timeout=0)
         with transaction.atomic():
@@ -66,16 +66,16 @@ class InEveryMode:
                 raise ZeroDivisionError
             account.save()
         account.save()
-        assert (told(tags), told(accounts)) == ([("insert", "kept")], [])
+        assert (summarize(tags), summarize(accounts)) == ([("insert", "kept")], [])
 
-    def test_a_changed_key_and_a_replace(self) -> None:
+    def test_key_change_and_replace_are_reported_as_delete_and_insert(self) -> None:
         Account.objects.create(pk=1, name="ada")
         accounts = watch(Account, timeout=0)
         Account.objects.filter(pk=1).update(id=2)
         execute("REPLACE INTO backend_account VALUES (3, 'ada', 0)")
-        assert told(accounts) == [("delete", 1), ("insert", 2), ("delete", 2), ("insert", 3)]
+        assert summarize(accounts) == [("delete", 1), ("insert", 2), ("delete", 2), ("insert", 3)]
 
-    def test_triggers_also_with_a_replace(self) -> None:
+    def test_writes_of_triggers_are_reported_including_on_replace(self) -> None:
         execute(
             "CREATE TRIGGER tagging AFTER INSERT ON backend_account"
             " BEGIN INSERT INTO backend_tag VALUES ('t' || NEW.id); END"
@@ -84,46 +84,46 @@ class InEveryMode:
             accounts, tags = watch(Account, timeout=0), watch(Tag, timeout=0)
             Account.objects.create(pk=1, name="ada")
             execute("REPLACE INTO backend_account VALUES (2, 'ada', 0)")
-            assert told(accounts) == [("insert", 1), ("delete", 1), ("insert", 2)]
-            assert told(tags) == [("insert", "t1"), ("insert", "t2")]
+            assert summarize(accounts) == [("insert", 1), ("delete", 1), ("insert", 2)]
+            assert summarize(tags) == [("insert", "t1"), ("insert", "t2")]
         finally:
             execute("DROP TRIGGER tagging")
 
-    def test_going_on_after_an_index(self) -> None:
+    def test_watch_resumes_after_an_index(self) -> None:
         tags = watch(Tag, timeout=0)
         Tag.objects.create(slug="a")
         Tag.objects.bulk_create([Tag("b"), Tag("c")])
         assert [next(tags).pk, next(tags).pk] == ["a", "b"]
-        # Half of a transaction was yielded, so all of it comes again.
+        # Half of a transaction was yielded, so the whole transaction is repeated.
         assert [each.pk for each in watch(Tag, after=tags.index, timeout=0)] == ["b", "c"]
         assert (next(tags).pk, tags.index) == ("c", last_write("default"))
 
-    def test_a_transaction_can_take_the_index_but_not_wait(self) -> None:
+    def test_watch_can_be_created_but_not_iterated_in_a_transaction(self) -> None:
         with transaction.atomic():
             tags = watch(Tag, timeout=0)
             with pytest.raises(TransactionManagementError, match="outside of atomic"):
                 next(tags)
         Tag.objects.create(slug="a")
-        assert told(tags) == [("insert", "a")]
+        assert summarize(tags) == [("insert", "a")]
 
-    async def test_async(self) -> None:
+    async def test_awatch_yields_changes_and_survives_cancellation(self) -> None:
         tags = await awatch(Tag, timeout=TIMEOUT_S)
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(anext(tags), 0.05)
         first, _ = await asyncio.gather(anext(tags), Tag.objects.acreate(slug="a"))
         await Tag.objects.acreate(slug="b")
         rest = [each async for each in await awatch(Tag, after=tags.index, timeout=0)]
-        assert told([first, *rest]) == [("insert", "a"), ("insert", "b")]
+        assert summarize([first, *rest]) == [("insert", "a"), ("insert", "b")]
 
 
 class TestInTestCase(InEveryMode, TestCase):
     def setUp(self) -> None:
-        # Projects do not verify, so their rows stay as SQLite writes them until one is watched.
+        # Projects test without VERIFY, so rows bypass the applier until a model is watched.
         self.enterContext(patch.dict(connection.settings_dict["TEST"], VERIFY=False))
 
     def test_watching_makes_no_query(self) -> None:
         with self.assertNumQueries(0):
-            assert told(watch(Tag, timeout=0)) == []
+            assert summarize(watch(Tag, timeout=0)) == []
 
 
 class TestAsInProduction(InEveryMode, TransactionTestCase):
@@ -135,25 +135,25 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
         watched.end_subscriptions("other")
         super().tearDownClass()
 
-    def test_before_the_first_watch_nothing_is_known(self) -> None:
+    def test_changes_before_the_first_watch_are_unavailable(self) -> None:
         Tag.objects.create(slug="a")
         index = last_write("default")
         Account.objects.create(name="of another table")
         with pytest.raises(ChangesLost, match="from the first watch"):
             next(watch(Tag, after=index - 1, timeout=0))
-        assert told(watch(Tag, after=index, timeout=0)) == []
+        assert summarize(watch(Tag, after=index, timeout=0)) == []
 
-    def test_keys_are_as_the_model_has_them(self) -> None:
+    def test_keys_are_converted_to_the_models_python_types(self) -> None:
         with watched.tables():
             tickets, seats = watch(watched.Ticket, timeout=0), watch(watched.Seat, timeout=0)
             seat = watched.Seat.objects.create(
                 ticket=watched.Ticket.objects.create(), day=date(2026, 1, 2)
             )
             execute("INSERT INTO backend_ticket VALUES ('no uuid')")
-            assert told(tickets) == [("insert", seat.ticket_id), ("insert", "no uuid")]
-            assert told(seats) == [("insert", (seat.ticket_id, date(2026, 1, 2)))]
+            assert summarize(tickets) == [("insert", seat.ticket_id), ("insert", "no uuid")]
+            assert summarize(seats) == [("insert", (seat.ticket_id, date(2026, 1, 2)))]
 
-    def test_inherited_fields_and_proxies(self) -> None:
+    def test_changes_of_inherited_fields_are_reported_through_a_proxy(self) -> None:
         with watched.tables():
             watched.Venue.objects.create(name="no bakery")
             bakeries = watch(watched.OldBakery, timeout=0)
@@ -164,7 +164,7 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
                 watched.Bakery.objects.update(name="e", ovens=2)
             watched.Venue.objects.all().delete()
             actions = ["insert", "update", "update", "update", "delete"]
-            assert told(bakeries) == [(action, key) for action in actions]
+            assert summarize(bakeries) == [(action, key) for action in actions]
 
     def test_a_migration_gives_a_reset(self) -> None:
         with watched.tables():
@@ -175,20 +175,20 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
             with connection.schema_editor() as editor:
                 editor.alter_field(watched.Venue, old, new)
             watched.Venue.objects.create(pk=2)
-            assert told(venues) == [("insert", 1), ("reset", None), ("insert", 2)]
+            assert summarize(venues) == [("insert", 1), ("reset", None), ("insert", 2)]
 
-    def test_flush_deletes(self) -> None:
+    def test_flush_is_reported_as_deletes(self) -> None:
         Tag.objects.create(slug="a")
         tags = watch(Tag, timeout=0)
         call_command("flush", interactive=False)
-        assert told(tags) == [("delete", "a")]
+        assert summarize(tags) == [("delete", "a")]
 
     def test_each_database_has_its_changes(self) -> None:
         here, there = watch(Tag, timeout=0), watch(Tag, timeout=0, using="other")
         Tag.objects.using("other").create(slug="a")
-        assert (told(here), told(there)) == ([], [("insert", "a")])
+        assert (summarize(here), summarize(there)) == ([], [("insert", "a")])
 
-    def test_a_change_wakes_all_who_wait(self) -> None:
+    def test_change_wakes_all_watchers(self) -> None:
         self.enterContext(patch("raftdjango.events.watching.CHECK_INTERVAL_S", 10 * TIMEOUT_S))
         index, got = watch(Tag).index, []
 
@@ -202,15 +202,15 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
         Tag.objects.create(slug="a")
         wait_until(lambda: got == ["a"] * 3, "the change")
 
-    def test_a_slow_watcher_is_let_go(self) -> None:
+    def test_watcher_behind_the_retention_period_gets_changes_lost(self) -> None:
         self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_EVERY", 1))
         slow, quick = watch(Tag, timeout=0), watch(Tag, timeout=0)
         Tag.objects.create(slug="a")
-        assert told(quick) == [("insert", "a")]
+        assert summarize(quick) == [("insert", "a")]
         with patch("raftdjango.applier.subscriptions.RETENTION_MS", 0):
             Account.objects.create(name="ten minutes later")
         Tag.objects.create(slug="b")
-        assert told(quick) == [("insert", "b")]
+        assert summarize(quick) == [("insert", "b")]
         with pytest.raises(ChangesLost, match="kept for 10 minutes"):
             next(slow)
 
@@ -220,17 +220,17 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
         self.enterContext(patch("raftdjango.events.sources.RENEW_MS", -1))
         self.enterContext(patch("raftdjango.events.watching.RENEWAL_PAUSE_S", 0))
         with patch.object(InProcessClient, "propose", side_effect=ClusterUnavailable):
-            assert told(tags) == [("insert", "a")]
+            assert summarize(tags) == [("insert", "a")]
         assert watch(Tag).index == last_write("default") + 1
 
-    def test_the_first_watch_in_a_transaction_that_has_written(self) -> None:
+    def test_first_watch_in_a_transaction_reports_its_earlier_writes(self) -> None:
         with transaction_mode("IMMEDIATE"), transaction.atomic():
             Tag.objects.create(slug="a")
             tags = watch(Tag, timeout=0)
             Tag.objects.create(slug="b")
-        assert told(tags) == [("insert", "a"), ("insert", "b")]
+        assert summarize(tags) == [("insert", "a"), ("insert", "b")]
 
-    def test_refusals(self) -> None:
+    def test_watch_rejects_invalid_arguments(self) -> None:
         for model in (Tag(), "backend.Tag", watched.Base, models.Model):
             with pytest.raises(TypeError, match="has no table"):
                 watch(model)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""`retry_on_conflict` and `never_retry` on everything that answers requests."""
+"""`retry_on_conflict` and `never_retry` on every kind of view."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def site(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("post", "never-set/again"),
     ],
 )
-def test_run_again(method: str, where: str) -> None:
+def test_retryable_view_is_retried_after_a_conflict(method: str, where: str) -> None:
     with inject(conflict):
         response = getattr(Client(), method)(f"/{where}/")
     assert response.status_code == 200
@@ -195,7 +195,7 @@ def test_run_again(method: str, where: str) -> None:
         ("get", "never-set"),
     ],
 )
-def test_left_alone(method: str, where: str) -> None:
+def test_non_retryable_view_raises_the_conflict(method: str, where: str) -> None:
     with inject(conflict), pytest.raises(TransactionConflict):
         getattr(Client(), method)(f"/{where}/")
     assert len(runs) == 1
@@ -206,7 +206,7 @@ class Other:
         pass
 
 
-def test_a_method_of_an_object() -> None:
+def test_bound_method_can_be_decorated() -> None:
     """A view may be a bound method, such as `admin.site.login`."""
     retry_on_conflict(Other().method)
     assert retry_choice(Other().method, "POST")
@@ -216,6 +216,6 @@ def test_a_method_of_an_object() -> None:
     "wrong", [Other, path("x/", add), "view", len], ids=lambda each: str(type(each))
 )
 @pytest.mark.parametrize("decorator", [retry_on_conflict, never_retry])
-def test_anything_else_is_refused(decorator: Any, wrong: Any) -> None:
+def test_decorators_reject_objects_that_are_not_views(decorator: Any, wrong: Any) -> None:
     with pytest.raises(TypeError, match=f"@{decorator.__name__} can only decorate a view function"):
         decorator(wrong)

@@ -129,7 +129,7 @@ def test_an_unchanged_session_does_not_fail_the_page(visitor, action, fault):
     assert not response.cookies
 
 
-def test_an_unchanged_session_under_asgi(visitor):
+def test_unchanged_session_does_not_fail_the_page_under_asgi(visitor):
     client = AsyncClient()
     client.cookies = visitor.cookies
     with inject(unavailable, times=None):

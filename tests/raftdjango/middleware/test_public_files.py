@@ -87,7 +87,7 @@ def test_each_storage_has_its_own_prefixes_and_url(get, settings):
     assert get("/media/a.txt") == "view"
 
 
-def test_a_site_below_a_script_prefix(client, settings):
+def test_public_file_is_served_under_a_script_prefix(client, settings):
     settings.MEDIA_URL = "/shop/media/"
     assert client.get("/media/pub/a.txt", SCRIPT_NAME="/shop").getvalue() == b"pub/a.txt"
 

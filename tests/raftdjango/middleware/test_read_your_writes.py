@@ -59,7 +59,7 @@ def positions(response: HttpResponse) -> dict[str, int]:
 
 
 @committed
-def test_a_response_to_a_write_says_where_it_is(node: Node) -> None:
+def test_response_to_a_write_carries_the_log_position(node: Node) -> None:
     response = answer(writes)
     assert positions(response) == {"default": applied_index()} == {"default": last_write("default")}
     cookie = response.cookies[COOKIE]
@@ -69,11 +69,11 @@ def test_a_response_to_a_write_says_where_it_is(node: Node) -> None:
     assert not cookie["secure"]
     assert answer(writes, secure=True).cookies[COOKIE]["secure"]
     with override_settings(SESSION_COOKIE_SECURE=True):
-        assert answer(writes).cookies[COOKIE]["secure"], "a proxy may end TLS unsaid"
+        assert answer(writes).cookies[COOKIE]["secure"], "a proxy may terminate TLS"
 
 
 @committed
-def test_a_response_to_a_read_says_nothing(node: Node) -> None:
+def test_response_to_a_read_carries_no_position(node: Node) -> None:
     for response in (answer(reads), answer(reads, token=token_of(applied_index()))):
         assert "Raft-Position" not in response.headers
         assert not response.cookies
@@ -89,7 +89,7 @@ def test_a_client_that_returns_the_position_sees_what_was_written(node: Node, wa
 
 
 @committed
-def test_the_later_of_both_counts(node: Node) -> None:
+def test_later_position_of_header_and_cookie_is_used(node: Node) -> None:
     index = applied_index()
     assert answer(reads, token=token_of(1), cookie=token_of(index + 1)).content == b"7"
     node.behind(lambda: Account.objects.update(balance=8))
@@ -97,7 +97,9 @@ def test_the_later_of_both_counts(node: Node) -> None:
 
 
 @committed
-def test_what_asks_for_nothing(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_and_foreign_tokens_are_ignored(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     index = applied_index() + 1
     good = token_of(index)
     ignored = {
@@ -125,7 +127,7 @@ def test_what_asks_for_nothing(node: Node, monkeypatch: pytest.MonkeyPatch) -> N
 
 @committed
 @pytest.mark.parametrize("hours", [-24, 24])
-def test_the_clock_of_the_machine_that_told_it_does_not_matter(node: Node, hours: int) -> None:
+def test_token_is_valid_despite_clock_skew(node: Node, hours: int) -> None:
     here = time.time  # noqa: TID251 - a wall clock that is wrong
     with mock.patch("time.time", lambda: here() + hours * 3600):
         token = token_of(applied_index() + 1)
@@ -140,7 +142,7 @@ def test_a_forged_cookie_is_not_passed_on(node: Node) -> None:
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_what_was_seen_of_other_databases_is_kept() -> None:
+def test_token_keeps_the_positions_of_other_databases() -> None:
     Account.objects.create(name="ada")
     Account.objects.using("other").create(name="ada")
     index = last_write("other")
@@ -185,7 +187,7 @@ def test_the_middleware_works_without_a_cookie(node: Node) -> None:
 
 
 @committed
-def test_asynchronous_views(node: Node) -> None:
+def test_middleware_works_with_async_views(node: Node) -> None:
     async def view(request: HttpRequest) -> HttpResponse:
         await asyncio.sleep(0)
         if request.method == "POST":
@@ -214,7 +216,7 @@ def test_asynchronous_views(node: Node) -> None:
 
 
 @committed
-def test_a_synchronous_view_below_asynchronous_middleware(node: Node) -> None:
+def test_write_of_a_sync_view_is_recorded_by_async_middleware(node: Node) -> None:
     from asgiref.sync import sync_to_async
 
     middleware = ReadYourWritesMiddleware(sync_to_async(writes))
@@ -223,7 +225,7 @@ def test_a_synchronous_view_below_asynchronous_middleware(node: Node) -> None:
 
 
 @pytest.mark.django_db
-def test_in_a_test_case() -> None:
+def test_middleware_works_inside_a_test_case() -> None:
     Account.objects.create(name="ada")
     response = answer(writes)
     assert answer(reads, token=response.headers["Raft-Position"]).content == b"5"
@@ -237,7 +239,7 @@ def test_recorders_may_be_nested() -> None:
 
 
 @committed
-def test_without_a_database_of_a_cluster_nothing_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_is_ignored_if_the_raftnode_has_never_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the raftnode has never run, a token cannot be of this machine's cluster."""
     from raftdjango.middleware import read_your_writes
 

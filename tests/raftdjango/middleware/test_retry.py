@@ -141,7 +141,7 @@ def site(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     settings.SESSION_ENGINE = "django.contrib.sessions.backends.signed_cookies"
     monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", True)
     monkeypatch.setattr(retry_module.random, "uniform", lambda low, high: 0)
-    # One replicated database, as most projects have it.
+    # One replicated database, as in most projects.
     monkeypatch.setattr("raftdjango.middleware.retry.replicated_aliases", lambda: ["default"])
     runs.clear()
     Account.objects.create(name="ada", balance=0)
@@ -155,7 +155,7 @@ def balance() -> int:
 
 
 @pytest.mark.parametrize("method", ["get", "put", "delete", "options"])
-def test_a_view_that_was_beaten_runs_again(method: str) -> None:
+def test_view_is_retried_after_a_conflict(method: str) -> None:
     with inject(conflict, times=2):
         response = getattr(Client(), method)("/add/")
     assert response.content == b"added"
@@ -163,14 +163,14 @@ def test_a_view_that_was_beaten_runs_again(method: str) -> None:
     assert balance() == 1
 
 
-def test_views_of_classes_and_streams_too() -> None:
+def test_class_based_and_streaming_views_are_retried() -> None:
     for where, content in (("/class/", b"added"), ("/streaming/", b"streamed")):
         with inject(conflict):
             assert Client().get(where).getvalue() == content
     assert balance() == 2
 
 
-def test_methods_that_may_not_be_repeated_are_not() -> None:
+def test_post_and_patch_are_not_retried() -> None:
     for method in ("post", "patch"):
         with inject(conflict), pytest.raises(TransactionConflict):
             getattr(Client(), method)("/add/")
@@ -178,7 +178,7 @@ def test_methods_that_may_not_be_repeated_are_not() -> None:
     assert balance() == 0
 
 
-def test_a_decorator_says_otherwise() -> None:
+def test_decorators_override_the_default_for_the_method() -> None:
     with inject(conflict), pytest.raises(TransactionConflict):
         Client().get("/never/")
     runs.clear()
@@ -197,20 +197,20 @@ def test_a_body_can_be_read_again() -> None:
     assert balance() == 2
 
 
-def test_what_reads_it_as_a_stream_reads_it_again() -> None:
+def test_body_can_be_read_as_a_stream_again() -> None:
     with inject(conflict):
         Client().put("/read/", "text", content_type="text/plain")
     assert runs == [({}, b"text"), "PUT"] * 2
 
 
-def test_what_was_read_as_it_came_cannot(settings: Any) -> None:
+def test_view_that_streamed_an_oversized_body_is_not_retried(settings: Any) -> None:
     settings.DATA_UPLOAD_MAX_MEMORY_SIZE = 3
     with inject(conflict), pytest.raises(TransactionConflict):
         Client().put("/stream/", b"longer", content_type="text/plain")
     assert runs == [b"longer", "PUT"]
 
 
-def test_what_the_view_did_to_the_request_is_undone(django_user_model: Any) -> None:
+def test_changes_to_the_request_are_undone_before_a_retry(django_user_model: Any) -> None:
     client = Client()
     client.force_login(django_user_model.objects.create_user("ada"))
     with inject(conflict, times=2):
@@ -221,7 +221,7 @@ def test_what_the_view_did_to_the_request_is_undone(django_user_model: Any) -> N
     assert [str(message) for message in messages.get_messages(response.wsgi_request)] == ["run 5"]
 
 
-def test_attempts_have_an_end() -> None:
+def test_number_of_attempts_is_limited() -> None:
     with inject(conflict, times=None) as injection, pytest.raises(TransactionConflict):
         Client().get("/add/")
     assert len(runs) == injection.happened == RetryMiddleware.attempts
@@ -238,13 +238,13 @@ def test_after_some_conflicts_the_view_runs_in_the_mode_immediate() -> None:
     assert [mode and mode.name for mode in chosen] == [None] * 3 + ["IMMEDIATE"] * 2
 
 
-def test_other_errors_are_not_its_business() -> None:
+def test_cluster_unavailable_is_not_retried() -> None:
     with inject(unavailable), pytest.raises(ClusterUnavailable):
         Client().get("/add/")
     assert len(runs) == 1
 
 
-def test_nothing_is_run_again_once_something_was_committed() -> None:
+def test_view_is_not_retried_after_it_has_committed() -> None:
     with pytest.raises(TransactionConflict, match="the hook's own"):
         Client().get("/hook/")
     assert (len(runs), balance()) == (1, 1)
@@ -264,7 +264,7 @@ def test_an_asynchronous_view_is_run_again() -> None:
     assert balance() == 1
 
 
-def test_a_synchronous_view_of_an_asynchronous_site() -> None:
+def test_sync_view_is_retried_under_asgi() -> None:
     async def ask() -> bytes:
         return (await AsyncClient().get("/add/")).content
 
@@ -273,6 +273,6 @@ def test_a_synchronous_view_of_an_asynchronous_site() -> None:
     assert len(runs) == 3
 
 
-def test_inside_a_test_case_as_well(db: None) -> None:
+def test_view_is_retried_inside_a_test_case(db: None) -> None:
     with inject(conflict):
         assert Client().get("/add/").content == b"added"

@@ -156,7 +156,7 @@ def balance() -> int:
 
 
 @pytest.mark.parametrize("applied", [True, False])
-def test_a_doubt_that_the_view_swallowed(applied: bool) -> None:
+def test_view_that_swallowed_commit_uncertain_is_not_retried(applied: bool) -> None:
     with inject(uncertain, applied=applied), pytest.raises(TransactionConflict):
         Client().get("/swallowing/")
     assert (runs, balance()) == ([0], int(applied))
@@ -170,18 +170,18 @@ def ask(where: str) -> bytes:
 
 
 @pytest.mark.parametrize("where", ["/thread/", "/tasks/", "/own/"])
-def test_what_other_threads_and_tasks_have_committed(where: str) -> None:
+def test_view_that_committed_in_another_thread_or_task_is_not_retried(where: str) -> None:
     with pytest.raises(TransactionConflict):
         ask(where)
     assert runs == [0]
 
 
-def test_what_they_read_is_read_again() -> None:
+def test_async_view_that_only_read_is_retried() -> None:
     assert ask("/reading/") == b"answered"
     assert runs == [0, 1]
 
 
-def test_what_they_lost_is_tried_again() -> None:
+def test_conflict_in_sync_to_async_is_retried() -> None:
     with inject(conflict):
         assert ask("/blocks/") == b"deposited"
     assert balance() == 1
@@ -202,7 +202,7 @@ urlpatterns.append(path("blocks/", in_a_block_elsewhere))
 
 @pytest.mark.parametrize("parse", [True, False])
 @pytest.mark.parametrize("upload", [True, False])
-def test_a_request_is_as_it_was(
+def test_each_attempt_sees_the_original_request(
     settings: Any, monkeypatch: pytest.MonkeyPatch, parse: bool, upload: bool
 ) -> None:
     monkeypatch.setattr(Before, "parse", parse)
@@ -217,16 +217,16 @@ def test_a_request_is_as_it_was(
     assert runs == [first] * 3
 
 
-def test_what_is_everybodys_stays_as_it_is(settings: Any) -> None:
-    everybodys: dict[str, Any] = {"of": ["before"]}
-    everybodys["itself"] = everybodys
+def test_object_shared_between_requests_is_not_restored_in_place(settings: Any) -> None:
+    shared: dict[str, Any] = {"of": ["before"]}
+    shared["itself"] = shared
 
     class Sharing(Before):
         def __call__(self, request: Any) -> Any:
             inner = self.get_response
 
             def get_response(request: Any) -> Any:
-                request.trail = everybodys
+                request.trail = shared
                 return inner(request)
 
             self.get_response = get_response
@@ -235,11 +235,11 @@ def test_what_is_everybodys_stays_as_it_is(settings: Any) -> None:
     globals()["Sharing"] = Sharing
     settings.MIDDLEWARE = [f"{__name__}.Sharing", *settings.MIDDLEWARE]
     Client().post("/touching/?n=2", {"n": "1"})
-    assert everybodys["of"] == ["before", "changed"], "as the first run left it"
+    assert shared["of"] == ["before", "changed"], "as the first run left it"
     assert [run[4] for run in runs] == [["before"]] * 3
 
 
-def test_a_form_that_a_middleware_has_put_there(settings: Any) -> None:
+def test_form_set_by_a_middleware_is_the_same_in_each_attempt(settings: Any) -> None:
     class Cleaning(Before):
         parse = False
 

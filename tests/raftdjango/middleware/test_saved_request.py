@@ -104,20 +104,20 @@ class Browser:
             return str(response.read().decode())
 
 
-def test_below_wsgi() -> None:
+def test_retry_restores_session_and_messages_under_wsgi() -> None:
     browser = Browser()
     with inject(conflict, times=2):
         assert browser.get("/add/") == "added"
     assert runs == [0, 0, 0]
     assert Account.objects.get(name="ada").balance == 1
     browser.get("/add/")
-    assert runs == [0, 0, 0, 1], "what runs that lost put into the session is not in it"
+    assert runs == [0, 0, 0, 1], "session changes of failed attempts are discarded"
     with inject(conflict):
         assert browser.get("/show/") == "run 3, run 4"
     assert browser.get("/show/") == ""
 
 
-def test_below_asgi() -> None:
+def test_retry_works_with_an_uncopyable_asgi_scope() -> None:
     def scope() -> dict[str, Any]:
         return {
             "type": "http",

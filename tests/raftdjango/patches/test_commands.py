@@ -228,7 +228,7 @@ UNRELATED = """
 """
 
 
-def test_check_reports_a_migrate_that_is_no_subclass(install, settings, fenced):
+def test_check_reports_a_migrate_command_that_does_not_subclass_djangos(install, settings, fenced):
     install("migrate", UNRELATED)
     (message,) = check_commands()
     assert message.id == "raftdjango.W095"

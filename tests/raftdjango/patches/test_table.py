@@ -1,4 +1,4 @@
-"""The table of Django's internals is complete, and a Django that lacks one of them is reported."""
+"""The table of Django's internals is complete, and a check reports any that Django is missing."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ OF_OTHERS = {
 SETS_BY_VARIABLE = {
     "celery/pauses.py": "attributes of a task",
     "management/migration_transaction.py": "Migration.apply and unapply, which are in the table",
-    "middleware/decorators.py": "a mark of our own on a view",
+    "middleware/decorators.py": "our own marker on a view",
     "middleware/errors.py": "a record of our own on a request",
     "middleware/retry.py": "a record of our own on a request",
     "node/link/direct.py": "the methods of our own subclasses",
@@ -64,7 +64,7 @@ UNDOCUMENTED = ("django.db.backends.", "django.db.models.sql", "django.db.utils"
 """The packages whose names count as internal, also without an underscore."""
 
 
-# -- the code keeps to the table ------------------------------------------------------------------
+# -- the code matches the table -------------------------------------------------------------------
 
 
 @cache
@@ -161,7 +161,7 @@ def test_the_table_has_every_private_name_that_the_code_uses_and_no_other() -> N
     assert {name for name in KNOWN if name[0] == "_"} - patched <= {name for _, name in used}
 
 
-def test_the_table_has_what_the_code_takes_from_undocumented_packages() -> None:
+def test_the_table_has_every_name_used_from_undocumented_packages() -> None:
     used = set()
     for tree in sources().values():
         imported = imported_from_django(tree)
@@ -176,7 +176,7 @@ def test_the_table_has_what_the_code_takes_from_undocumented_packages() -> None:
 
 
 def test_the_table_has_every_undocumented_method_that_the_code_overrides() -> None:
-    """If Django renames one, ours is no longer called, and nothing fails."""
+    """If Django renames such a method, our override silently stops being called."""
     overridden = set()
     for file in sources():
         for kind in vars(import_module(module_of(file))).values():
@@ -221,7 +221,7 @@ def test_the_table_has_every_method_that_mypy_sees_replaced() -> None:
     assert replaced <= {last_part(name) for each in FEATURES for name in each.wraps_on_objects}
 
 
-def test_django_has_no_function_of_ours_that_the_table_does_not_know() -> None:
+def test_every_patch_found_in_django_is_in_the_table() -> None:
     """This finds a patch that is made under another name, while its module is imported."""
     for file in sources():
         import_module(module_of(file))
@@ -336,11 +336,11 @@ def test_a_project_starts_without_any_of_the_names() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", REMOVABLE)
-def test_a_project_starts_without(name: str) -> None:
+def test_project_starts_and_reports_one_missing_name(name: str) -> None:
     assert_reported([name])
 
 
-def test_a_feature_that_lacks_a_name_gets_none_of_its_patches(
+def test_feature_with_a_missing_name_gets_none_of_its_patches(
     monkeypatch: pytest.MonkeyPatch, settings: Any
 ) -> None:
     monkeypatch.setattr(

@@ -13,7 +13,7 @@ from typing import Any
 
 
 def rename(names: set[str]) -> None:
-    """Have Django's modules use other names for these, from now on."""
+    """Rename these identifiers in every Django module that is imported from now on."""
 
     def renamed(value: Any) -> Any:
         if isinstance(value, CodeType):

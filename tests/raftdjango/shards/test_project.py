@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.support.harness import Cluster
 
 
-def test_the_tests_of_a_project_with_shards(tmp_path: Path) -> None:
+def test_tests_of_a_sharded_project_pass(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, django_settings="tests.raftdjango.shards.site.settings") as machine:
         (tmp_path / "n1" / "count").write_text("2")
         done = machine.manage(
@@ -17,7 +17,7 @@ def test_the_tests_of_a_project_with_shards(tmp_path: Path) -> None:
     assert "Ran 19 tests" in done.stderr
 
 
-def test_ordinary_django_with_shards(tmp_path: Path) -> None:
+def test_standard_django_features_work_with_shards(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, django_settings="tests.raftdjango.shards.store.settings") as machine:
         done = machine.manage(
             "n1", "test", "tests.raftdjango.shards.store.project_tests", timeout_s=300

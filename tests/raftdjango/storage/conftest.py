@@ -6,7 +6,7 @@ from raftdjango.storage import bucket
 
 @pytest.fixture
 def storage(settings, monkeypatch):
-    """The default storage, on the database "other", with pieces of 4 bytes and 3 in a transaction."""
+    """The default storage, on the database "other", with 4-byte chunks, 3 per transaction."""
     monkeypatch.setattr(bucket, "CHUNK_BYTES", 4)
     monkeypatch.setattr(bucket, "TRANSACTION_BYTES", 12)
     config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "other"}}

@@ -1,6 +1,6 @@
 """Django's own tests of its storages, on `ReplicatedStorage`. `test_djangos_tests.py` runs them.
 
-Left out are those that look at a folder on the disk or at `InMemoryStorage`'s tree.
+Tests that inspect a directory on disk or `InMemoryStorage`'s tree are excluded.
 """
 
 from unittest import mock
@@ -64,7 +64,7 @@ class Overwriting(Replicated, tests.OverwritingStorageTests):
         self.storage = storage(base_url="/test_media_url/", allow_overwrite=True)
 
 
-# `FileSystemStorage` deletes no folder with files either, and it moves a temporary file.
+# `FileSystemStorage` does not delete non-empty directories either, and it moves temporary files.
 @without("delete", "removing_temporary_file_after_save", "url")
 class InputAndOutput(Replicated, test_inmemory_storage.MemoryStorageIOTests):
     pass

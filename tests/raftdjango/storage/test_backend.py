@@ -43,7 +43,7 @@ def an_hour_passes(monkeypatch):
 
 
 def tree(storage, directory=""):
-    """Return all files with their contents. A folder on a disk may be empty."""
+    """Return all files with their contents. Empty directories are ignored."""
     directories, files = storage.listdir(directory)
     found = {}
     for name in files:
@@ -58,24 +58,24 @@ def tree(storage, directory=""):
 
 @EXAMPLES
 @given(st.lists(st.tuples(st.sampled_from(["save", "delete", "ab", "r+b"]), NAMES, DATA)))
-def test_it_has_the_files_that_a_disk_has(storage, monkeypatch, steps):
+def test_random_operations_give_the_same_files_as_on_a_disk(storage, monkeypatch, steps):
     monkeypatch.setattr(tables, "LIST_PAGE_ROWS", 2)
     with tempfile.TemporaryDirectory() as directory, transaction.atomic("other"):
         disk = FileSystemStorage(directory, allow_overwrite=True)
         ours = ReplicatedStorage(database="other", allow_overwrite=True)
-        for verb, name, data in steps:
-            if verb == "ab":  # A disk appends only in a folder that exists.
+        for operation, name, data in steps:
+            if operation == "ab":  # A disk appends only in a directory that exists.
                 name = name.replace("/", "-")
             for each in (disk, ours):
                 with suppress(OSError):
-                    if verb == "save":
+                    if operation == "save":
                         each.save(name, ContentFile(data))
-                    elif verb == "delete":
+                    elif operation == "delete":
                         each.delete(name)
                     else:
-                        with each.open(name, verb) as file:
+                        with each.open(name, operation) as file:
                             file.write(data)
-            for empty in ("a/b", "a", "ä"):  # Only a disk has empty folders.
+            for empty in ("a/b", "a", "ä"):  # Only a disk has empty directories.
                 with suppress(OSError):
                     Path(directory, empty).rmdir()
         assert tree(ours) == tree(disk)
@@ -121,7 +121,7 @@ def test_a_broken_upload_is_invisible_and_later_writes_clear_it(storage, monkeyp
 
 
 @pytest.mark.parametrize("cleared", [1, 100])
-def test_an_upload_whose_pieces_are_cleared_fails(storage, monkeypatch, cleared):
+def test_upload_fails_if_its_chunks_are_purged(storage, monkeypatch, cleared):
     def pause():
         an_hour_passes(monkeypatch)
         monkeypatch.setattr(tables, "PURGE_CHUNKS_MAX", cleared)
@@ -132,7 +132,7 @@ def test_an_upload_whose_pieces_are_cleared_fails(storage, monkeypatch, cleared)
     assert not storage.exists("slow")
 
 
-def test_an_upload_whose_name_is_taken_meanwhile_gets_another_that_fits(storage):
+def test_upload_gets_another_valid_name_if_its_name_is_taken_meanwhile(storage):
     name = storage.save(
         "long-name.txt", Upload(lambda: storage.save("long-name.txt", ContentFile(b"1"))), 14
     )
@@ -140,7 +140,7 @@ def test_an_upload_whose_name_is_taken_meanwhile_gets_another_that_fits(storage)
     assert tree(storage) == {"long-name.txt": b"1", name: b"x" * 30 + b"y" * 10}
 
 
-def test_a_download_outlasts_the_deletion_for_an_hour_and_never_ends_early(storage, monkeypatch):
+def test_deleted_file_stays_readable_for_an_hour_and_then_raises(storage, monkeypatch):
     storage.save("file", ContentFile(b"0123456789"))
     first, second = storage.open("file"), storage.open("file")
     storage.delete("file")
@@ -154,7 +154,7 @@ def test_a_download_outlasts_the_deletion_for_an_hour_and_never_ends_early(stora
 
 
 @pytest.mark.parametrize("is_deleted_again", [False, True])
-def test_a_file_whose_row_was_brought_back_keeps_its_pieces(storage, monkeypatch, is_deleted_again):
+def test_file_whose_row_was_restored_keeps_its_chunks(storage, monkeypatch, is_deleted_again):
     storage.save("file", ContentFile(b"0123456789"))
     with connections["other"].cursor() as cursor:  # As `raftctl restore --missing-rows` does.
         row = cursor.execute("SELECT * FROM raft_file").fetchone()
@@ -176,7 +176,7 @@ def test_writing_that_fails_leaves_the_file_as_it_was(storage):
 
 
 @pytest.mark.parametrize("content", [ContentFile(b"x" * 36), Upload(lambda: None)])
-def test_a_file_above_the_limit_is_refused(storage, content):
+def test_file_above_the_size_limit_is_rejected(storage, content):
     storage = ReplicatedStorage(database="other", size_max=35)
     with pytest.raises(OSError, match="size_max of 35 bytes") as caught:
         storage.save("large", content)
@@ -185,7 +185,7 @@ def test_a_file_above_the_limit_is_refused(storage, content):
 
 
 @pytest.mark.parametrize("name", ["../x", "/etc/passwd", "a/../../x", "a\0", "\udcff", "x" * 1025])
-def test_what_is_no_name_is_refused(storage, name):
+def test_invalid_file_name_is_rejected(storage, name):
     for method in (storage.open, storage.exists, storage.delete, storage.listdir):
         with pytest.raises(SuspiciousFileOperation):
             method(name)
@@ -206,7 +206,10 @@ def test_a_missing_database_is_named_with_the_line_to_add(settings):
     }
     hints = {message.id: message.hint for message in run_checks(tags=["compatibility"])}
     databases = {"default": {"NAME": "/srv/n2/db.sqlite3"}}
-    exec(hints["raftdjango.E031"].removeprefix("Add: "), {"Path": Path, "DATABASES": databases})
+    exec(
+        hints["raftdjango.E031"].removeprefix("Add the following to your settings: "),
+        {"Path": Path, "DATABASES": databases},
+    )
     assert databases["files"]["NAME"] == Path("/srv/n2/files.sqlite3")
 
 
@@ -279,7 +282,7 @@ def compress(file):
         lambda each: compress(each.open("a", "wb")),
     ],
 )
-def test_a_file_that_is_dropped_is_saved_as_on_a_disk(storage, tmp_path, caplog, use):
+def test_unclosed_file_is_saved_as_on_a_disk(storage, tmp_path, caplog, use):
     disk = FileSystemStorage(tmp_path)
     for each in (storage, disk):
         each.save("a", ContentFile(b"old"))
@@ -291,7 +294,9 @@ def test_a_file_that_is_dropped_is_saved_as_on_a_disk(storage, tmp_path, caplog,
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("mode", ["w", "a+"])
 @pytest.mark.parametrize("why", ["replaced", "deleted", "in a cycle"])
-def test_a_file_that_is_dropped_late_says_that_it_was_not_saved(storage, caplog, mode, why):
+def test_unclosed_file_that_is_collected_late_logs_that_it_was_not_saved(
+    storage, caplog, mode, why
+):
     storage.save("a", ContentFile(b"old"))
     file = storage.open("a", mode)
     file.write("half")

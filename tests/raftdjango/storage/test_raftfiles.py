@@ -1,4 +1,4 @@
-"""`raftfiles` copies a folder in and out, can be run again, and leaves nothing out in silence."""
+"""`raftfiles` imports and exports a directory, is idempotent, and reports skipped files."""
 
 import io
 import os
@@ -26,7 +26,7 @@ def media(tmp_path, settings, storage):
     return directory
 
 
-def test_in_and_out(media, tmp_path):
+def test_import_and_export_preserve_contents_and_modification_times(media, tmp_path):
     assert raftfiles("import") == "Files: 3 copied, 0 unchanged, 0 skipped.\n"
     assert raftfiles("import").startswith("Files: 0 copied, 3 unchanged")
     raftfiles("export", tmp_path / "out")
@@ -35,7 +35,7 @@ def test_in_and_out(media, tmp_path):
     assert {each.stat().st_mtime for each in copies} == {1e9}
 
 
-def test_what_is_left_out_is_named(media, storage):
+def test_import_lists_the_files_that_it_skips(media, storage):
     raftfiles("import")
     (media / "empty").write_bytes(b"changed")
     (media / "link").symlink_to(media / "a b")
@@ -53,7 +53,7 @@ def test_what_is_left_out_is_named(media, storage):
     assert storage.size("empty") == 7
 
 
-def test_wrong_usage(media):
+def test_import_rejects_a_missing_directory_and_an_unreplicated_storage(media):
     with pytest.raises(CommandError, match="is not a directory"):
         raftfiles("import", media / "missing")
     with pytest.raises(CommandError, match=r"is not a raftdjango\.storage\.ReplicatedStorage"):

@@ -1,4 +1,4 @@
-"""`serve` answers ranges and conditional requests, and lets no upload act as the site."""
+"""`serve` handles range and conditional requests, and keeps uploads from running scripts."""
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -39,7 +39,7 @@ def get(storage, rf, monkeypatch):
         ("8-99", 8, 19),
     ],
 )
-def test_a_range(get, wanted, first, last):
+def test_range_request_returns_partial_content(get, wanted, first, last):
     response = get(range=f"bytes={wanted}")
     assert (response.status_code, response.getvalue()) == (206, DATA[first : last + 1])
     assert response["Content-Range"] == f"bytes {first}-{last}/20"
@@ -58,11 +58,11 @@ def test_a_range(get, wanted, first, last):
     ],
     ids=lambda value: str(value)[:9],
 )
-def test_a_range_that_cannot_be_served(get, wanted, status):
+def test_unsatisfiable_range_is_416_and_unsupported_range_is_ignored(get, wanted, status):
     assert get(range=f"bytes={wanted}").status_code == status
 
 
-def test_conditions_follow_the_content(get, storage):
+def test_conditional_requests_follow_the_files_content(get, storage):
     whole = get()
     etag = whole["ETag"]
     assert (whole.getvalue(), whole["Content-Length"]) == (DATA, "20")
@@ -89,7 +89,7 @@ def test_conditions_follow_the_content(get, storage):
         ),
     ],
 )
-def test_only_harmless_types_are_shown(get, storage, name, kind, disposition):
+def test_only_safe_content_types_are_served_inline(get, storage, name, kind, disposition):
     response = get(storage.save(name, ContentFile(b"<script>")))
     assert response["Content-Type"] == kind
     assert response["Content-Disposition"].startswith(disposition)
@@ -98,13 +98,13 @@ def test_only_harmless_types_are_shown(get, storage, name, kind, disposition):
 
 
 @pytest.mark.parametrize("name", ["missing", "dir", "", "../x", "a\0"])
-def test_what_is_no_file_is_not_found(get, name):
+def test_missing_or_invalid_name_is_404(get, name):
     with pytest.raises(Http404):
         get(name)
 
 
 @pytest.mark.parametrize("directory", ["./dir/", "dir\\", "dir//", "public/../dir/"])
-def test_a_file_has_one_url_so_that_rules_for_its_folder_hold(get, directory):
+def test_non_canonical_path_is_404(get, directory):
     with pytest.raises(Http404):
         get(f"{directory}film.mp4")
 

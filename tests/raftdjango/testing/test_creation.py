@@ -1,4 +1,4 @@
-"""Test databases: files in memory, cloned whole, applied to in this process alone."""
+"""Creating, cloning and flushing test databases, whose entries are applied in-process."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class TestTestDatabase(TransactionTestCase):
         assert raw("PRAGMA journal_mode") == [("wal",)]
         assert isinstance(connection.replication.client, InProcessClient)
 
-    def test_a_connection_from_before_the_switch_is_refused(self) -> None:
+    def test_connection_opened_before_the_test_database_is_rejected(self) -> None:
         """It would ignore `VERIFY` and injected conflicts."""
         with closing(connection.copy()) as early:
             with mock.patch.dict(part_overrides, clear=True):
@@ -44,7 +44,7 @@ class TestTestDatabase(TransactionTestCase):
             with pytest.raises(ImproperlyConfigured, match="before it became a test database"):
                 early.cursor().execute("INSERT INTO backend_account VALUES (1, 'ada', 0)")
 
-    def test_a_clone_has_what_is_only_in_the_log_ahead(self) -> None:
+    def test_clone_includes_rows_that_are_only_in_the_wal(self) -> None:
         Account.objects.create(name="ada")
         connection.creation._clone_test_db("7", verbosity=0)
         clone = connection.creation.get_test_db_clone_settings("7")["NAME"]
@@ -69,7 +69,7 @@ class TestTestDatabase(TransactionTestCase):
             worker.creation._destroy_test_db(worker.settings_dict["NAME"], verbosity=0)
             connection.creation._switch_to_tests()
 
-    def test_kept_databases_have_a_name_that_stays(self) -> None:
+    def test_keepdb_databases_have_a_stable_name(self) -> None:
         settings = {**connection.settings_dict, "TEST": {"NAME": None}}
         one, other = (DatabaseWrapper(settings, "default") for _ in range(2))
         apart = one.creation._get_test_db_name()
@@ -90,7 +90,7 @@ class TestTestDatabase(TransactionTestCase):
         settings = {**connection.settings_dict, "TEST": {"NAME": "/tmp/mine.db"}}
         assert DatabaseWrapper(settings, "default").creation._get_test_db_name() == "/tmp/mine.db"
 
-    def test_folders_of_killed_runs_are_removed(self) -> None:
+    def test_directories_of_killed_runs_are_removed(self) -> None:
         directory = Path(connection.settings_dict["NAME"]).parent
         abandoned = directory.with_name(f"{creation._PREFIX}-999999999")
         abandoned.mkdir()
@@ -98,7 +98,7 @@ class TestTestDatabase(TransactionTestCase):
         assert not abandoned.exists()
         assert directory.exists()
 
-    def test_no_other_file_is_ever_written_without_its_cluster(self) -> None:
+    def test_in_process_cluster_rejects_a_file_that_is_not_a_test_database(self) -> None:
         path = Path(connection.settings_dict["NAME"]).with_name("production.db")
         with pytest.raises(ClusterUnavailable, match=r"production\.db"):
             InProcessCluster.of(str(path))
@@ -106,7 +106,7 @@ class TestTestDatabase(TransactionTestCase):
 
 
 def flush(**options: bool) -> bool:
-    """As a test does that calls it, or as Django after a test; whether rows were captured."""
+    """Run the `flush` command, and return whether any rows were captured."""
     with entries() as found:
         call_command("flush", interactive=False, verbosity=0, **options)
     operations = [operation for each in found for operation in each.operations]
@@ -114,7 +114,7 @@ def flush(**options: bool) -> bool:
 
 
 class TestFlush(TransactionTestCase):
-    """Content types are made anew, as Django does after each test."""
+    """`flush`, which Django runs after each test and which recreates the content types."""
 
     def setUp(self) -> None:
         Account.objects.create(name="ada")
@@ -129,24 +129,24 @@ class TestFlush(TransactionTestCase):
         after = ContentType.objects.create(app_label="shop", model="after")
         assert after == ContentType.objects.latest("pk")
 
-    def test_what_a_test_flushes_itself_is_captured(self) -> None:
+    def test_explicit_flush_in_a_test_is_captured(self) -> None:
         assert flush()
         assert Account.objects.create(name="first").pk == 1
 
-    def test_a_block_can_undo_it(self) -> None:
+    def test_flush_can_be_rolled_back(self) -> None:
         with transaction.atomic():
             flush(reset_sequences=False)
             assert not Account.objects.exists()
             transaction.set_rollback(True)
         assert Account.objects.exists()
 
-    def test_a_block_of_another_thread_is_lost(self) -> None:
+    def test_flush_makes_a_transaction_of_another_thread_conflict(self) -> None:
         with pytest.raises(TransactionConflict), transaction.atomic():
             assert Account.objects.count() == 1
             elsewhere(lambda: flush(reset_sequences=False))
             Account.objects.create(name="bob")
 
-    def test_triggers_do_what_they_do_in_production(self) -> None:
+    def test_flush_fires_triggers_as_in_production(self) -> None:
         raw(
             "CREATE TRIGGER noted AFTER INSERT ON django_content_type BEGIN"
             " INSERT INTO backend_tag (slug) VALUES (NEW.app_label || NEW.model); END"
@@ -157,7 +157,7 @@ class TestFlush(TransactionTestCase):
 
 
 class TestFreshFile(TransactionTestCase):
-    """Before any node has set the file up."""
+    """A database file that no raftnode has initialized yet."""
 
     def wrapper(self, name: str) -> DatabaseWrapper:
         path = Path(connection.settings_dict["NAME"]).parent / name
@@ -180,7 +180,7 @@ class TestFreshFile(TransactionTestCase):
             with wrapper.cursor() as cursor, pytest.raises(ClusterUnavailable, match="raftnode"):
                 cursor.execute(sql)
 
-    def test_opening_a_missing_file_leaves_nothing_that_a_node_would_refuse(self) -> None:
+    def test_opening_a_missing_file_creates_a_database_that_a_node_accepts(self) -> None:
         from raftdjango.applier import Applier, open_database
         from raftdjango.system_tables.schema import project_tables_and_views
 
@@ -193,18 +193,18 @@ class TestFreshFile(TransactionTestCase):
         for ending in ("-wal", "-shm"):
             Path(wrapper.settings_dict["NAME"] + ending).unlink(missing_ok=True)
 
-    def test_a_missing_folder_is_named(self) -> None:
+    def test_connect_names_a_missing_directory(self) -> None:
         wrapper = self.wrapper("no-such-folder/a.db")
         with pytest.raises(
             OperationalError, match=r"DATABASES\['default'\].*no-such-folder. Create"
         ):
             wrapper.connect()
 
-    def test_migrate_names_a_missing_folder_in_one_line(self) -> None:
+    def test_migrate_names_a_missing_directory(self) -> None:
         with mock.patch.dict(connection.settings_dict, NAME="/no-such-folder/a.db"):
-            for only_look in (False, True):
+            for plan_only in (False, True):
                 with pytest.raises(CommandError, match=r"/no-such-folder\. Create"):
-                    call_command("migrate", plan=only_look, verbosity=0)
+                    call_command("migrate", plan=plan_only, verbosity=0)
 
     def test_a_database_in_memory_cannot_be_replicated(self) -> None:
         from django.core.exceptions import ImproperlyConfigured

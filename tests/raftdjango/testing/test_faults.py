@@ -1,4 +1,4 @@
-"""The fault switch: what is raised, what is written, and that both are as a cluster would have it."""
+"""Injected faults raise the same errors and leave the same data as on a real cluster."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ def statement() -> None:
 
 
 def blind_block() -> None:
-    """Commits as the blind operation that its only statement could have been."""
+    """Run a block whose only statement could have been a blind write."""
     with transaction.atomic():
         blind()
 
 
-class Switch:
-    """Everything that holds inside Django's `TestCase` as well as outside of it."""
+class InjectionTests:
+    """Tests that run both in a `TestCase` and in a `TransactionTestCase`."""
 
     databases = {"default", "other"}
     writes: list[Callable[[], None]]
@@ -107,7 +107,7 @@ class Switch:
         assert balance() == 1
         assert list(Tag.objects.values_list("slug", flat=True)) == ["run 3"]
 
-    def test_a_lost_unique_race(self) -> None:
+    def test_constraint_conflict_is_an_integrity_error_and_writes_nothing(self) -> None:
         with inject(constraint_conflict), pytest.raises(ConstraintConflict) as caught:
             with transaction.atomic():
                 Tag.objects.create(slug="new")
@@ -122,7 +122,7 @@ class Switch:
             assert balance() == 0, write
             assert not Tag.objects.exists()
 
-    def test_an_uncertain_write_that_was_not_made(self) -> None:
+    def test_uncertain_write_that_was_not_applied_resolves_to_false(self) -> None:
         for write in self.writes:
             with inject(uncertain), pytest.raises(CommitUncertain, match="injected") as caught:
                 write()
@@ -130,7 +130,7 @@ class Switch:
             assert balance() == 0, write
             assert not Tag.objects.exists()
 
-    def test_an_uncertain_write_that_was_made_after_all(self) -> None:
+    def test_uncertain_write_that_was_applied_resolves_to_true(self) -> None:
         for write in self.writes:
             Account.objects.filter(name="ada").update(balance=0)
             Tag.objects.all().delete()
@@ -154,13 +154,13 @@ class Switch:
             raw("DELETE FROM backend_account")
         assert (Account.objects.count(), Tag.objects.count()) == (0, 2)
 
-    def test_one_of_known_keys_and_values_does_not(self) -> None:
-        """Nothing but a constraint can stop it in a real cluster."""
+    def test_blind_write_is_not_retried_after_a_conflict(self) -> None:
+        """On a real cluster, only a constraint can make a blind write fail."""
         mine = Account.objects.filter(pk=self.account.pk)
         for write in (lambda: mine.update(balance=1), lambda: Tag.objects.create(slug="a")):
             with inject(conflict) as injection, pytest.raises(TransactionConflict):
                 write()
-            if connection.in_atomic_block:  # a test case's
+            if connection.in_atomic_block:  # The TestCase's own transaction.
                 connection.set_rollback(False)
             assert injection.happened == 1
         assert (balance(), Tag.objects.count()) == (0, 0)
@@ -175,7 +175,7 @@ class Switch:
             with inject(fault), pytest.raises(Exception, match=r"first|injected"):
                 block()
 
-    def test_an_error_inside_can_be_caught_and_the_next_commit_made(self) -> None:
+    def test_next_commit_succeeds_after_an_injected_error_is_caught(self) -> None:
         with inject(conflict):
             try:
                 in_block()
@@ -183,7 +183,7 @@ class Switch:
                 in_block()
         assert balance() == 1
 
-    def test_reads_and_blocks_that_write_nothing_meet_no_fault(self) -> None:
+    def test_reads_and_read_only_blocks_trigger_no_fault(self) -> None:
         with inject(unavailable) as injection:
             assert balance() == 0
             with transaction.atomic():
@@ -192,7 +192,7 @@ class Switch:
             with pytest.raises(ClusterUnavailable):
                 blind_block()
 
-    def test_one_after_another_in_their_order(self) -> None:
+    def test_nested_injections_trigger_in_order(self) -> None:
         with inject(unavailable), inject(uncertain, times=2):
             for error in (ClusterUnavailable, CommitUncertain, CommitUncertain):
                 with pytest.raises(error):
@@ -200,7 +200,7 @@ class Switch:
             blind_block()
         assert balance() == 1
 
-    def test_until_the_end(self) -> None:
+    def test_times_none_fails_every_write_until_the_block_ends(self) -> None:
         with inject(unavailable, times=None) as injection:
             for _ in range(5):
                 with pytest.raises(ClusterUnavailable):
@@ -215,8 +215,8 @@ class Switch:
         with pytest.raises(FaultNotMet, match="at least once"), inject(conflict, times=None):
             pass
 
-    def test_what_was_written_before_meets_no_fault_and_what_was_written_within_does(self) -> None:
-        """A `TestCase` would commit them later, by whatever comes next."""
+    def test_fault_affects_only_writes_inside_the_inject_block(self) -> None:
+        """A `TestCase` would otherwise defer these commits until the next statement."""
         self.account.delete()
         with pytest.raises(FaultNotMet), inject(unavailable):
             pass
@@ -227,40 +227,40 @@ class Switch:
             Tag.objects.create(slug="b")
         assert Tag.objects.count() == 2
 
-    def test_another_error_is_not_hidden_by_that(self) -> None:
+    def test_fault_not_met_does_not_hide_another_exception(self) -> None:
         with pytest.raises(ZeroDivisionError), inject(conflict):
             1 / 0
         blind()
         assert balance() == 1
 
-    def test_another_database_is_another_matter(self) -> None:
+    def test_fault_does_not_affect_another_database(self) -> None:
         with pytest.raises(FaultNotMet), inject(unavailable, using="other"):
             blind()
 
 
-class TestInTestCase(Switch, TestCase):
-    # As after any database error outside of a block, a test's own transaction would be broken.
+class TestInTestCase(InjectionTests, TestCase):
+    # Only blocks are tested: an error outside a block would break the test's own transaction.
     writes = [in_block, without_savepoint, blind_block]
 
     def test_deferred_checks_still_work(self) -> None:
-        """What was made under an injected doubt is captured like anything else afterwards."""
+        """Later writes can refer to rows that an injected uncertain commit has changed."""
         with inject(uncertain, applied=True), pytest.raises(CommitUncertain):
             in_block()
         with transaction.atomic():
             Booking.objects.create(account=self.account, amount=1)
         assert Booking.objects.count() == 1
 
-    def test_another_write_meanwhile_needs_a_transaction_test_case(self) -> None:
+    def test_before_callback_requires_a_transaction_test_case(self) -> None:
         with pytest.raises(ImproperlyConfigured, match="Use TransactionTestCase"):
             with inject(conflict, before=lambda: None):
                 pass
 
 
-class TestInTransactionTestCase(Switch, TransactionTestCase):
+class TestInTransactionTestCase(InjectionTests, TransactionTestCase):
     writes = [in_block, without_savepoint, blind_block, blind, statement]
 
-    def test_the_winners_row_is_there(self) -> None:
-        """So that code which goes on with the winner's row finds one."""
+    def test_get_or_create_finds_the_row_that_the_before_callback_wrote(self) -> None:
+        """Code that handles a conflict by reading the other transaction's row must find it."""
 
         def win() -> None:
             Tag.objects.create(slug="new")
@@ -283,11 +283,11 @@ class TestInTransactionTestCase(Switch, TransactionTestCase):
             block()
         assert balance() == 4
 
-    def test_what_goes_wrong_there_is_told(self) -> None:
+    def test_exception_in_the_before_callback_propagates(self) -> None:
         with pytest.raises(ZeroDivisionError), inject(conflict, before=lambda: 1 / 0):
             statement()
 
-    def test_other_threads_meet_it_too(self) -> None:
+    def test_fault_affects_other_threads(self) -> None:
         def other() -> str:
             try:
                 blind()
@@ -301,7 +301,7 @@ class TestInTransactionTestCase(Switch, TransactionTestCase):
 
 
 def test_inject_works_in_test_databases_only(db: None) -> None:
-    """There is no switch in what talks to a real node."""
+    """The client of a real raftnode has no fault injection."""
     with (
         pytest.raises(ImproperlyConfigured, match="not a replicated"),
         inject(conflict, using="plain"),
@@ -316,7 +316,7 @@ def test_inject_works_in_test_databases_only(db: None) -> None:
             pass
 
 
-def test_an_uncertain_write_that_lost_was_not_made(db: None) -> None:
+def test_uncertain_write_that_conflicted_resolves_to_false(db: None) -> None:
     injection = Injection(uncertain, 1, applied=True)
     lost = Outcome(ApplyResult(ApplyResultKind.CONFLICT), log_index=2)
     command = Command(b"of an unknown proposal..", 10**15, WriteSet(1, ()))
@@ -325,7 +325,7 @@ def test_an_uncertain_write_that_lost_was_not_made(db: None) -> None:
     assert caught.value.resolve() is False
 
 
-def test_mistakes_of_its_use_are_named(db: None) -> None:
+def test_inject_rejects_invalid_arguments(db: None) -> None:
     with pytest.raises(ValueError, match="at least 1"), inject(conflict, times=0):
         pass
     with pytest.raises(ValueError, match="uncertain"), inject(conflict, applied=True):

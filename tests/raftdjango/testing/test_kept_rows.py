@@ -1,4 +1,4 @@
-"""Inside a `TestCase` rows stay as SQLite writes them, unless the test looks at replication."""
+"""Inside a `TestCase` writes bypass the applier, unless the test depends on replication."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class TestKeptAndCaptured(TestCase):
             Account.objects.create(name="before").delete()
         super().setUpClass()
 
-    def test_a_fault_leaves_nothing_of_earlier_writes(self) -> None:
+    def test_injected_fault_keeps_earlier_writes(self) -> None:
         write_in_every_way()
         with inject(unavailable), pytest.raises(ClusterUnavailable), transaction.atomic():
             Account.objects.filter(name="ada").update(balance=F("balance") + 1)
@@ -68,7 +68,7 @@ class TestKept(TestCase):
         assert not found
         assert_written()
 
-    def test_what_cannot_be_replicated_is_refused(self) -> None:
+    def test_unreplicable_writes_are_still_rejected(self) -> None:
         for sql in ("DELETE FROM raftdjango_outcome", "INSERT INTO sqlite_master VALUES (1)"):
             with pytest.raises(Exception, match=r"reserved for internal|may not be modified"):
                 raw(sql)
@@ -82,7 +82,7 @@ class TestKept(TestCase):
         with at_least(last_write("default"), "default"):
             assert Account.objects.count() == 1
 
-    def test_faults_are_met_as_soon_as_they_are_injected(self) -> None:
+    def test_faults_take_effect_as_soon_as_they_are_injected(self) -> None:
         write_in_every_way()
         with inject(unavailable), pytest.raises(ClusterUnavailable), transaction.atomic():
             Account.objects.filter(name="ada").update(balance=F("balance") + 1)
@@ -92,10 +92,10 @@ class TestKept(TestCase):
         write = lambda: Account.objects.filter(name="bob").update(balance=F("balance") - 1)  # noqa: E731
         write()
         with inject(conflict):
-            write()  # and again, as in production
+            write()  # Retried automatically, as in production.
         assert Account.objects.get(name="bob").balance == -1
 
-    def test_a_block_that_was_open_already_meets_them_at_its_end(self) -> None:
+    def test_already_open_block_triggers_the_fault_when_it_commits(self) -> None:
         injected = inject(unavailable)
         with pytest.raises(ClusterUnavailable), transaction.atomic():
             Account.objects.create(name="ada")
@@ -110,7 +110,7 @@ class TestKept(TestCase):
 
 
 class TestCommitted(TransactionTestCase):
-    """After those of `TestKept`, on the same connection, whose statements were compiled without capture."""
+    """Capture works on a connection whose statements `TestKept` compiled without capture."""
 
     def test_rows_are_captured(self) -> None:
         write_in_every_way()

@@ -1,4 +1,4 @@
-"""Django's `TestCase`: everything in one transaction, and still the whole way through the applier."""
+"""In a `TestCase`, writes go through the applier although the test is one transaction."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ class TestNested(TestCase):
     def kinds(self) -> list[list[str]]:
         return [kinds(each) for each in self.found]
 
-    def test_statements_are_entries(self) -> None:
+    def test_each_statement_makes_one_entry(self) -> None:
         Account.objects.create(name="bob")
         Account.objects.filter(name="bob").update(balance=1)
         raw("UPDATE backend_account SET balance = balance + 1")
         assert self.kinds() == [["BlindInsert"], ["ChangeWhere"], ["Update", "Update"]]
 
-    def test_the_outermost_block_of_the_test_is_one(self) -> None:
+    def test_outermost_block_of_a_test_makes_one_entry(self) -> None:
         with transaction.atomic():
             Account.objects.create(name="bob")
             with transaction.atomic():
@@ -53,8 +53,8 @@ class TestNested(TestCase):
         assert self.kinds() == []
         assert Account.objects.count() == 1
 
-    def test_a_block_without_a_savepoint(self) -> None:
-        """Committed by whatever statement comes after it."""
+    def test_block_without_a_savepoint_is_committed_by_the_next_statement(self) -> None:
+        """The backend is not notified when such a block ends."""
         with transaction.atomic(savepoint=False):
             Account.objects.create(name="bob")
             Account.objects.create(name="carl")
@@ -69,7 +69,7 @@ class TestNested(TestCase):
         connection.check_constraints()
         assert self.kinds() == [["Insert", "Insert"]]
 
-    def test_savepoints_in_a_block_without_one(self) -> None:
+    def test_savepoints_work_inside_a_block_without_a_savepoint(self) -> None:
         with transaction.atomic(savepoint=False):
             Account.objects.create(name="bob")
             with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -80,7 +80,7 @@ class TestNested(TestCase):
         assert Account.objects.count() == 3
         assert self.kinds() == [["Insert", "Insert"]]
 
-    def test_deleted_with_what_hangs_on_it(self) -> None:
+    def test_cascading_delete_makes_one_entry(self) -> None:
         Booking.objects.create(account=self.ada)
         self.ada.delete()
         assert not Booking.objects.exists()
@@ -94,7 +94,7 @@ class TestNested(TestCase):
         Account.objects.create(name="bob")
         assert Account.objects.count() == 2
 
-    def test_savepoints_of_the_test_itself(self) -> None:
+    def test_manual_savepoint_makes_an_entry_only_for_committed_writes(self) -> None:
         savepoint = connection.savepoint()
         Account.objects.create(name="bob")
         transaction.savepoint_rollback(savepoint)
@@ -116,7 +116,7 @@ class TestNested(TestCase):
         assert self.kinds() == [["Statement"], ["Insert"], ["Statement"], ["Update"], ["Statement"]]
 
     def test_the_applier_is_not_captured(self) -> None:
-        """Triggers that are in place already, as after a `TransactionTestCase`."""
+        """Capture triggers may already be installed, as after a `TransactionTestCase`."""
         replication = connection.replication
         replication.transaction.committer.start_writing()
         replication.capture.install("backend_account")
@@ -128,7 +128,7 @@ class TestNested(TestCase):
         assert raw("SELECT balance FROM moved") == [(3,)]
         assert self.kinds() == [["Update"], ["Update"], ["Statement"], ["Update"]]
 
-    def test_a_deferred_foreign_key_is_looked_at_when_the_test_ends(self) -> None:
+    def test_deferred_foreign_key_is_checked_when_the_test_ends(self) -> None:
         key = far_key()
         Booking.objects.create(pk=1, account_id=key)
         with pytest.raises(IntegrityError):
@@ -153,8 +153,8 @@ class TestOnlyReads(TestCase):
 
 
 class TestVerifyMode(TestCase):
-    def test_a_lost_change_fails(self) -> None:
-        """What capture misses is found by the applier."""
+    def test_verification_fails_if_capture_misses_a_change(self) -> None:
+        """The applier detects a change that is missing from the write-set."""
         from raftdjango.backends.sqlite3.capture.journal import operations
         from raftdjango.testing.applier import VerificationFailed
 
@@ -169,18 +169,18 @@ class TestVerifyMode(TestCase):
 
 
 class TestOnAFreshConnection(TestCase):
-    """Nothing was ever written through it, so that there is no journal yet."""
+    """A connection that has never written, and so has no journal yet."""
 
     @classmethod
     def setUpClass(cls) -> None:
         connection.close()
         super().setUpClass()
 
-    def test_a_block_that_only_reads(self) -> None:
+    def test_read_only_block_works_without_a_journal(self) -> None:
         with transaction.atomic():
             assert not Account.objects.exists()
 
-    def test_a_block_that_is_rolled_back(self) -> None:
+    def test_rollback_works_without_a_journal(self) -> None:
         with pytest.raises(ZeroDivisionError), transaction.atomic():
             Account.objects.first()
             raise ZeroDivisionError

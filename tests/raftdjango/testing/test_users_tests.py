@@ -1,4 +1,4 @@
-"""A project's own tests, started as its developers start them."""
+"""A project's own tests, run with Django's runner and with pytest."""
 
 from __future__ import annotations
 
@@ -119,7 +119,7 @@ PROJECT = {
                     order.save()
                 self.assertEqual(names("default"), ["taken"])
 
-            def test_a_request_that_is_answered_anew(self):
+            def test_request_is_retried_after_a_conflict(self):
                 with inject(conflict):
                     self.assertEqual(self.client.get("/order/beaten").status_code, 200)
                 self.assertEqual(names("ledger"), ["beaten"])
@@ -171,13 +171,13 @@ LIKE_WINDOWS = """
         for name in names.split():
             vars(module).pop(name, None)
 
-    def refuse_as_windows(event, arguments):
+    def fail_as_on_windows(event, arguments):
         assert event != "os.kill", "this would send Ctrl-C"
         if event in ("os.remove", "os.rename") and os.path.isdir("/proc/self/fd"):
             files = {os.path.realpath(each.path) for each in os.scandir("/proc/self/fd")}
             assert os.path.realpath(arguments[0]) not in files, f"{arguments[0]} is open"
 
-    sys.addaudithook(refuse_as_windows)
+    sys.addaudithook(fail_as_on_windows)
     import settings
 
     contrib = "admin auth contenttypes messages sessions".split()
@@ -220,10 +220,10 @@ def run_tests(project: Path, *options: str) -> None:
     assert f"Ran {IN_CLASSES} tests" in said
 
 
-def test_djangos_runner(project: Path) -> None:
+def test_a_projects_tests_pass_under_djangos_runner(project: Path) -> None:
     run_tests(project)
     run_tests(project, "--parallel", "2", "--keepdb")
-    # What is kept has to follow the migrations, in each process.
+    # The kept database of each process must get the new migration.
     with (project / "shop/models.py").open("a") as models:
         models.write("    paid = models.BooleanField(default=False)\n")
     run(project, "manage.py", "makemigrations", "shop")
@@ -279,7 +279,7 @@ def test_a_projects_tests_pass_under_pytest(project: Path) -> None:
         assert f"{ALL} passed" in said
 
 
-def test_without_what_only_unix_has(project: Path) -> None:
+def test_checks_and_tests_run_without_unix_only_apis(project: Path) -> None:
     (project / "windows.py").write_text(dedent(LIKE_WINDOWS))
     run(project, "windows.py", "check", "--database", "default")
     assert "No changes detected" in run(project, "windows.py", "makemigrations")

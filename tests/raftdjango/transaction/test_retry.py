@@ -1,6 +1,6 @@
-"""`atomic_retry` runs a function again after a conflict, and refuses where that could not work.
+"""`atomic_retry` retries a function after a conflict, and rejects uses that cannot work.
 
-On a plain SQLite alias, where conflicts are raised by hand: what causes them is tested elsewhere.
+The tests raise conflicts themselves, on a plain SQLite alias. Real conflicts are tested elsewhere.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ retry = atomic_retry(using="plain")
 
 @pytest.fixture(autouse=True)
 def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """No test waits; what would have been the longest pause is noted."""
+    """Skip the pauses between attempts, and record the upper bound of each."""
     longest: list[float] = []
     monkeypatch.setattr(module.random, "uniform", lambda low, high: longest.append(high) or 0)
     return longest
 
 
 def losing(times: int, error: Exception | None = None) -> Callable[[], int]:
-    """A function that writes a row and then loses so many times."""
+    """Return a function that writes a row, and raises in its first `times` calls."""
     runs = 0
 
     def run() -> int:
@@ -58,7 +58,7 @@ def names() -> list[str]:
 
 def test_a_function_runs_again_until_it_wins() -> None:
     assert retry(losing(2))() == 3
-    assert names() == ["run 3"], "what the defeats wrote is gone"
+    assert names() == ["run 3"], "the failed attempts were rolled back"
 
 
 def test_a_lost_unique_race_is_a_conflict_as_well() -> None:
@@ -75,7 +75,7 @@ def test_a_lost_unique_race_is_a_conflict_as_well() -> None:
         ValueError("no"),
     ],
 )
-def test_nothing_else_is_run_again(error: Exception) -> None:
+def test_other_errors_are_not_retried(error: Exception) -> None:
     with pytest.raises(type(error)) as caught:
         retry(losing(1, error))()
     assert caught.value is error
@@ -100,7 +100,7 @@ def test_pauses_are_random_below_a_growing_bound(pauses: list[float]) -> None:
     assert pauses[-1] == module.BACKOFF_S_MAX
 
 
-def test_attempts_below_one_are_refused() -> None:
+def test_attempts_below_one_are_rejected() -> None:
     with pytest.raises(ValueError, match="at least one attempt"):
         atomic_retry(attempts=0)
 
@@ -149,8 +149,8 @@ def test_the_function_runs_in_an_atomic_block_and_hooks_run_once_after_it() -> N
     assert heard == [False]
 
 
-def test_a_conflict_that_was_swallowed_inside_is_still_one() -> None:
-    """As an aborted block raises it again at its end."""
+def test_commit_hooks_of_a_conflicting_attempt_do_not_run() -> None:
+    """The conflict is raised at the end of the block, after a hook was registered."""
     runs = 0
 
     @retry
@@ -173,7 +173,7 @@ def test_atomic_retry_is_never_a_context_manager() -> None:
         pass
 
 
-def test_functions_whose_body_runs_later_are_refused() -> None:
+def test_coroutine_and_generator_functions_are_rejected() -> None:
     async def later() -> None: ...
 
     async def later_still() -> AsyncIterator[int]:
@@ -190,7 +190,7 @@ def test_functions_whose_body_runs_later_are_refused() -> None:
         atomic_retry(one_by_one)
 
 
-def test_a_function_that_returns_a_coroutine_is_refused_and_rolled_back() -> None:
+def test_function_that_returns_a_coroutine_is_rejected_and_rolled_back() -> None:
     async def later() -> None: ...
 
     @retry
@@ -221,11 +221,11 @@ def test_a_block_of_another_database_does_not_matter() -> None:
 
 
 @pytest.mark.django_db(transaction=False, databases=["default", "plain"])
-def test_inside_a_test_case_of_django_it_runs() -> None:
+def test_atomic_retry_works_inside_a_test_case() -> None:
     assert retry(losing(1))() == 2
 
 
-def test_atomic_retry_refuses_without_autocommit() -> None:
+def test_atomic_retry_requires_autocommit() -> None:
     connection = connections["plain"]
     connection.set_autocommit(False)
     try:
@@ -236,7 +236,9 @@ def test_atomic_retry_refuses_without_autocommit() -> None:
         connection.set_autocommit(True)
 
 
-def test_the_next_run_waits_until_the_winner_shows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_waits_until_the_conflicting_entry_is_applied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     applied = iter([3, 5, 6, 7, 100])
     seen: list[int] = []
 
@@ -249,12 +251,12 @@ def test_the_next_run_waits_until_the_winner_shows(monkeypatch: pytest.MonkeyPat
     assert seen == [3, 5, 6, 7]
 
 
-def test_waiting_for_the_winner_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_applied_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "applied_index", lambda connection: 0)
     assert not wait_applied(connections["plain"], 1, 0.01)
 
 
-def test_how_far_the_database_is_applied_is_read_from_it() -> None:
+def test_wait_applied_reads_the_applied_index_from_the_database() -> None:
     connection = connections["plain"]
     assert wait_applied(connection, 10**9, 0), "not replicated: nothing to wait for"
     with connection.cursor() as cursor:

@@ -1,4 +1,4 @@
-"""Each test has three simulated nodes of its own, of which `n1` leads, and their workers."""
+"""Fixtures for three simulated nodes, led by `n1`, and their application processes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def cluster():
 
 @pytest.fixture
 def workers(cluster):
-    """The workers of each machine, by its name. An error in one of them fails the test."""
+    """The application processes by machine name. An error in any of them fails the test."""
     workers = {name: Workers(cluster, name) for name in cluster.names}
     yield workers
     for each in workers.values():

@@ -1,4 +1,4 @@
-"""What the network does to the nodes in the tests of locks."""
+"""Network faults for the lock tests."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ def is_lock_message(item, *kinds: int) -> bool:
 
 
 def silence(cluster, name: str) -> None:
-    """Lose every item that this node sends, and no other."""
+    """Drop every item that this node sends."""
     cluster.network.lose(lambda sender, to, item: sender == name)
 
 
 def hold_back(cluster, is_late) -> list[tuple]:
-    """Keep each item for which `is_late(sender, to, item)` holds in the list that this returns."""
+    """Withhold the items that match `is_late(sender, to, item)`, and return their list."""
     late = []
 
     def is_lost(sender, to, item) -> bool:
         if is_kept := is_late(sender, to, item):
-            late.append((sender, to, deepcopy(item)))  # The sender may change its own later.
+            late.append((sender, to, deepcopy(item)))  # The sender may modify the item.
         return is_kept
 
     cluster.network.lose(is_lost)
@@ -41,7 +41,7 @@ def deliver(cluster, late: list[tuple]) -> None:
 
 
 def overhear(cluster, kind: type = LockMessage) -> list:
-    """Carry every item, and collect those of one type in the list that this returns."""
+    """Deliver every item, and collect the items of one type in the returned list."""
     said = []
 
     def carry(sender, to, item):
@@ -56,7 +56,7 @@ def overhear(cluster, kind: type = LockMessage) -> list:
 def elect(cluster, *candidates: str, unaware: str = "") -> None:
     """Have one of these nodes win the next election, and return a moment after it has.
 
-    That ends the network's faults, except that `unaware` hears of nothing until they are mended.
+    This clears all network faults, except that `unaware` stays partitioned until `mend()`.
     """
     term = max(cluster.status(name)["term"] for name in cluster.running)
     network, carry = cluster.network, cluster.network.carry

@@ -1,4 +1,4 @@
-"""Slow disks and networks for simulated machines, and workers that run one transaction after another."""
+"""Slow disks and appliers for simulated machines, and a generator of transactions."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def slow_applier(cluster, name: str, seconds: float) -> None:
 
 
 class Traffic:
-    """Workers of one machine. Each begins a transaction every `interval_s`, if it can."""
+    """Application processes of one machine. Each begins a transaction every `interval_s`, if it can."""
 
     def __init__(
         self, cluster, name: str, interval_s: float, workers: int = 1, group: str = GROUP

@@ -56,7 +56,7 @@ def test_a_short_wait_needs_no_message(cluster, n2, n3):
     assert kinds.count("WAITING") < 10
 
 
-def test_a_request_that_was_overtaken_by_its_end_is_given_back(cluster, n2):
+def test_lock_is_released_if_the_request_arrives_after_its_end(cluster, n2):
     late = hold_back(cluster, lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
     n2.take(b"t")
     n2.end(b"t")
@@ -76,17 +76,17 @@ def test_a_late_unlock_does_not_end_the_next_hold(cluster, n2):
     assert (any(item.unlocked for *_, item in late), locks(cluster)["holder"]) == (True, "n2")
 
 
-def test_a_node_that_believes_a_late_loss_gives_the_lock_back(cluster, n2):
+def test_node_releases_the_lock_after_a_delayed_lost_message(cluster, n2):
     n2.take(b"t")
     deliver(cluster, [("n1", "n2", LockMessage(token=b"t", kind=LockMessage.LOST))])
     assert (n2.keep_alive(b"t").granted, locks(cluster)["holder"]) == (False, None)
 
 
-def test_a_silent_node_loses_lock_and_places_and_queues_again(cluster, n2, n3):
+def test_silent_node_loses_its_lock_and_queue_positions_and_queues_again(cluster, n2, n3):
     n2.take(b"first")
     n2.take(b"second")
     n3.take(b"third")
-    # The place ends first. Otherwise the lock might pass to it, and time out twice.
+    # Let the waiter expire first. Otherwise it might get the lock and cause a second timeout.
     cluster.network.lose(lambda sender, to, item: is_lock_message(item) and item.token == b"second")
     cluster.pass_time(2 * REPEAT_S)
     silence(cluster, "n2")
@@ -132,7 +132,9 @@ def test_a_holder_that_is_gone_loses_the_lock(cluster, workers, n3, name, fate):
 
 
 @pytest.mark.parametrize("has_caught_up", [True, False])
-def test_a_worker_that_outlives_its_raftnode_keeps_no_lock_idle(cluster, n2, n3, has_caught_up):
+def test_process_that_outlives_its_raftnode_does_not_leave_the_lock_idle(
+    cluster, n2, n3, has_caught_up
+):
     """The restarted node numbers its requests from 1, and the leader has not noticed."""
     for _ in range(20):
         n2.take(b"t")
@@ -182,7 +184,7 @@ def test_locks_outlive_the_leader_that_granted_them(cluster, n2, n3, keys):
     assert applied(cluster) == [b"t", b"w"]
 
 
-def test_a_new_leader_hears_that_a_write_of_the_last_term_has_ended_its_lock(cluster, n2, n3):
+def test_new_leader_learns_that_a_write_of_the_previous_term_released_the_lock(cluster, n2, n3):
     n2.take(b"first")
     n2.stop_applying()
     n2.write(b"first")
@@ -207,20 +209,20 @@ def test_rows_stay_locked_under_a_new_leader(cluster, n1, n2, n3):
     assert applied(cluster) == [b"w"]
 
 
-def test_a_new_leader_waits_for_a_node_that_is_late_but_not_for_ever(cluster, n3):
+def test_new_leader_waits_a_limited_time_for_lock_reports(cluster, n3):
     elect(cluster, "n3", unaware="n2")
     assert not n3.take(b"t")
     cluster.pass_time(REPORTS_TIMEOUT_S)
     assert n3.has(b"t")
 
 
-def test_a_new_leader_does_not_wait_for_the_last_one(cluster, n3):
+def test_new_leader_does_not_wait_for_the_previous_leader(cluster, n3):
     elect(cluster, "n3", unaware="n1")
     assert n3.take(b"t")
 
 
-def test_a_holder_whose_node_speaks_too_late_is_told_of_its_loss(cluster, n2, n3):
-    """Otherwise the worker would keep SQLite's own lock, and its machine would apply nothing."""
+def test_holder_whose_node_reports_too_late_learns_that_it_lost_the_lock(cluster, n2, n3):
+    """Otherwise the process would keep SQLite's own lock and block its machine's applier."""
     n2.take(b"first", 1)
     n2.take(b"first")
     elect(cluster, "n3", unaware="n2")
@@ -233,7 +235,7 @@ def test_a_holder_whose_node_speaks_too_late_is_told_of_its_loss(cluster, n2, n3
 
 
 @pytest.mark.parametrize("last", ["n2", "n3"])
-def test_of_two_that_claim_the_lock_the_later_holder_keeps_it(cluster, n2, n3, last):
+def test_later_holder_keeps_the_lock_if_two_claim_it(cluster, n2, n3, last):
     n2.take(b"first")
     n3.take(b"second")
     n2.stop_applying()
@@ -246,7 +248,7 @@ def test_of_two_that_claim_the_lock_the_later_holder_keeps_it(cluster, n2, n3, l
     assert (locks(cluster)["holder"], n2.keep_alive(b"first").granted) == ("n3", False)
 
 
-def test_any_number_of_workers_may_wait_for_a_new_leader(cluster):
+def test_any_number_of_requests_can_wait_for_a_new_leader(cluster):
     def take_a_turn(token: bytes) -> None:
         client = cluster.client("n3")
         assert lock(client, token).granted
@@ -292,7 +294,7 @@ def do_something(cluster, rng, token, home):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_after_any_disorder_all_are_served_and_nothing_is_left(cluster, workers, seed):
+def test_after_random_faults_all_writes_finish_and_no_lock_remains(cluster, workers, seed):
     rng, kinds = random.Random(seed), (LockMessage, Forward, ForwardResponse)
     late = hold_back(cluster, lambda sender, to, item: type(item) in kinds and rng.random() < 0.2)
     homes = [(b"%d" % number, workers[rng.choice(cluster.names)]) for number in range(6)]
@@ -333,8 +335,8 @@ def test_a_request_does_not_wait_for_entries_that_were_lost_with_their_leader(cl
     assert n2.has(b"a")
 
 
-def test_a_request_that_may_now_wait_is_not_refused(cluster, n2):
-    """A worker asks with NOWAIT while it has another database's lock. If its node is slow to ask
+def test_request_changed_from_nowait_to_wait_is_not_rejected(cluster, n2):
+    """A process asks with NOWAIT while it has another database's lock. If its node is slow to ask
     the leader, it gives that lock up and asks to wait.
     """
     n2.take(b"holder")

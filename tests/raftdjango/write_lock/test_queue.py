@@ -29,15 +29,15 @@ def test_the_lock_is_granted_in_order_of_request(cluster, n1, n2, n3):
         each.take(token)
     cluster.pass_time(3)
     index = cluster.status("n1")["last_index"]
-    for place, (each, token) in enumerate(line):
-        assert [at.has(other) for at, other in line] == [at <= place for at in range(len(line))]
+    for position, (each, token) in enumerate(line):
+        assert [at.has(other) for at, other in line] == [at <= position for at in range(len(line))]
         assert each.answered[token].index == index, "the grant names the entry of the holder before"
         each.write(token)
         index = each.ends[token]
     assert (is_idle(cluster), locks(cluster)["granted"]) == (True, len(line))
 
 
-def test_a_worker_begins_when_its_machine_shows_all_earlier_writes(n1, n2):
+def test_lock_is_granted_only_after_the_machine_has_applied_earlier_writes(n1, n2):
     n2.stop_applying()
     n1.write(b"earlier")
     assert not n2.take(b"t")
@@ -45,7 +45,7 @@ def test_a_worker_begins_when_its_machine_shows_all_earlier_writes(n1, n2):
     assert n2.has(b"t")
 
 
-def test_the_next_holder_sees_the_last_ones_write_before_its_own_node_does(cluster, n2, n3):
+def test_next_holder_does_not_wait_for_the_previous_holders_applier(cluster, n2, n3):
     n2.take(b"first")
     n3.take(b"second")
     n2.stop_applying()
@@ -69,7 +69,7 @@ def test_writes_without_the_lock_are_appended_between_two_holders(cluster, n1, n
     assert is_idle(cluster)
 
 
-def test_what_writes_no_rows_and_the_holders_own_lease_pass_the_holder(cluster, n2, n3):
+def test_barriers_and_the_holders_own_key_lease_bypass_the_lock(cluster, n2, n3):
     n2.take(b"t")
     n3.write(b"barrier", Barrier())
     n3.write(b"lease", KeyLease("note", 16))
@@ -81,7 +81,7 @@ def test_what_writes_no_rows_and_the_holders_own_lease_pass_the_holder(cluster, 
 
 
 @pytest.mark.parametrize("name", ["n1", "n3"])
-def test_a_write_that_was_sent_back_is_not_made_but_may_be_under_the_lock(
+def test_locked_out_write_is_not_applied_but_can_be_retried_under_the_lock(
     cluster, workers, n2, name
 ):
     writer = workers[name]
@@ -115,7 +115,7 @@ def test_a_write_that_another_leader_may_have_is_not_sent_back(cluster, n2, n3):
     assert (applied(cluster), n3.ends) == ([b"w"], {b"w": cluster.status("n2")["last_index"]})
 
 
-def test_the_holder_is_told_when_others_wait_and_they_are_told_for_whom(cluster, n2, n3):
+def test_holder_learns_of_waiters_and_waiters_learn_who_holds_the_lock(cluster, n2, n3):
     n2.take(b"first", holder="process 7 (gunicorn)")
     cluster.pass_time(1.8)
     assert not n2.keep_alive(b"first").wanted
@@ -129,7 +129,7 @@ def test_the_holder_is_told_when_others_wait_and_they_are_told_for_whom(cluster,
     assert not n2.keep_alive(b"first").wanted
 
 
-def test_a_holder_that_keeps_its_own_applier_waiting_is_wanted(cluster, n2, n3):
+def test_lock_is_wanted_when_its_holder_blocks_the_local_applier(cluster, n2, n3):
     assert n2.take(b"t")
     n2.stop_applying()
     n3.write(b"barrier", Barrier())
@@ -138,7 +138,7 @@ def test_a_holder_that_keeps_its_own_applier_waiting_is_wanted(cluster, n2, n3):
     assert n2.keep_alive(b"t").wanted
 
 
-def test_the_limit_of_a_holder_counts_only_if_others_wait(cluster, n2, n3):
+def test_hold_limit_applies_only_if_others_wait(cluster, n2, n3):
     n2.take(b"first", hold_limit_ms=3000)
     cluster.pass_time(10)
     assert n2.keep_alive(b"first").granted
@@ -153,7 +153,7 @@ def test_the_limit_of_a_holder_counts_only_if_others_wait(cluster, n2, n3):
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
-def test_a_worker_that_falls_silent_loses_the_lock_if_others_wait(cluster, workers, n3, name):
+def test_silent_holder_loses_the_lock_if_others_wait(cluster, workers, n3, name):
     holder = workers[name]
     holder.take(b"first", silence_ms=1000)
     n3.take(b"second")
@@ -164,7 +164,7 @@ def test_a_worker_that_falls_silent_loses_the_lock_if_others_wait(cluster, worke
     assert (holder.keep_alive(b"first").granted, n3.has(b"second")) == (False, True)
 
 
-def test_a_waiter_that_stops_asking_loses_its_place(cluster, n2, n3):
+def test_waiter_that_stops_polling_is_removed_from_the_queue(cluster, n2, n3):
     n2.take(b"first")
     stopped = cluster.client("n3")
     assert stopped.lock(asking(b"stopped"), timeout_s=1).waiting
@@ -178,7 +178,7 @@ def test_a_waiter_that_stops_asking_loses_its_place(cluster, n2, n3):
     assert {item.token for item in said} == {b"next"}
 
 
-def test_a_grant_that_is_not_used_lapses_and_is_asked_for_again(cluster, n1, n2, n3):
+def test_unused_grant_expires_and_is_requested_again(cluster, n1, n2, n3):
     n2.stop_applying()
     n1.write(b"earlier")
     n2.take(b"lagging")
@@ -192,7 +192,7 @@ def test_a_grant_that_is_not_used_lapses_and_is_asked_for_again(cluster, n1, n2,
     assert n2.has(b"lagging")
 
 
-def test_a_waiter_stays_patient_while_a_large_entry_travels(cluster, n1, n2):
+def test_waiter_does_not_time_out_while_a_large_entry_is_replicated(cluster, n1, n2):
     cluster.network.lose(lambda sender, to, item: type(item) is AppendEntries and item.entries)
     n1.write(b"large")
     assert not n2.take(b"t", stall_timeout_ms=1000)
@@ -229,7 +229,7 @@ def test_a_node_that_could_not_use_the_lock_does_not_ask(cluster, n1, n2, monkey
     assert n2.has(b"t")
 
 
-def test_without_a_leader_a_worker_is_told_so_and_a_reader_at_once(cluster, n2):
+def test_without_a_leader_requests_fail_and_optional_requests_fail_at_once(cluster, n2):
     cluster.network.isolate("n2")
     wait_until(lambda: cluster.status("n2")["leader"] is None, "the loss of the leader")
     n2.take(b"writer", stall_timeout_ms=1000)
@@ -242,14 +242,14 @@ def test_without_a_leader_a_worker_is_told_so_and_a_reader_at_once(cluster, n2):
     assert (is_idle(cluster), locks(cluster)["granted"]) == (True, 0)
 
 
-def test_a_worker_that_must_not_wait_is_refused(cluster, n2, n3):
+def test_nowait_request_is_denied_while_the_lock_is_held(cluster, n2, n3):
     assert n2.take(b"first", wanted=LockMessage.NOWAIT)
     n3.take(b"second", wanted=LockMessage.NOWAIT)
     assert not n3.answered[b"second"].granted
     assert locks(cluster)["waiting"] == 1
 
 
-def test_a_node_that_stops_lets_its_holder_commit_and_its_waiters_come_back(cluster, n2):
+def test_stopping_node_lets_its_holder_commit_and_its_waiters_reconnect(cluster, n2):
     n2.take(b"first")
     n2.take(b"second")
     cluster["n2"].stop()
@@ -261,7 +261,7 @@ def test_a_node_that_stops_lets_its_holder_commit_and_its_waiters_come_back(clus
     wait_until(lambda: n2.has(b"second"), "the restarted node to pass the lock on")
 
 
-def test_a_node_that_stops_passes_on_no_grant_that_was_under_way(cluster, n2, n3):
+def test_stopping_node_returns_a_grant_that_was_in_flight(cluster, n2, n3):
     def is_late(sender, to, item) -> bool:
         return type(item) is Forward or is_lock_message(item, LockMessage.GRANTED)
 
@@ -288,7 +288,7 @@ def test_a_handover_waits_for_the_holder(cluster, n2, n3):
     assert (list(n2.ends), cluster.status("n3")["role"]) == ([b"t"], "leader")
 
 
-def test_during_a_handover_only_writes_pass_and_if_it_fails_all_goes_on(cluster, n2, n3):
+def test_handover_admits_writes_but_delays_grants_until_it_fails(cluster, n2, n3):
     cluster.network.lose(lambda sender, to, item: type(item) is TimeoutNow)
     n2.take(b"first")
     n3.write(b"transfer", HandOver("n3"))
@@ -324,7 +324,7 @@ def test_the_number_of_transactions_is_bounded(cluster, n2, n3, monkeypatch):
 
 
 @pytest.mark.parametrize("limit", ["HELD_FORWARDS_MAX", "HELD_BYTES_MAX"])
-def test_what_is_held_back_is_bounded(cluster, n2, n3, monkeypatch, limit):
+def test_held_back_writes_are_bounded(cluster, n2, n3, monkeypatch, limit):
     monkeypatch.setattr(forwards, limit, 1)
     n2.take(b"holder")
     said = overhear(cluster, ForwardResponse)
@@ -341,7 +341,7 @@ def test_a_request_without_a_token_holds_up_no_other(n2):
     assert n2.take(b"t")
 
 
-def test_the_numbers_of_requests_never_outgrow_their_field(cluster, n2, n3):
+def test_request_numbers_wrap_around_at_32_bits(cluster, n2, n3):
     """A node goes on counting from the highest number that its leader has answered."""
     n3.take(b"first")
     n2.take(b"last")

@@ -48,21 +48,21 @@ def end(table: RowLocks, token: bytes) -> list[bytes]:
     return table.grant_next()
 
 
-def test_those_that_do_not_meet_are_granted_side_by_side(table: RowLocks) -> None:
+def test_requests_for_disjoint_rows_are_granted_together(table: RowLocks) -> None:
     assert table.request(b"1", [A, B]) == table.request(b"2", [C]) == GRANTED
     assert (len(table), table.requested_row_count) == (3, 0)
 
 
-def test_first_come_first_served(table: RowLocks) -> None:
+def test_requests_are_granted_in_order(table: RowLocks) -> None:
     table.request(b"1", [A])
     assert table.request(b"2", [A, B]) == WAITING
-    assert table.request(b"3", [B]) == WAITING, "an earlier one waits for it as well"
+    assert table.request(b"3", [B]) == WAITING, "an earlier request also waits for B"
     assert table.request(b"4", [C]) == GRANTED
     assert end(table, b"1") == [b"2"]
     assert end(table, b"2") == [b"3"]
 
 
-def test_a_transaction_that_has_rows_is_not_behind_those_that_wait_for_it(table: RowLocks) -> None:
+def test_transaction_overtakes_the_waiters_that_it_blocks(table: RowLocks) -> None:
     table.request(b"1", [A])
     table.request(b"2", [A])
     table.request(b"3", [A, B])
@@ -71,7 +71,7 @@ def test_a_transaction_that_has_rows_is_not_behind_those_that_wait_for_it(table:
     assert end(table, b"2") == [b"3"]
 
 
-def test_who_is_overtaken_waits_for_the_one_that_overtook_it(table: RowLocks) -> None:
+def test_overtaken_request_waits_for_the_transaction_that_overtook_it(table: RowLocks) -> None:
     """The order holds even when the transaction between them is gone."""
     table.request(b"1", [A])
     table.request(b"2", [B])
@@ -82,18 +82,18 @@ def test_who_is_overtaken_waits_for_the_one_that_overtook_it(table: RowLocks) ->
     assert end(table, b"1") == [b"3"]
 
 
-def test_a_circle_is_refused_over_any_number_of_steps(table: RowLocks) -> None:
+def test_request_that_would_close_a_deadlock_cycle_is_rejected(table: RowLocks) -> None:
     tokens = [bytes([number]) for number in range(4)]
-    for token, place in zip(tokens, (A, B, C, D), strict=True):
-        assert table.request(token, [place]) == GRANTED
-    for token, place in zip(tokens, (B, C, D), strict=False):
-        assert table.request(token, [place]) == WAITING
+    for token, row in zip(tokens, (A, B, C, D), strict=True):
+        assert table.request(token, [row]) == GRANTED
+    for token, row in zip(tokens, (B, C, D), strict=False):
+        assert table.request(token, [row]) == WAITING
     assert table.request(tokens[3], [A]) == DENIED
-    assert table.holds_rows(tokens[3]), "what it has stays"
+    assert table.holds_rows(tokens[3]), "it keeps its locked rows"
     assert end(table, tokens[3]) == [tokens[2]]
 
 
-def test_a_transaction_that_gives_up_keeps_what_it_has(table: RowLocks) -> None:
+def test_transaction_that_gives_up_waiting_keeps_its_rows(table: RowLocks) -> None:
     table.request(b"1", [A])
     table.request(b"2", [B])
     table.request(b"2", [A, C])
@@ -104,7 +104,7 @@ def test_a_transaction_that_gives_up_keeps_what_it_has(table: RowLocks) -> None:
     assert end(table, b"2") == [b"4"]
 
 
-def test_nowait_has_all_or_nothing_and_skip_what_is_free(table: RowLocks) -> None:
+def test_nowait_locks_all_rows_or_none_and_skip_locks_the_free_rows(table: RowLocks) -> None:
     table.request(b"1", [A])
     table.request(b"2", [A, B])
     assert table.request(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.REJECTED, (0, 1))
@@ -113,11 +113,11 @@ def test_nowait_has_all_or_nothing_and_skip_what_is_free(table: RowLocks) -> Non
     assert table.request(b"4", [C], Wanted.SKIP) == (RowsResult.GRANTED, (0,))
     assert table.request(b"4", [C], Wanted.NOWAIT) == (RowsResult.REJECTED, (0,))
     assert table.request(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
-        "who wants B waits for this transaction"
+        "the waiter for B is blocked by this transaction"
     )
 
 
-def test_what_transactions_had_before_is_theirs_unless_others_have_it(table: RowLocks) -> None:
+def test_keep_restores_row_locks_unless_another_transaction_holds_them(table: RowLocks) -> None:
     table.request(b"2", [A])
     table.request(b"3", [A, B])
     table.keep(b"1", [A, B])
@@ -125,7 +125,7 @@ def test_what_transactions_had_before_is_theirs_unless_others_have_it(table: Row
     assert end(table, b"1") == [b"3"]
 
 
-def test_a_write_meets_the_rows_of_others_and_a_statement_meets_none(
+def test_rows_locked_by_others_block_row_writes_but_not_statements(
     table: RowLocks,
 ) -> None:
     table.request(b"1", [A])
@@ -185,13 +185,13 @@ class Model:
 
 @settings(max_examples=500)
 @given(STEPS)
-def test_no_two_have_the_same_and_all_that_wait_come_to_their_turn(steps: list[Any]) -> None:
+def test_row_locks_are_exclusive_and_never_deadlock(steps: list[Any]) -> None:
     model = Model()
     for step in steps:
         model.step(*step)
     while model.asked:
         able = [token for token in model.has if token not in model.asked and model.has[token]]
-        assert able, "all that have something wait"
+        assert able, "deadlock: every holder is waiting"
         model.step("end", able[0])
     for token in list(model.has):
         model.step("end", token)

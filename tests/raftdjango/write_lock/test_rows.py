@@ -1,4 +1,4 @@
-"""Row locks between nodes, and how they meet the write lock."""
+"""Row locks between nodes, and how they interact with the write lock."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_next_holder_of_a_row_sees_the_writes_before_it(n2, n3):
     assert n3.answered[b"second"].index == n3.ends[b"w"] > n2.ends[b"first"]
 
 
-def test_nowait_and_skip_say_at_once_what_is_taken(cluster, n2, n3):
+def test_nowait_and_skip_report_locked_rows_at_once(cluster, n2, n3):
     n2.take(b"one", 1)
     assert not n3.take(b"two", 3, 1, wanted=LockMessage.NOWAIT)
     assert (n3.answered[b"two"].taken, locks(cluster)["waiting"]) == ([1], 1)
@@ -42,7 +42,7 @@ def test_nowait_and_skip_say_at_once_what_is_taken(cluster, n2, n3):
     assert n3.answered[b"two"].taken == [1]
 
 
-def test_of_two_that_wait_for_each_other_the_second_is_refused(n2, n3):
+def test_request_that_would_deadlock_is_rejected(n2, n3):
     n2.take(b"one", 1)
     n3.take(b"two", 2)
     n2.take(b"one", 2)
@@ -52,7 +52,7 @@ def test_of_two_that_wait_for_each_other_the_second_is_refused(n2, n3):
     assert n2.has(b"one")
 
 
-def test_who_gives_up_keeps_the_rows_that_it_has(cluster, n2, n3):
+def test_transaction_that_times_out_keeps_its_locked_rows(cluster, n2, n3):
     n2.take(b"one", 1)
     n3.take(b"two", 2)
     n3.take(b"two", 1, timeout_s=0.5)
@@ -62,18 +62,18 @@ def test_who_gives_up_keeps_the_rows_that_it_has(cluster, n2, n3):
     assert (n2.take(b"three", 1), n2.take(b"four", 2)) == (True, False)
 
 
-def test_rows_end_some_time_after_the_latest_was_locked(cluster, n2, n3):
+def test_row_locks_expire_counting_from_the_latest_lock(cluster, n2, n3):
     n2.take(b"one", 1)
     cluster.pass_time(2)
     n2.take(b"one", 2)
     n3.take(b"two", 1)
-    cluster.pass_time(ROWS_LIMIT_S - 0.3)  # A machine's clock may be off by a fiftieth.
+    cluster.pass_time(ROWS_LIMIT_S - 0.3)  # A machine's clock may be off by 2%.
     assert not n3.has(b"two")
     cluster.pass_time(0.5)
     assert (n3.has(b"two"), locks(cluster)["timed_out"]) == (True, 1)
 
 
-def test_rows_are_named_once_however_long_they_are_waited_for(cluster, n2, n3):
+def test_waiting_request_sends_its_rows_only_once(cluster, n2, n3):
     n2.take(b"one", 1)
     n3.take(b"two", *range(100))
     said = overhear(cluster)
@@ -102,7 +102,7 @@ def test_a_writer_of_a_locked_row_waits_without_the_write_lock(cluster, n2, n3):
     assert (applied(cluster), is_idle(cluster)) == ([b"row", b"writer"], True)
 
 
-def test_of_two_that_write_each_others_rows_the_second_passes(cluster, n2, n3):
+def test_second_writer_proceeds_if_two_write_each_others_locked_rows(cluster, n2, n3):
     n2.take(b"one", 1)
     n3.take(b"two", 2)
     n2.take(b"one")
@@ -113,7 +113,7 @@ def test_of_two_that_write_each_others_rows_the_second_passes(cluster, n2, n3):
     assert (applied(cluster), n2.has(b"one")) == ([b"two"], True)
 
 
-def test_while_only_holders_lock_rows_they_need_no_answer(cluster, n2):
+def test_write_lock_holder_locks_uncontended_rows_without_a_round_trip(cluster, n2):
     n2.take(b"t")
     cluster.network.lose(lambda sender, to, item: to == "n2" and is_lock_message(item))
     assert n2.take(b"t", 1)
@@ -131,7 +131,7 @@ def test_a_holder_is_not_given_a_row_that_another_has_locked_since_its_grant(wor
 
 
 @pytest.mark.parametrize("lost", [None, LockMessage.WANTED, LockMessage.READY])
-def test_no_other_is_given_a_row_of_which_the_holders_word_is_on_its_way(cluster, n2, n3, lost):
+def test_row_is_not_granted_while_the_holders_claim_is_in_flight(cluster, n2, n3, lost):
     n2.take(b"holder")
     late = hold_back(cluster, lambda *mail: "n2" in mail[:2] and is_lock_message(mail[2]))
     assert not n3.take(b"other", 1, wanted=LockMessage.SKIP)
@@ -143,7 +143,7 @@ def test_no_other_is_given_a_row_of_which_the_holders_word_is_on_its_way(cluster
     assert (n2.answered[b"holder"].taken, n3.answered[b"other"].taken) == ([], [0])
 
 
-def test_more_rows_than_there_is_room_for_are_not_locked(cluster, n2, n3, monkeypatch):
+def test_oversized_and_malformed_row_requests_are_denied(cluster, n2, n3, monkeypatch):
     monkeypatch.setattr(leader, "LOCKED_ROWS_MAX", 3)
     monkeypatch.setattr(leader, "LOCKED_ROWS_TOTAL_MAX", 5)
     n3.take(b"holder")

@@ -1,4 +1,4 @@
-"""A slow machine gets its turn, or is not ready and says why. The others keep their pace."""
+"""A slow machine gets the write lock or reports why it is not ready, and slows no others down."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def throughout(cluster, seconds: int, holds) -> None:
     ("slow", "name", "seconds"),
     [(slow_log, "n3", 0.5), (slow_applier, "r1", 0.8)],
 )
-def test_a_slow_machine_gets_its_turn(cluster, slow, name, seconds):
+def test_slow_machine_is_granted_the_lock(cluster, slow, name, seconds):
     others = others_write(cluster, name)
     slow(cluster, name, seconds)
     cluster.pass_time(5)
@@ -94,14 +94,14 @@ def test_a_busy_slow_machine_leaves_service_and_the_others_keep_their_pace(
     assert min(turns[1:]) >= 0.75 * 10 / INTERVAL_S
 
 
-def test_a_slow_machine_that_writes_alone_does_not_rest(cluster):
+def test_slow_machine_is_not_throttled_if_it_is_the_only_writer(cluster):
     slow_log(cluster, "n3", 0.2)
     own = Traffic(cluster, "n3", interval_s=0, workers=4)
     cluster.pass_time(10)
     assert len(own.waits) >= 0.8 * 10 / 0.2
 
 
-def test_the_state_outlasts_the_transactions_and_ends_with_its_cause(cluster):
+def test_slow_machine_stays_unready_until_its_disk_recovers(cluster):
     Traffic(cluster, "n1", 0.7)
     slow_log(cluster, "n3", 0.5)
     own = Traffic(cluster, "n3", interval_s=0, workers=2)
@@ -114,7 +114,7 @@ def test_the_state_outlasts_the_transactions_and_ends_with_its_cause(cluster):
 
 
 @carries_out(Kind.SLOW_DISK)
-def test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced(cluster):
+def test_machine_too_slow_to_get_the_lock_is_reported_and_can_be_replaced(cluster):
     others = others_write(cluster, "n3")
     slow_log(cluster, "n3", 5)
     cluster.pass_time(1)
@@ -168,7 +168,7 @@ def test_slowness_in_different_databases_leaves_a_machine_in_service(monkeypatch
         assert served.count(0) <= 3, served
 
 
-def test_one_stall_is_no_slowness(cluster):
+def test_single_stall_does_not_mark_a_machine_as_slow(cluster):
     others_write(cluster, "n3")
     slow_applier(cluster, "n3", 8)
     cluster.pass_time(1)
@@ -177,7 +177,7 @@ def test_one_stall_is_no_slowness(cluster):
 
 
 @pytest.mark.parametrize(("slow", "seconds"), [(slow_log, 1), (slow_applier, 1)])
-def test_if_all_are_slow_all_serve_and_take_turns(cluster, slow, seconds):
+def test_if_all_machines_are_slow_all_stay_ready_and_get_the_lock(cluster, slow, seconds):
     for name in cluster.names:
         slow(cluster, name, seconds)
     everywhere = [Traffic(cluster, name, interval_s=0) for name in cluster.names]

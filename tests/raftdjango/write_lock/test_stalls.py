@@ -1,4 +1,4 @@
-"""A raftnode that stands still for well under the election timeout costs no holder its lock."""
+"""A holder keeps its lock if a raftnode stalls for well under the election timeout."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raftdjango.write_lock.leader import LockManager
 
 
 class Leader:
-    """A leader that has granted the write lock to a worker of n2."""
+    """A leader that has granted the write lock to a process on n2."""
 
     last_index = 0
 
@@ -26,7 +26,7 @@ class Leader:
         return self.time
 
     def holds_after(self, *sweeps_s: float) -> bool:
-        """Sweep after each of these times, and return whether the worker still has the lock."""
+        """Sweep after each of these times, and return whether the process still has the lock."""
         for seconds in sweeps_s:
             self.time += seconds
             self.manager.sweep()
@@ -34,13 +34,15 @@ class Leader:
 
 
 @pytest.mark.parametrize(("election_timeout_s", "sweeps"), [(0.3, 8), (1, 8), (5, 40)])
-def test_a_node_may_be_silent_for_the_election_timeout_and_a_second(election_timeout_s, sweeps):
+def test_node_may_be_silent_for_the_election_timeout_but_at_least_a_second(
+    election_timeout_s, sweeps
+):
     leader = Leader(election_timeout_s)
     assert leader.holds_after(*[0.125] * (sweeps - 1))
     assert not leader.holds_after(0.125)
 
 
-def test_a_leader_that_stood_still_reads_the_confirmations_first():
+def test_stalled_leader_reads_confirmations_before_expiring_locks():
     leader = Leader(1)
     assert leader.holds_after(0.125, 0.875)
     leader.manager.on_message("n2", LockMessage(token=b"t", kind=LockMessage.HOLD))
@@ -53,7 +55,7 @@ def test_a_leader_that_is_always_late_still_ends_the_locks_of_a_silent_node():
 
 @pytest.mark.parametrize(("earlier_s", "sweeps_s"), [((), (0.05, 0.96)), ((0.5,), (1.01,))])
 def test_a_time_without_locks_does_not_count_as_a_stall(earlier_s, sweeps_s):
-    """The node does not sweep a keeper that has nothing to look after."""
+    """The node does not sweep its lock manager while there are no locks."""
     leader = Leader(1)
     assert leader.holds_after(*earlier_s)
     leader.manager.on_message("n2", LockMessage(token=b"t", kind=LockMessage.END))

@@ -1,4 +1,4 @@
-"""Workers that ask simulated raftnodes for locks, and write. None of them makes the test wait."""
+"""Simulated application processes that take locks and write without blocking the test."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SENT_BACK = "sent back"
 
 
 class Workers:
-    """The workers of one machine: one for each transaction, with a connection of its own."""
+    """One machine's application processes, each with one transaction and its own connection."""
 
     def __init__(self, cluster, name: str) -> None:
         self.cluster, self.name = cluster, name
@@ -31,7 +31,7 @@ class Workers:
         self._may_apply = Event()
 
     def take(self, token: bytes, *keys: int, **options) -> bool:
-        """Ask for notes or for the write lock. Return whether they are granted in a moment."""
+        """Request row locks, or the write lock if no keys are given. Return whether granted."""
         self.begin_taking(token, *keys, **options)
         self._wait_a_moment(token)
         return self.has(token)
@@ -54,7 +54,7 @@ class Workers:
         return token in self._calls and not self._calls[token].done()
 
     def keep_alive(self, token: bytes) -> LockState:
-        """Ask whether the transaction still has the write lock, as a worker's watchdog does."""
+        """Ask whether the transaction still has the write lock, as the watchdog does."""
         with closing(self.cluster.client(self.name)) as client:
             return client.keep_alive(token)
 
@@ -67,7 +67,7 @@ class Workers:
         self._wait_a_moment(token)
 
     def kill(self, token: bytes) -> None:
-        """Close the worker's connection without a word, as the end of its process does."""
+        """Close the connection without unlocking, as if its process had been killed."""
         self._clients.pop(token).close()
 
     def write(self, token: bytes, body=1, **options) -> None:
@@ -109,7 +109,7 @@ class Workers:
             self.cluster.pass_time(MOMENT_S)
 
     def raise_errors(self) -> None:
-        """Raise what a worker has raised, if one has."""
+        """Re-raise the exception of any process that has failed."""
         for call in self._calls.values():
             if call.done():
                 call.result()
@@ -129,7 +129,7 @@ class Workers:
 
 
 def applied(cluster) -> list[bytes]:
-    """Return the tokens of the workers' writes that any node has applied, in the log's order."""
+    """Return the tokens of the processes' writes that any node has applied, in the log's order."""
     sql = "SELECT proposal_id FROM raftdjango_outcome ORDER BY log_index"
     rows = max((cluster.rows(name, sql) for name in cluster.running), key=len)
     return [token for (token,) in rows if token in cluster.proposed]

@@ -1,4 +1,4 @@
-"""`revoke()` and `celery queues --cancel` delete tasks, although no worker runs."""
+"""`revoke()` and `celery queues --cancel` delete tasks, even if no worker is running."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_large_messages_are_cancelled_in_several_transactions(app: Celery, monke
     assert queued() == []
 
 
-def test_revoke_divides_large_messages_too(app: Celery, monkeypatch) -> None:
+def test_revoke_cancels_large_messages_in_several_transactions(app: Celery, monkeypatch) -> None:
     def receiver(request, **kwargs) -> None:
         remaining.append(len(queued()))
 

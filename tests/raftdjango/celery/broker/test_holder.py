@@ -1,4 +1,4 @@
-"""The broker's holders, gates and leases against a model, in one thread and on a clock of its own."""
+"""Model-based tests of the broker's holders, gates and leases, in one thread on virtual time."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def put(name: str, queue: str = "a", priority: int = 0, *, late: bool = True) ->
 
 
 class Request:
-    """What the gate uses of Celery's request."""
+    """A stub with the attributes of Celery's request that the gate uses."""
 
     def __init__(self, held: Any) -> None:
         headers = json.loads(held.payload)["headers"]
@@ -45,7 +45,7 @@ class Request:
 
 
 class Worker:
-    """Does what Celery does around a holder and a gate."""
+    """A fake Celery worker that drives a holder and a gate."""
 
     def __init__(self, world: World, size: int, prefetch: int, names: str) -> None:
         self.world, self.size = world, size
@@ -84,7 +84,7 @@ class Worker:
 
 
 class World:
-    """The workers, the clock, and what goes wrong with commits."""
+    """The workers, the clock, and the fault that is injected into commits."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -129,7 +129,7 @@ def rows() -> dict[str, tuple[int, int]]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_task_is_lost_and_only_a_death_repeats_one(world: World, seed: int) -> None:  # noqa: C901
+def test_no_task_is_lost_and_only_a_worker_crash_repeats_a_task(world: World, seed: int) -> None:  # noqa: C901
     dice = random.Random(seed)
     is_late: dict[str, bool] = {}
     repeats: Counter[str] = Counter()
@@ -187,7 +187,7 @@ def test_higher_priorities_go_first_and_queues_take_turns(world: World) -> None:
     assert world.runs.index("b1") < 2
 
 
-def test_a_killer_is_dead_lettered_and_its_neighbours_are_not(world: World) -> None:
+def test_task_that_crashes_workers_is_dead_lettered_but_other_tasks_are_not(world: World) -> None:
     for name in ("neighbour", "killer", "prefetched"):
         put(name)
     world.add(size=2)
@@ -213,7 +213,7 @@ def test_a_killer_is_dead_lettered_and_its_neighbours_are_not(world: World) -> N
     assert not rows()
 
 
-def test_a_message_that_kills_its_worker_while_it_is_decoded(world: World) -> None:
+def test_message_that_crashes_workers_during_decoding_is_dead_lettered(world: World) -> None:
     for name in ("before", "poison", "after"):
         put(name)
     workers_started = 0
@@ -234,7 +234,9 @@ def test_a_message_that_kills_its_worker_while_it_is_decoded(world: World) -> No
 
 
 @pytest.mark.parametrize("fault", ["", "committed", "not committed"])
-def test_a_worker_that_stops_during_a_probation_counts_no_death(world: World, fault: str) -> None:
+def test_clean_shutdown_during_probation_is_not_counted_as_a_crash(
+    world: World, fault: str
+) -> None:
     put("innocent")
     QueuedTask.objects.update(error=queues.PREFETCHED_AT_DEATH)
     holder = world.add().holder
@@ -261,7 +263,7 @@ def test_a_dead_workers_tasks_run_elsewhere_within_30_seconds(world: World) -> N
     assert rows() == {"late": (State.RUNNING, 1), "early": (State.ASIDE, 0)}
 
 
-def test_a_worker_that_was_cut_off_starts_nothing_that_another_has(world: World) -> None:
+def test_partitioned_worker_does_not_start_tasks_that_were_reassigned(world: World) -> None:
     put("running")
     put("prefetched")
     cut_off = world.add()
@@ -312,7 +314,7 @@ def test_an_idle_worker_writes_nothing(world: World) -> None:
         assert not worker.holder.step()
 
 
-def test_taking_reads_no_more_of_a_long_queue(world: World) -> None:
+def test_prefetch_cost_does_not_grow_with_queue_length(world: World) -> None:
     def instructions() -> int:
         counted: list[None] = []
         sqlite = connection.replication.capture.connection
@@ -341,7 +343,7 @@ def test_taking_reads_no_more_of_a_long_queue(world: World) -> None:
     [(False, "", None, 0), (True, "", None, 1), (False, "lost", None, 1), (True, "lost", 1, 0)],
     ids=["shutdown", "crash", "unreported failure", "cold shutdown"],
 )
-def test_a_task_that_an_exiting_worker_drops(
+def test_task_dropped_by_an_exiting_worker_is_requeued(
     monkeypatch, has_crashed: bool, reason: str, cold_exit_code: int | None, deaths: int
 ) -> None:
     put("task")

@@ -72,7 +72,7 @@ def test_all_tasks_are_queued_or_none(app: Celery, kind: str) -> None:
     assert Notice.objects.count() == (1 if kind == "three queues" else 3)
 
 
-def test_a_database_of_its_own_gets_all_tasks_or_none(app: Celery) -> None:
+def test_separate_broker_database_gets_all_tasks_or_none(app: Celery) -> None:
     app.conf.broker_url = "raftdjango://other"
     with third_write_fails(), pytest.raises(ClusterUnavailable):
         CANVASES["chord"](app).delay()
@@ -143,7 +143,7 @@ def test_the_first_tasks_of_a_generator_that_blocks_are_queued_meanwhile(app: Ce
     assert queued() == ["a", "b", "c"]
 
 
-def test_a_group_that_is_too_large_for_one_transaction(app: Celery) -> None:
+def test_oversized_group_is_queued_in_several_transactions(app: Celery) -> None:
     def send(*sizes: int) -> None:
         group([app.signature("echo", ["x" * size]) for size in sizes]).delay()
 

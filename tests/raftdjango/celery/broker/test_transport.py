@@ -1,4 +1,4 @@
-"""The transport in one process: transactions, routing, notices, and what its errors are."""
+"""The transport in one process: transactions, routing, notices, and errors."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_a_task_commits_with_the_callers_transaction(app: Celery, how) -> None:
     assert not Message.objects.exists()
 
 
-def test_with_a_database_of_its_own_delay_sends_at_once_and_send_uses_the_outbox(app) -> None:
+def test_with_separate_broker_database_delay_is_immediate_and_send_uses_outbox(app) -> None:
     app.conf.broker_url = "raftdjango://other"
     with suppress(KeyError), transaction.atomic():
         echo(app, "delayed").delay()
@@ -144,7 +144,9 @@ def retry(task) -> None:
     ],
     ids=["retry", "replace by a chain", "replace by a group"],
 )
-def test_what_continues_a_task_survives_its_rollback(app: Celery, go_on, count: int) -> None:
+def test_retry_and_replace_survive_the_rollback_of_their_task(
+    app: Celery, go_on, count: int
+) -> None:
     app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
 
     @app.task(bind=True, shared=False)
@@ -194,11 +196,11 @@ def test_only_the_senders_transaction_has_to_fit_the_arguments(app: Celery) -> N
     with patch.object(client, "transaction_bytes_max", 50_000):
         for name in "abc":
             echo(app, name).delay("x" * 30_000)
-        with pytest.raises(TransactionTooLarge) as refusal:
+        with pytest.raises(TransactionTooLarge) as rejection:
             echo(app, "d").delay("x" * 50_000)
         queues.prefetch("default", "a worker", ["celery"], 3)
     assert queues.held_by("default", "a worker").count() == 3
-    assert not app.backend.exception_safe_to_retry(refusal.value), "it would try for ever"
+    assert not app.backend.exception_safe_to_retry(rejection.value), "it would retry forever"
 
 
 @pytest.mark.parametrize("error", [TransactionConflict("changed"), ClusterUnavailable("away")])
@@ -251,7 +253,9 @@ def test_async_code_can_send(app: Celery) -> None:
     assert HEADER in json.loads(QueuedTask.objects.get().payload)["headers"]
 
 
-def test_code_that_may_query_in_a_loop_keeps_its_transaction(app: Celery, monkeypatch) -> None:
+def test_task_sent_with_allow_async_unsafe_rolls_back_with_its_transaction(
+    app: Celery, monkeypatch
+) -> None:
     async def cell() -> None:
         with suppress(KeyError), transaction.atomic():
             echo(app, "undone").delay()
@@ -297,7 +301,7 @@ def test_exchanges_route_by_the_projects_queues(app: Celery) -> None:
         echo(app, "z", exchange="feeds", routing_key="other").delay()
 
 
-def test_a_message_that_was_requeued_says_so(app: Celery) -> None:
+def test_requeued_message_is_marked_as_redelivered(app: Celery) -> None:
     def receive(message) -> None:
         seen.append(message.delivery_info["redelivered"])
         message.ack() if seen[-1] else message.requeue()
@@ -314,7 +318,7 @@ def test_a_message_that_was_requeued_says_so(app: Celery) -> None:
     wait_until(lambda: not queued(), "the acknowledgement")
 
 
-def test_purge_leaves_what_workers_hold(app: Celery) -> None:
+def test_purge_keeps_prefetched_tasks(app: Celery) -> None:
     for name in ("held", "waiting"):
         echo(app, name).delay()
     echo(app, "scheduled").apply_async(countdown=60)
@@ -332,7 +336,7 @@ def test_the_command_counts_only_this_brokers_queues(app: Celery) -> None:
     assert "only with raftdjango://" in output()
 
 
-def test_each_listener_gets_the_notices_from_its_start_on_also_after_a_restore(app) -> None:
+def test_listeners_get_all_notices_since_their_start_even_after_a_restore(app) -> None:
     def heard(connection) -> list[str]:
         bodies.clear()
         with suppress(TimeoutError):
@@ -375,7 +379,7 @@ def test_old_notices_and_unread_results_are_deleted(app: Celery) -> None:
 
 
 @pytest.mark.parametrize("alias", ["plain", "Other"])
-def test_a_url_with_a_wrong_database_is_refused(app: Celery, alias: str) -> None:
+def test_broker_url_with_an_invalid_database_is_rejected(app: Celery, alias: str) -> None:
     app.conf.broker_url = f"raftdjango://{alias}"
     (problem,) = check_broker()
     assert problem.id == "raftdjango.E082"

@@ -1,4 +1,4 @@
-"""Celery's own consumer and pool of threads in one process, with tasks and messages that go wrong."""
+"""Failing tasks and invalid messages, with Celery's real consumer and pools in one process."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def work(
 def acks_late(app: Celery):
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
     with (
-        patch("celery._state.default_app", app),  # That is the current one in a thread.
+        patch("celery._state.default_app", app),  # New threads use the default app.
         patch.object(ThisProcess, "is_worker", new=False),  # The solo pool sets it.
     ):
         yield
@@ -118,7 +118,7 @@ def test_a_delayed_task_that_is_sent_after_its_revocation_is_discarded(app: Cele
     assert work(app) == {}
 
 
-def test_pickle_compression_and_expiry(app: Celery) -> None:
+def test_worker_runs_compressed_pickled_task_and_discards_expired_task(app: Celery) -> None:
     @app.task(shared=False)
     def task(value: object) -> None:
         seen.append(value)

@@ -1,4 +1,4 @@
-"""Tests as a project with shards writes them. `test_project.py` runs them by `manage.py test`."""
+"""The tests of a sharded project. `test_project.py` runs them with `manage.py test`."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Routing(TestCase):
         ]
         assert counts() == [3, 2]
 
-    def test_a_key_is_its_text(self) -> None:
+    def test_shard_keys_are_validated_and_compared_as_text(self) -> None:
         one = uuid.uuid4()
         for key in (1, "1", enum.Enum("E", {"ONE": "1"}, type=str).ONE, one, str(one)):
             with shard(key):
@@ -77,7 +77,7 @@ class Routing(TestCase):
         for wrong in ("", "x" * 256):
             self.assertRaisesMessage(ValueError, "1 to 255 characters", shard, wrong)
 
-    def test_a_query_without_a_shard_is_refused(self) -> None:
+    def test_query_without_a_shard_is_rejected(self) -> None:
         with shard("a"):
             pass
         for query in (Order.objects.count, Order.objects.create, Order().save):
@@ -113,11 +113,11 @@ class Routing(TestCase):
             assert current_shard() == "shard_1"
         self.assertRaises(NoShardChosen, current_shard)
 
-    def test_an_unknown_key_need_not_get_a_shard(self) -> None:
+    def test_unknown_key_gets_no_shard_with_create_false(self) -> None:
         self.assertRaises(UnknownShardKey, shard("a", create=False).__enter__)
         assert not ShardKey.objects.exists()
 
-    def test_a_rollback_of_default_keeps_the_record(self) -> None:
+    def test_shard_assignment_survives_a_rollback_of_default(self) -> None:
         with transaction.atomic(), shard("a"):
             transaction.set_rollback(True)
         assert ShardKey.objects.get().key == "a"
@@ -140,8 +140,8 @@ class Routing(TestCase):
         self.assertRaises(ValueError, setattr, order.line_set.get(), "order", other)
         user.delete()
 
-    def test_an_object_of_another_shard_is_refused(self) -> None:
-        """All keys are 1 here, as they may be if they are not automatic."""
+    def test_object_of_another_shard_is_rejected(self) -> None:
+        """All primary keys are 1 here, which can happen if they are not auto-increment keys."""
         for key in "ab":
             with shard(key):
                 order = Order.objects.create(pk=1, tenant=key)
@@ -235,7 +235,7 @@ class Routing(TestCase):
         assert await Order.objects.using(response.content.decode()).filter(tenant="a").acount() == 2
         self.assertRaises(NoShardChosen, current_shard)
 
-    def test_the_admin(self) -> None:
+    def test_admin_uses_the_shard_of_the_request(self) -> None:
         self.client.force_login(user := User.objects.create_superuser("admin"))
         form = {"user": user.pk, "line_set-TOTAL_FORMS": 0, "line_set-INITIAL_FORMS": 0}
         for key in "ab":
@@ -243,7 +243,7 @@ class Routing(TestCase):
         page = self.client.get("/admin/shop/order/", HTTP_TENANT="b").context["cl"]
         assert [each.tenant for each in page.result_list] == ["b"]
         url = f"/admin/shop/order/{page.result_list[0].pk}"
-        # The log of changes is in `default`, and knows an object only by its key.
+        # The admin's log is in `default`, and identifies an object only by its primary key.
         assert len(self.client.get(f"{url}/history/", HTTP_TENANT="b").context["action_list"]) == 1
         assert self.client.get(f"{url}/change/", HTTP_TENANT="b").status_code == 200
         for key in "ab":
@@ -251,7 +251,7 @@ class Routing(TestCase):
         assert counts() == [1, 0]
         assert self.client.get("/admin/").status_code == 200
 
-    def test_mistakes_in_settings_and_models(self) -> None:
+    def test_checks_report_invalid_settings_and_models(self) -> None:
         def found() -> list[str]:
             return [each.id for each in checks.run_checks(tags=["models"])]
 

@@ -1,4 +1,4 @@
-"""Worker scripts that use shards."""
+"""Scripts that the cluster tests run in application processes to use shards."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A small project of ordinary Django, whose app `shop` is sharded by tenant."""
+"""A small, conventional Django project whose app `shop` is sharded by tenant."""

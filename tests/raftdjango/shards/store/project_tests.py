@@ -1,4 +1,4 @@
-"""Ordinary Django in a project with shards. `test_project.py` runs this by `manage.py test`."""
+"""Standard Django features with shards. `test_project.py` runs these with `manage.py test`."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Filled(TestCase):
 
 
 class Relations(Filled):
-    def test_generic_relations_within_a_shard(self) -> None:
+    def test_generic_relations_work_within_a_shard(self) -> None:
         order = self.orders[1]
         with shard(order.tenant_id) as alias:
             line = Line.objects.get()
@@ -103,7 +103,7 @@ class Relations(Filled):
         migration.unapply(state, connection.schema_editor())
         assert ContentType.objects.get(pk=before).model == "label"
 
-    def test_checks_name_what_cannot_work(self) -> None:
+    def test_checks_report_lookups_that_span_databases(self) -> None:
         assert found() == []
         for option, value, count in (
             ("search_fields", ["^user__email", "user__pk__exact", "line__order__tenant__name"], 2),
@@ -129,7 +129,7 @@ class Admin(Filled):
     def choose(self, number: int, page: str = ORDERS) -> Any:
         return self.client.post(page, {"_shard_key": self.tenants[number].pk})
 
-    def test_the_usual_options(self) -> None:
+    def test_common_admin_options_work_in_a_shard(self) -> None:
         self.choose(1)
         order = self.orders[1]
         line, note = order.line_set.get(), order.notes.get()
@@ -178,13 +178,13 @@ class Admin(Filled):
         assert self.client.get("/key", headers={"Tenant": "own"}).content == b"own"
         assert self.client.post(ORDERS, {"_shard_key": "another"}).status_code == 403
 
-    async def test_a_choice_under_asgi(self) -> None:
+    async def test_tenant_can_be_selected_under_asgi(self) -> None:
         await self.async_client.aforce_login(self.user)
         assert (await self.async_client.get(ORDERS)).status_code == 409
         await self.async_client.post(ORDERS, {"_shard_key": self.tenants[2].pk})
         self.assertContains(await self.async_client.get(ORDERS), "of c")
 
-    def test_a_choice_ends_with_the_right_to_it(self) -> None:
+    def test_tenant_selection_ends_when_the_permission_is_revoked(self) -> None:
         self.choose(1)
         User.objects.update(is_superuser=False)
         self.user.user_permissions.add(Permission.objects.get(codename="view_order"))
@@ -194,7 +194,7 @@ class Admin(Filled):
         assert list(page.context["cl"].result_list) == self.orders[:1]
         self.assertNotContains(page, "_shard_key")
 
-    def test_a_form_from_before_the_end_of_a_choice_is_not_saved_for_another_tenant(self) -> None:
+    def test_form_of_an_ended_selection_is_not_saved_for_another_tenant(self) -> None:
         self.client = Client(enforce_csrf_checks=True, headers={"Tenant": str(self.tenants[0].pk)})
         self.client.force_login(self.user)
         self.client.get("/admin/")
@@ -210,7 +210,7 @@ class Admin(Filled):
         assert self.client.post(page, stale).status_code == 403
         assert self.client.post(page, form(name="new")).status_code == 302
 
-    def test_a_form_from_before_a_choice_is_refused(self) -> None:
+    def test_form_rendered_before_a_tenant_was_selected_is_rejected(self) -> None:
         self.client = Client(enforce_csrf_checks=True)
         self.client.force_login(self.user)
         self.client.get("/admin/")
@@ -257,7 +257,7 @@ class Commands(TransactionTestCase):
             self.assertRaisesMessage(OperationalError, "has unapplied migrations", lines.count)
             transaction.set_rollback(True, using="shard_0")
 
-    def test_commands_say_what_they_leave_out(self) -> None:
+    def test_commands_warn_about_the_databases_that_they_skip(self) -> None:
         for command, advice in (
             (["dumpdata"], "raftctl backup DIRECTORY --all"),
             (["dumpdata", "shop.Order"], "each shard separately"),
@@ -272,7 +272,7 @@ class Commands(TransactionTestCase):
         assert "shop_order" in run("sqlflush", "--database=shard_0")[0]
         assert "Database shard_1" in run("migrate", "--plan")[0]
 
-    def test_dumps_of_all_databases_bring_the_site_back(self) -> None:
+    def test_dumps_of_all_databases_restore_the_site(self) -> None:
         self.tenants[0].logo.save("logo.txt", ContentFile(b"A"))
         options = ["--natural-foreign", "--exclude=contenttypes", "--exclude=auth.permission"]
         dumps = {
@@ -324,7 +324,7 @@ class Commands(TransactionTestCase):
         self._fixture_teardown()  # type: ignore[attr-defined]
         assert default_storage.save("left.txt", ContentFile(b"B")) == "left.txt"
 
-    def test_dbbackup_is_not_taken_to_save_all(self) -> None:
+    def test_check_warns_that_dbbackup_omits_databases(self) -> None:
         installed = apps.is_installed
         with mock.patch.object(apps, "is_installed", lambda a: a == "dbbackup" or installed(a)):
             (warning,) = checks.run_checks()

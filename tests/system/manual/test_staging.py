@@ -124,7 +124,7 @@ def test_staging_recipes_work_as_written(production: Cluster, tmp_path: Path) ->
         follow("From the archive", production, from_archive)
         follow("From a backup", production, from_backup)
         copy_disks(production, from_disks, writers)
-        follow("From copied disks", production, from_disks)
+        follow("From cloned disks", production, from_disks)
         sites = {"a": from_archive, "b": from_backup, "c": from_disks}
         copied = {}
         for mark, staging in sites.items():

@@ -80,7 +80,7 @@ def test_the_new_kind_is_shown_everywhere():
 
     with site_is({"default": status}):
         output = raftctl("status")
-        context = page_context(["default"], verbs=())
+        context = page_context(["default"], subcommands=())
     page = text_of(render_to_string("admin/raftdjango/_health.html", context))
     for shown in (output, page):
         assert f"Degraded: {TEXT} {NEXT_STEP}" in shown

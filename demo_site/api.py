@@ -112,10 +112,10 @@ class Negotiation(negotiation.DefaultContentNegotiation):
     def select_renderer(
         self, request: Request, renderers: Iterable[Any], format_suffix: str | None = None
     ) -> tuple[Any, str]:
-        by_media_type = {renderer.media_type: renderer for renderer in renderers}
-        media_types = list(by_media_type)
+        renderers_by_media_type = {renderer.media_type: renderer for renderer in renderers}
+        media_types = list(renderers_by_media_type)
         media_type = request.get_preferred_type(media_types) or media_types[0]
-        return by_media_type[media_type], media_type
+        return renderers_by_media_type[media_type], media_type
 
 
 class Endpoint(views.APIView):

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 KILL_TIMEOUT_S = 5.0
 SITE_FILE = "site.json"
 """Name of the file in a node's directory that identifies the node's web server process."""
@@ -195,5 +195,5 @@ def wait_for_exit(processes: Iterable[DemoProcess], timeout_s: float) -> list[De
     while running := [process for process in running if process.alive()]:
         if time.monotonic() >= deadline:
             break
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
     return running

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 LAST_LINES_MAX = 12
 SITE_STOP_TIMEOUT_S = 10.0
 NODE_STOP_TIMEOUT_S = 20.0
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 
 def child_environment(directory: Path, layout: Layout, node_id: str) -> dict[str, str]:
@@ -45,19 +45,19 @@ def child_environment(directory: Path, layout: Layout, node_id: str) -> dict[str
 
 
 class Child:
-    """A `manage.py` subprocess. Each line of its output is passed to `print_line`."""
+    """A `manage.py` subprocess. Each line of its output is passed to `on_output`."""
 
     def __init__(
         self,
         name: str,
         arguments: list[str],
         environment: dict[str, str],
-        print_line: Callable[[str, str], None],
+        on_output: Callable[[str, str], None],
     ) -> None:
         self.name = name
-        self.reported = False
+        self.is_exit_reported = False
         self.last_lines: deque[str] = deque(maxlen=LAST_LINES_MAX)
-        self._print_line = print_line
+        self._on_output = on_output
         # Start a new session so that Ctrl-C in the terminal does not reach the child. This lets the
         # supervisor control the order in which its children stop.
         self.process = subprocess.Popen(  # noqa: S603
@@ -82,7 +82,7 @@ class Child:
         with self.process.stdout as lines:
             for line in lines:
                 self.last_lines.append(line.rstrip())
-                self._print_line(self.name, line.rstrip())
+                self._on_output(self.name, line.rstrip())
 
     @property
     def exit_code(self) -> int | None:
@@ -98,21 +98,21 @@ class Child:
         self._reader.join(1)
         return True
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, signum: signal.Signals) -> None:
         """Send a signal to the process if it is still running."""
         if self.exit_code is None:
-            self.process.send_signal(number)
+            self.process.send_signal(signum)
 
 
 class Supervisor:
     """Starts, monitors and stops the demo's child processes."""
 
     def __init__(
-        self, directory: Path, layout: Layout, print_line: Callable[[str, str], None]
+        self, directory: Path, layout: Layout, on_output: Callable[[str, str], None]
     ) -> None:
         self.directory = directory
         self.layout = layout
-        self.print_line = print_line
+        self.on_output = on_output
         self.children: list[Child] = []
         self.process_list = ProcessList(directory)
         self.stopping = threading.Event()
@@ -128,7 +128,7 @@ class Supervisor:
         signal.signal(signal.SIGTERM, self._handle_signal)
         signal.signal(signal.SIGHUP, self._handle_signal)
 
-    def _handle_signal(self, number: int, frame: object) -> None:
+    def _handle_signal(self, signum: int, frame: object) -> None:
         self._signal_count += 1
         self.stopping.set()
 
@@ -140,7 +140,7 @@ class Supervisor:
     def start(self, node_id: str, kind: str, *arguments: str) -> Child:
         """Start a `manage.py` child process for a node and record it in `processes.json`."""
         environment = child_environment(self.directory, self.layout, node_id)
-        child = Child(f"{node_id} {kind}", list(arguments), environment, self.print_line)
+        child = Child(f"{node_id} {kind}", list(arguments), environment, self.on_output)
         self.children.append(child)
         identities = [process.identity for process in self.children]
         self.process_list.save([DemoProcess.of("demo", os.getpid()), *identities])
@@ -152,10 +152,12 @@ class Supervisor:
         Each returned child is marked as reported, so it is returned only once.
         """
         exited = [
-            child for child in self.children if not child.reported and child.exit_code is not None
+            child
+            for child in self.children
+            if not child.is_exit_reported and child.exit_code is not None
         ]
         for child in exited:
-            child.reported = True
+            child.is_exit_reported = True
             # The output that explains why the child exited may still be in the pipe.
             child.wait(0)
         return exited
@@ -179,12 +181,12 @@ class Supervisor:
     def _stop_children(self, children: Iterable[Child], timeout_s: float) -> list[str]:
         running = [child for child in children if child.exit_code is None]
         for child in running:
-            child.send(signal.SIGTERM)
+            child.send_signal(signal.SIGTERM)
         deadline = time.monotonic() + timeout_s
         self._wait_for_children(running, deadline)
         killed = [child for child in running if child.exit_code is None]
         for child in killed:
-            child.send(signal.SIGKILL)
+            child.send_signal(signal.SIGKILL)
         for child in running:
             child.wait(5)
         return [child.name for child in killed]
@@ -194,4 +196,4 @@ class Supervisor:
         while any(child.exit_code is None for child in children):
             if self.force_stop or time.monotonic() >= deadline:
                 break
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)

@@ -95,23 +95,23 @@ class KeyView(Endpoint):
 
 
 @atomic_retry
-def _compare_and_set(request: Request, key: str, new: Pair | None) -> Pair | None:
-    """Save `new`, or delete the key if `new` is None, provided that the preconditions hold.
+def _compare_and_set(request: Request, key: str, new_pair: Pair | None) -> Pair | None:
+    """Save `new_pair`, or delete the key if it is None, provided that the preconditions hold.
 
     The transaction ensures that no other write can occur between the check and the update.
     """
     # Like any write, this deletion waits until the node has caught up with the leader, so the
     # version that is read below is current.
     Pair.objects.expired().delete()
-    old = Pair.objects.filter(key=key).first()
-    _check_preconditions(request, old)
-    if new:
-        new.save()
-    elif old:
-        old.delete()
+    old_pair = Pair.objects.filter(key=key).first()
+    _check_preconditions(request, old_pair)
+    if new_pair:
+        new_pair.save()
+    elif old_pair:
+        old_pair.delete()
     else:
         raise exceptions.NotFound("The key does not exist.")
-    return new
+    return new_pair
 
 
 def _check_preconditions(request: Request, pair: Pair | None) -> None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 NODE_HEADER = "X-Raft-Node"
 
-ADVICE: dict[type[Exception], tuple[str, str]] = {
+ADVICE_BY_ERROR: dict[type[Exception], tuple[str, str]] = {
     ClusterUnavailable: (
         "Nothing was written",
         "You can still browse the site. Try again in a moment, or use another node.",
@@ -67,13 +67,13 @@ class ClusterMiddleware:
         return response
 
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
-        """Return a 503 response if the view raised one of the errors in `ADVICE`."""
+        """Return a 503 response if the view raised one of the errors in `ADVICE_BY_ERROR`."""
         return unavailable_response(request, error)
 
 
 def unavailable_response(request: HttpRequest, error: BaseException | None) -> HttpResponse | None:
-    """Return a 503 response that explains the error, or None if the error is not in `ADVICE`."""
-    for error_class, (title, advice) in ADVICE.items():
+    """Return a 503 response that explains an error in `ADVICE_BY_ERROR`, or None otherwise."""
+    for error_class, (title, advice) in ADVICE_BY_ERROR.items():
         if not isinstance(error, error_class):
             continue
         headers = {"Retry-After": "1"}

@@ -22,7 +22,7 @@ SEATS_MAX = 500
 KEY_LENGTH_MAX = 200
 
 
-def fold(text: str) -> str:
+def normalize_for_search(text: str) -> str:
     """Normalize text for searching by converting it to lowercase and removing accents.
 
     For example, this allows a search for "sao paulo" to find São Paulo.
@@ -70,7 +70,7 @@ class City(models.Model):
 
     def save(self, *, update_fields: Iterable[str] | None = None, **kwargs: Any) -> None:
         """Save the city, keeping the `folded_name` search field in sync with `name`."""
-        self.folded_name = fold(self.name)
+        self.folded_name = normalize_for_search(self.name)
         if update_fields is not None:
             update_fields = {*update_fields, "folded_name"}
         super().save(update_fields=update_fields, **kwargs)

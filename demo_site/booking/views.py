@@ -25,7 +25,7 @@ from django.views.defaults import server_error as default_server_error
 from demo_site.booking import live
 from demo_site.booking.forms import PairForm, SeatsForm
 from demo_site.booking.middleware import unavailable_response
-from demo_site.booking.models import Booking, City, Event, Pair, fold
+from demo_site.booking.models import Booking, City, Event, Pair, normalize_for_search
 from demo_site.booking.seats import (
     PAYMENT_TIMEOUT,
     SEATS_PER_BOOKING_MAX,
@@ -56,7 +56,7 @@ def event_list(request: HttpRequest) -> HttpResponse:
     kind = request.GET.get("kind", "")
     matches = _upcoming_events()
     if query:
-        matching_cities = City.objects.filter(folded_name__contains=fold(query))
+        matching_cities = City.objects.filter(folded_name__contains=normalize_for_search(query))
         matches = matches.filter(title__icontains=query) | matches.filter(city__in=matching_cities)
     if kind in Event.Kind:
         matches = matches.filter(kind=kind)
@@ -71,7 +71,7 @@ def city_list(request: HttpRequest) -> HttpResponse:
     query = request.GET.get("q", "").strip()
     matches = City.objects.select_related("country")
     if query:
-        by_name = matches.filter(folded_name__contains=fold(query))
+        by_name = matches.filter(folded_name__contains=normalize_for_search(query))
         by_country = matches.filter(country__name__icontains=query)
         matches = by_name | by_country
     page = Paginator(matches, CITIES_PER_PAGE).get_page(request.GET.get("page"))

@@ -16,7 +16,7 @@ from raftdjango.node.context import Components
 from raftdjango.node.database.local import LocalDatabase
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.database.uploads import UploadedFiles, Uploads
-from raftdjango.node.guards.lost_writes import LostWrites
+from raftdjango.node.guards.lost_writes import LostWritesGuard
 from raftdjango.node.guards.split_brain import SplitBrainGuard
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.members.bootstrap import Bootstrap
@@ -85,7 +85,7 @@ class Group:
         self.rejection = Rejection(state, raft, database, retained.passed_index)
         self._healer = Healer(state, database, self.rejection)
         self.comparer = MemberComparer(state, database, self._healer, raft.proposals)
-        self._healer.is_shared = self.comparer.is_corruption_shared
+        self._healer.is_corruption_shared = self.comparer.is_corruption_shared
         self._feed: Feed | None = None
         self._archiver: Archiver | None = None
         if retained.is_from_snapshot or not state.settings.archive:
@@ -95,7 +95,7 @@ class Group:
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
         self.activity = ActivityExchange(state, raft.locks, retained.activity)
         self._readiness = Readiness(state, retained.first_ready)
-        lost_writes = LostWrites(state, self.comparer.resync)
+        lost_writes = LostWritesGuard(state, self.comparer.resync)
         fairness = raft.locks.fairness
         self._reports = MemberReports(
             state, retained.machine, retained.audit_trail, lost_writes, fairness
@@ -191,7 +191,7 @@ class Group:
                 "election", f"{state.machine} became leader in term {state.term}."
             )
         self.activity.on_leader()
-        self._bootstrap.lead()
+        self._bootstrap.propose_if_leader()
 
     def on_caught_up(self) -> None:
         self._check_readiness()

@@ -34,7 +34,7 @@ from raftdjango.node.members.plans import (
     Plan,
     RejoinPlan,
     ResyncPlan,
-    TooOld,
+    SnapshotTooOld,
     install_snapshot,
 )
 from raftdjango.node.members.successor import Successor
@@ -259,7 +259,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         plan = self._plan
         assert plan is not None
         if plan.corruption:
-            await self._healing_history.pause()
+            await self._healing_history.throttle()
         snapshot = await plan.fetch(self.context)
         if snapshot is not None:
             self._must_resync = True
@@ -286,7 +286,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         # because installing the snapshot resets it.
         corruption = fetched.plan.corruption or self.context.corruption
         result = install_snapshot(self.context, fetched, self._visible_index)
-        if isinstance(result, TooOld):
+        if isinstance(result, SnapshotTooOld):
             self._retry_index = result.index_min
             return
         if corruption or result.quarantined_database:

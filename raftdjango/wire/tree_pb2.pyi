@@ -27,17 +27,17 @@ class Branch(_message.Message):
     def __init__(self, name: _Optional[str] = ..., url: _Optional[str] = ..., lag: _Optional[int] = ..., problem: _Optional[str] = ..., replicas: _Optional[int] = ..., behind: _Optional[int] = ..., lag_max: _Optional[int] = ..., branches: _Optional[_Iterable[_Union[Branch, _Mapping]]] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("branch", "stamp", "follows")
+    __slots__ = ("branch", "sequence", "follows")
     BRANCH_FIELD_NUMBER: _ClassVar[int]
-    STAMP_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_FIELD_NUMBER: _ClassVar[int]
     branch: Branch
-    stamp: int
+    sequence: int
     follows: bool
-    def __init__(self, branch: _Optional[_Union[Branch, _Mapping]] = ..., stamp: _Optional[int] = ..., follows: bool = ...) -> None: ...
+    def __init__(self, branch: _Optional[_Union[Branch, _Mapping]] = ..., sequence: _Optional[int] = ..., follows: bool = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("name", "stamp", "problem", "member", "path", "commit_index", "first_index", "leader", "members", "follow", "source_url", "has_slot", "slot_replicas_min", "may_move_up", "replica_urls")
+    __slots__ = ("name", "sequence", "problem", "member", "path", "commit_index", "first_index", "leader", "members", "follow", "source_url", "has_slot", "slot_replicas_min", "may_move_up", "replica_urls")
     class MembersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -46,7 +46,7 @@ class ReportResponse(_message.Message):
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     NAME_FIELD_NUMBER: _ClassVar[int]
-    STAMP_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     MEMBER_FIELD_NUMBER: _ClassVar[int]
     PATH_FIELD_NUMBER: _ClassVar[int]
@@ -61,7 +61,7 @@ class ReportResponse(_message.Message):
     MAY_MOVE_UP_FIELD_NUMBER: _ClassVar[int]
     REPLICA_URLS_FIELD_NUMBER: _ClassVar[int]
     name: str
-    stamp: int
+    sequence: int
     problem: str
     member: str
     path: _containers.RepeatedScalarFieldContainer[str]
@@ -75,4 +75,4 @@ class ReportResponse(_message.Message):
     slot_replicas_min: int
     may_move_up: bool
     replica_urls: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., stamp: _Optional[int] = ..., problem: _Optional[str] = ..., member: _Optional[str] = ..., path: _Optional[_Iterable[str]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Mapping[str, str]] = ..., follow: _Optional[_Iterable[str]] = ..., source_url: _Optional[str] = ..., has_slot: bool = ..., slot_replicas_min: _Optional[int] = ..., may_move_up: bool = ..., replica_urls: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., sequence: _Optional[int] = ..., problem: _Optional[str] = ..., member: _Optional[str] = ..., path: _Optional[_Iterable[str]] = ..., commit_index: _Optional[int] = ..., first_index: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Mapping[str, str]] = ..., follow: _Optional[_Iterable[str]] = ..., source_url: _Optional[str] = ..., has_slot: bool = ..., slot_replicas_min: _Optional[int] = ..., may_move_up: bool = ..., replica_urls: _Optional[_Iterable[str]] = ...) -> None: ...

@@ -103,7 +103,9 @@ class SeedTests(TestCase):
 
 class PrepareTests(TestCase):
     def test_preparing_twice_creates_one_admin(self) -> None:
-        with mock.patch("demo_site.booking.management.commands.prepare_demo.FIRST_CITIES", 20):
+        with mock.patch(
+            "demo_site.booking.management.commands.prepare_demo.INITIAL_CITY_COUNT", 20
+        ):
             first, second = run("prepare_demo"), run("prepare_demo")
         assert "admin" in first
         assert "admin" not in second

@@ -508,7 +508,7 @@ class Archiver(Component):
             is_writer=writer.is_writer,
             is_trusted=not self._is_blocked(),
             cluster_ms=self._opened.applier.state.time_ms,
-            base_after=self._comparer.foreign_write_after,
+            base_after=self._comparer.suspected_at_index,
         )
 
     @property

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-THREAD_IN_A_ROW = 2
+CONSECUTIVE_THREAD_BATCHES = 2
 """Number of consecutive batches, out of every `APPLY_INLINE_IN_A_ROW`, that must use the thread.
 
 This keeps two slow operations off the event loop. The first batch runs SQLite's checkpoint, and the
@@ -107,7 +107,7 @@ class ApplierRunner:
         self._loop = loop
         self._read_members = members
         self._owner = owner
-        self._batch_count = THREAD_IN_A_ROW
+        self._batch_count = CONSECUTIVE_THREAD_BATCHES
         self._pace = Pace(APPLY_INLINE_S)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
         self._backlog: deque[Entry] = deque()
@@ -149,7 +149,7 @@ class ApplierRunner:
             position_in_cycle = self._batch_count % APPLY_INLINE_IN_A_ROW
             self._batch_count += 1
             may_apply_on_loop = (
-                position_in_cycle >= THREAD_IN_A_ROW
+                position_in_cycle >= CONSECUTIVE_THREAD_BATCHES
                 and self._pace.is_fast
                 and len(entries) <= APPLY_INLINE_ENTRIES_MAX
                 and size <= APPLY_INLINE_BYTES_MAX
@@ -211,23 +211,23 @@ class ApplierRunner:
             applied = self._applier.apply_inline(log_entries(batch))
             if applied is None:
                 return False
-            applied_batch = self._summarize(batch, applied)
+            applied_batch = self._build_applied_batch(batch, applied)
         except BaseException as error:
             self._fail(error)
             return True
         self._pace.record(time.monotonic() - started_at)
-        self._report(applied_batch)
+        self._notify_owner(applied_batch)
         return True
 
-    def _deliver(self) -> None:
+    def _deliver_finished_batches(self) -> None:
         # Clear the flag first, so that any batch that finishes later schedules a new delivery.
         self._is_delivery_posted = False
         while self._finished_batches:
             applied_batch = self._finished_batches.popleft()
             self._reported_index = applied_batch.last_index
-            self._report(applied_batch)
+            self._notify_owner(applied_batch)
 
-    def _report(self, applied_batch: AppliedBatch) -> None:
+    def _notify_owner(self, applied_batch: AppliedBatch) -> None:
         try:
             self._owner.on_applied(applied_batch)
         except Exception as error:
@@ -319,14 +319,14 @@ class ApplierRunner:
 
     def _post_batch(self, batch: list[Entry], applied: list[Applied]) -> None:
         self.locked_since = 0.0
-        self._finished_batches.append(self._summarize(batch, applied))
+        self._finished_batches.append(self._build_applied_batch(batch, applied))
         if not self._is_delivery_posted:
             self._is_delivery_posted = True
-            post_to_loop(self._loop, self._deliver)
+            post_to_loop(self._loop, self._deliver_finished_batches)
 
     # -- Methods that run in either thread ------------------------------------------------------
 
-    def _summarize(self, batch: Sequence[Entry], applied: list[Applied]) -> AppliedBatch:
+    def _build_applied_batch(self, batch: Sequence[Entry], applied: list[Applied]) -> AppliedBatch:
         self._applied_bytes += data_bytes(batch)
         applier = self._applier
         last_entry = batch[-1]

@@ -49,14 +49,15 @@ RETAINED_RESULTS_MAX = 4
 CONCURRENT_CHECKS_MAX = 2
 """Maximum number of integrity checks that run concurrently. Each check holds a read transaction,
 which prevents SQLite from resetting its write-ahead log."""
-POLL_S = 0.5
+POLL_INTERVAL_S = 0.5
 PEER_TIMEOUT_S = 600.0
-SLOWEST_BYTES_PER_S = 1 << 20
+PEER_READ_BYTES_PER_S_MIN = 1 << 20
 """The slowest rate at which a peer is expected to read its database. SQLite reports no progress
 while it checks pages, so the time needed at this rate is added to `PEER_TIMEOUT_S`."""
-RETRY_S = 10.0, 900.0
-"""The initial and maximum delay between the comparisons that a suspect node proposes. The delay
-increases because each comparison makes every node read its entire database."""
+RETRY_DELAY_S = 10.0
+"""Initial delay between the comparisons that a suspect node proposes. The delay increases because
+each comparison makes every node read its entire database."""
+RETRY_DELAY_MAX_S = 900.0
 FOREIGN_WRITE_WARNING = (
     "Group %s: Another program has written to %s. Only Django may write to this file, because "
     "changes made by other programs are not replicated. The database will be compared with the "
@@ -73,8 +74,8 @@ STALE_INDEX_WARNING = (
 class Comparer(Component, ABC):
     """Runs the comparisons of one group.
 
-    The applier calls `_begin_comparison` and `_suspect_from_applier`, possibly in its own thread.
-    All other methods run on the event loop.
+    The applier calls `_begin_comparison` and `_mark_suspect_from_applier`, possibly in its own
+    thread. All other methods run on the event loop.
     """
 
     def __init__(
@@ -84,35 +85,35 @@ class Comparer(Component, ABC):
         self._tasks = context.tasks
         self._corruption_monitor = corruption_monitor
         self._loop = asyncio.get_running_loop()
-        self._digests: dict[int, Digests] = {}
+        self._digests_by_index: dict[int, Digests] = {}
         """This node's digests, keyed by the index of the `Compare` entry."""
-        self._checks: dict[int, IntegrityCheck] = {}
+        self._running_checks: dict[int, IntegrityCheck] = {}
         """The integrity checks in progress, keyed by the index of the `Compare` entry."""
-        self._failures: dict[int, str] = {}
+        self._errors_by_index: dict[int, str] = {}
         """The error messages of the most recent failed comparisons, keyed by log index."""
         self._corruption_lock = asyncio.Lock()
         self._last_intact_index = 0
         """The index of the latest comparison whose check found no corruption on this node."""
         self._running_count = 0
         self._next_proposal_at = 0.0
-        self._retry_delays = back_off(*RETRY_S)
+        self._retry_delays = back_off(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
         self._set_marker(read_marker(context.directory))
-        self.foreign_write_after = 0
+        self.suspected_at_index = 0
         """The applied index at which the node last detected a stale index or a write by another
         program. The database remains suspect until it passes a comparison at a higher index."""
         self.verified_index = 0
         """The index of the last comparison in which this database matched the other nodes."""
-        self.on_comparison: Callable[[int, Future[bool]], None] = lambda index, is_equal: None
+        self.on_comparison: Callable[[int, Future[bool]], None] = lambda index, is_verified: None
         """Called when a comparison begins, before the applier moves past the `Compare` entry."""
         applier = database.applier
         self._applier = applier
-        corruption_monitor.compare = self.propose
+        corruption_monitor.propose_comparison = self.propose
         corruption_monitor.on_stale_indexes = lambda names: self._on_stale_indexes(
             names, applier.state.applied_index
         )
         applier.on_compare = self._begin_comparison
-        applier.on_foreign_write = partial(self._suspect_from_applier, FOREIGN_WRITE_WARNING)
-        applier.on_stale_index = partial(self._suspect_from_applier, STALE_INDEX_WARNING)
+        applier.on_foreign_write = partial(self._mark_suspect_from_applier, FOREIGN_WRITE_WARNING)
+        applier.on_stale_index = partial(self._mark_suspect_from_applier, STALE_INDEX_WARNING)
 
     @abstractmethod
     def propose(self) -> bool:
@@ -126,7 +127,7 @@ class Comparer(Component, ABC):
     def _on_diverged(self, tables: str) -> None:
         """Take the database out of service because the given tables have diverged."""
 
-    async def _is_shared(self, index: int, corruption: CorruptionFound) -> bool:
+    async def _is_corruption_shared(self, index: int, corruption: CorruptionFound) -> bool:
         """Return whether enough nodes share the corruption that this node must stay in service."""
         return False
 
@@ -143,14 +144,16 @@ class Comparer(Component, ABC):
         """Return the digests at the requested index, or the progress if they are not ready yet."""
         index = call.compared
         context = self._context
-        if index in self._failures:
+        if index in self._errors_by_index:
             # Quote the error verbatim, because peers search it for the text of `CorruptionFound`.
             raise Declined(
-                with_reason("The database comparison failed on the node.", self._failures[index])
+                with_reason(
+                    "The database comparison failed on the node.", self._errors_by_index[index]
+                )
             )
-        if index in self._digests:
-            return encode_digests(self._digests[index])
-        if check := self._checks.get(index):
+        if index in self._digests_by_index:
+            return encode_digests(self._digests_by_index[index])
+        if check := self._running_checks.get(index):
             done, total = check.progress
             return CallEnvelope(offset=done, size=total)
         if reason := context.problems.blocking(Blocks.APPLYING) or context.problems[Kind.DAMAGED]:
@@ -173,28 +176,28 @@ class Comparer(Component, ABC):
 
     def _begin_comparison(self, index: int) -> None:
         """Open a read transaction at entry `index`. The applier is blocked until this returns."""
-        if len(self._checks) < CONCURRENT_CHECKS_MAX and not self._tasks.is_closed:
-            self._checks[index] = IntegrityCheck(self._context.database)
-            is_equal: Future[bool] = Future()
-            self.on_comparison(index, is_equal)
-            post_to_loop(self._loop, self._start_comparison_task, index, is_equal)
+        if len(self._running_checks) < CONCURRENT_CHECKS_MAX and not self._tasks.is_closed:
+            self._running_checks[index] = IntegrityCheck(self._context.database)
+            is_verified: Future[bool] = Future()
+            self.on_comparison(index, is_verified)
+            post_to_loop(self._loop, self._start_comparison_task, index, is_verified)
 
-    def _start_comparison_task(self, index: int, is_equal: Future[bool]) -> None:
-        check = self._checks[index]
-        task = self._tasks.start(self._compare(index, is_equal))
+    def _start_comparison_task(self, index: int, is_verified: Future[bool]) -> None:
+        check = self._running_checks[index]
+        task = self._tasks.start(self._compare(index, is_verified))
         task.add_done_callback(lambda task: check.stop())
 
-    async def _compare(self, index: int, is_equal: Future[bool]) -> None:
-        _evict_oldest(self._digests)
+    async def _compare(self, index: int, is_verified: Future[bool]) -> None:
+        _evict_oldest(self._digests_by_index)
         self._running_count += 1
         try:
             own_digests = await self._run_check(index)
-            self._digests[index] = own_digests
+            self._digests_by_index[index] = own_digests
             diverged_tables = await self._find_diverged_tables(index, own_digests)
         except Exception as error:
-            self._digests.pop(index, None)
-            _evict_oldest(self._failures)
-            self._failures[index] = str(error)
+            self._digests_by_index.pop(index, None)
+            _evict_oldest(self._errors_by_index)
+            self._errors_by_index[index] = str(error)
             logger.warning("The comparison of %s failed: %s", self._context.database, error)
             if isinstance(error, CorruptionFound):
                 await self._handle_corruption(index, error)
@@ -203,14 +206,14 @@ class Comparer(Component, ABC):
                 self._on_compared(index, diverged_tables)
         finally:
             self._running_count -= 1
-            is_equal.set_result(self.verified_index == index)
+            is_verified.set_result(self.verified_index == index)
 
     async def _run_check(self, index: int) -> Digests:
-        check = self._checks[index]
+        check = self._running_checks[index]
         try:
             digests = await offload(check.run)
         finally:
-            del self._checks[index]
+            del self._running_checks[index]
         if check.stale_indexes:
             # Pass the previous index so that the current comparison can clear the suspect flag.
             self._on_stale_indexes(check.stale_indexes, index - 1)
@@ -225,7 +228,7 @@ class Comparer(Component, ABC):
         async with self._corruption_lock:
             monitor = self._corruption_monitor
             is_known_to_be_shared = corruption.finding == monitor.shared_finding
-            if not (is_known_to_be_shared or await self._is_shared(index, corruption)):
+            if not (is_known_to_be_shared or await self._is_corruption_shared(index, corruption)):
                 monitor.on_corruption(corruption.finding)
             elif index > self._last_intact_index:
                 # The finding is obsolete if a later check passed while this node was querying the
@@ -239,12 +242,12 @@ class Comparer(Component, ABC):
         if diverged_tables:
             self._on_diverged(", ".join(diverged_tables))
             return
-        self._next_proposal_at = self._context.now() + RETRY_S[0]
-        self._retry_delays = back_off(*RETRY_S)
-        if index > self.foreign_write_after:
-            self._on_equal(index)
+        self._next_proposal_at = self._context.now() + RETRY_DELAY_S
+        self._retry_delays = back_off(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
+        if index > self.suspected_at_index:
+            self._on_verified(index)
 
-    def _on_equal(self, index: int) -> None:
+    def _on_verified(self, index: int) -> None:
         self.verified_index = index
         logger.info(
             "Group %s: The database matches the other nodes at entry %d.", self._context.name, index
@@ -260,15 +263,15 @@ class Comparer(Component, ABC):
         """
         # An index that cannot be rebuilt shows up in every check and has a separate warning.
         if names - self._applier.unbuilt_indexes.keys():
-            self._suspect(applied_index, STALE_INDEX_WARNING)
+            self._mark_suspect(applied_index, STALE_INDEX_WARNING)
         self._context.stale_indexes |= names
 
-    def _suspect_from_applier(self, warning: str) -> None:
-        post_to_loop(self._loop, self._suspect, self._applier.state.applied_index, warning)
+    def _mark_suspect_from_applier(self, warning: str) -> None:
+        post_to_loop(self._loop, self._mark_suspect, self._applier.state.applied_index, warning)
 
-    def _suspect(self, applied_index: int, warning: str) -> None:
+    def _mark_suspect(self, applied_index: int, warning: str) -> None:
         context = self._context
-        self.foreign_write_after = max(self.foreign_write_after, applied_index)
+        self.suspected_at_index = max(self.suspected_at_index, applied_index)
         if self._marker.is_suspect or self._marker.differs or self._tasks.is_closed:
             return
         logger.warning(warning, context.name, context.database)
@@ -315,8 +318,8 @@ class Comparer(Component, ABC):
 
 def _evict_oldest(results: dict[int, Any]) -> None:
     """Delete the oldest results, by log index, to make room for a new result."""
-    for index in sorted(results)[: 1 - RETAINED_RESULTS_MAX]:
-        del results[index]
+    while len(results) >= RETAINED_RESULTS_MAX:
+        del results[min(results)]
 
 
 # -- Exchanging digests with other nodes --------------------------------------------------------
@@ -331,7 +334,7 @@ class DigestDeadline:
     """The deadline for receiving a node's digests, extended whenever the node reports progress."""
 
     def __init__(self, database_bytes: int) -> None:
-        self.timeout_s = PEER_TIMEOUT_S + database_bytes / SLOWEST_BYTES_PER_S
+        self.timeout_s = PEER_TIMEOUT_S + database_bytes / PEER_READ_BYTES_PER_S_MIN
         self._last_progress = 0
         self._last_progress_at = time.monotonic()
 
@@ -360,7 +363,7 @@ async def fetch_digests(node: Callee, index: int, deadline: DigestDeadline) -> D
         digests = deadline.read_response(response)
         if digests is not None:
             return digests
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def diverging_tables(

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-CHECK_AGAIN_S = 10.0
+CHECK_DELAY_MIN_S = 10.0
 """Minimum delay between two integrity checks. After a slow check, the delay is ten times the
 duration of that check."""
 BEING_CHECKED = "The database may be corrupt and is being checked."
@@ -59,10 +59,10 @@ class CorruptionMonitor(Component):
         self._context = context
         self._tasks = context.tasks
         self._path = context.database.resolve()
-        self._files = file_identities(self._path)
+        self._inodes_by_path = file_identities(self._path)
         self._next_check_at = 0.0
         """The earliest time for the next integrity check, or infinity while a check is running."""
-        self.compare: Callable[[], bool] = lambda: False
+        self.propose_comparison: Callable[[], bool] = lambda: False
         """A callback that proposes a comparison and returns True on success."""
         self.on_stale_indexes: Callable[[set[str]], None] = lambda names: None
         """Called with the names of any stale computed indexes found by an integrity check."""
@@ -100,7 +100,7 @@ class CorruptionMonitor(Component):
 
     def detect_lost_files(self) -> bool:
         """Request a snapshot and return True if a database file was deleted or replaced."""
-        has_lost_files = is_lost(self._path) or file_identities(self._path) != self._files
+        has_lost_files = is_lost(self._path) or file_identities(self._path) != self._inodes_by_path
         if has_lost_files:
             self._mark_corrupt("The database file was deleted or replaced.")
         return has_lost_files
@@ -116,7 +116,7 @@ class CorruptionMonitor(Component):
     def _heal(self, reason: str) -> None:
         self._context.reopen(SnapshotNeeded(reason))
 
-    def _on_finding(self, finding: str) -> None:
+    def _on_check_failed(self, finding: str) -> None:
         self.on_corruption(finding)
 
     def _on_no_corruption(self) -> None:
@@ -143,11 +143,12 @@ class CorruptionMonitor(Component):
         except (sqlite3.Error, ValueError, MemoryError) as error:
             logger.warning("Could not check %s for corruption: %s", self._path, error)
             finding = None
-        self._next_check_at = context.now() + max(CHECK_AGAIN_S, 10 * (context.now() - started_at))
+        duration_s = context.now() - started_at
+        self._next_check_at = context.now() + max(CHECK_DELAY_MIN_S, 10 * duration_s)
         if context.corruption or self.detect_lost_files():
             return
         if finding and finding != self.shared_finding:
-            self._on_finding(finding)
+            self._on_check_failed(finding)
             return
         if stale_indexes:
             self.on_stale_indexes(stale_indexes)

@@ -30,7 +30,7 @@ class HealingHistory:
         self._machine = machine
         self._attempt_times: list[float] = []
 
-    async def pause(self) -> None:
+    async def throttle(self) -> None:
         """Record a healing attempt, and delay it if there were too many in the last hour."""
         now = time.monotonic()
         self._attempt_times = [

@@ -46,10 +46,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-POLL_DELAYS_S = 0.05, 0.2
-"""The initial and maximum delay between requests while the sender is preparing a snapshot."""
+POLL_DELAY_S = 0.05
+"""Initial delay between requests while the sender is preparing a snapshot."""
+POLL_DELAY_MAX_S = 0.2
 PROGRESS_INTERVAL_S = 5.0
-LOCK_WAIT_S = 2.0
+EXTRA_LOCK_TIMEOUT_S = 2.0
 """Time to wait for SQLite's write lock, in addition to the `lock_yield_ms` setting."""
 
 
@@ -93,7 +94,7 @@ class Download:
 
     async def request_snapshot(self, node: Callee, index_min: int) -> CallEnvelope:
         """Request a snapshot at `index_min` or later, and return its header when it is ready."""
-        delays = back_off(*POLL_DELAYS_S)
+        delays = back_off(POLL_DELAY_S, POLL_DELAY_MAX_S)
         header = await node.call(GetSnapshot(index_min))
         while not header.digest:
             self._context.download_progress = 0, 0
@@ -125,7 +126,7 @@ class Download:
             # snapshot is downloaded to a different disk.
             install_bytes = header.size
         needed_bytes = header.size + install_bytes - self.received
-        shortage = describe_shortage(context.directories, needed_bytes, 1)
+        shortage = describe_shortage(context.directories, needed_bytes, fraction=1)
         if not shortage:
             return None
         return f"There is not enough space for a snapshot of {header.size >> 20} MiB. {shortage}"
@@ -192,11 +193,11 @@ class Download:
 
 async def _wait_for_confirmation(node: Callee, header: CallEnvelope) -> None:
     """Poll the sender until the header has a name, which means that the snapshot is intact."""
-    delays = back_off(*POLL_DELAYS_S)
+    delays = back_off(POLL_DELAY_S, POLL_DELAY_MAX_S)
     digest = header.digest
     while not header.name:
         try:
-            header = await node.call(GetSnapshot(0))
+            header = await node.call(GetSnapshot(index_min=0))
         except CallFailed as failure:
             raise SnapshotUnconfirmed(str(failure)) from failure
         if header.digest != digest:
@@ -297,4 +298,4 @@ def _install_by_copying(context: Context) -> None:
         match_page_size(target, source)
         # The result must be durable because a member's log does not contain the snapshot's entries.
         # Only a leader could resend them, and electing a leader may require this node's vote.
-        copy_into(target, source, context.settings.lock_yield_ms / 1000 + LOCK_WAIT_S)
+        copy_into(target, source, context.settings.lock_yield_ms / 1000 + EXTRA_LOCK_TIMEOUT_S)

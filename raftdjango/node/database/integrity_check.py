@@ -32,13 +32,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-CHILD_FROM_BYTES = 16 << 20
+CHILD_DATABASE_BYTES_MIN = 16 << 20
 """Minimum database size for using a child process. A smaller database can be read in about the time
 that the child would need to import its modules."""
-CHILD_START_S = 1.0
+CHILD_START_TIMEOUT_S = 1.0
 """Maximum time that the applier waits for the child to open its snapshot. This usually takes about
 30 ms."""
-_CHILD = """
+_CHILD_SCRIPT = """
 import os, sqlite3, sys
 connection = sqlite3.connect(sys.argv[1], uri=True, isolation_level=None)
 connection.execute("BEGIN")
@@ -92,7 +92,7 @@ class IntegrityCheck:
         """The computed indexes that do not match their tables. Valid only after `run` returns."""
         self._child: subprocess.Popen[bytes] | None = None
         with suppress(OSError):
-            if path.stat().st_size >= CHILD_FROM_BYTES:
+            if path.stat().st_size >= CHILD_DATABASE_BYTES_MIN:
                 self._child = _start_child(path)
 
     def run(self) -> Digests:
@@ -160,7 +160,7 @@ def _start_child(path: Path) -> subprocess.Popen[bytes] | None:
     uri = f"{path.absolute().as_uri()}?mode=ro"
     try:
         child = subprocess.Popen(  # noqa: S603
-            [sys.executable, "-S", "-P", "-c", _CHILD, uri, *map(str, sys.path)],
+            [sys.executable, "-S", "-P", "-c", _CHILD_SCRIPT, uri, *map(str, sys.path)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,
@@ -171,11 +171,11 @@ def _start_child(path: Path) -> subprocess.Popen[bytes] | None:
     assert child.stdout is not None
     with selectors.PollSelector() as selector:
         selector.register(child.stdout, selectors.EVENT_READ)
-        if selector.select(CHILD_START_S) and child.stdout.read(1) == b"+":
+        if selector.select(CHILD_START_TIMEOUT_S) and child.stdout.read(1) == b"+":
             return child
     with child:
         child.kill()
-    _log_fallback(f"The child process did not open {path} within {CHILD_START_S:g} s.")
+    _log_fallback(f"The child process did not open {path} within {CHILD_START_TIMEOUT_S:g} s.")
     return None
 
 

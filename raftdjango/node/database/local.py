@@ -12,8 +12,8 @@ from raftdjango.applier.database import WAL_KEPT_BYTES
 from raftdjango.node.context import Component
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntryMonitor
-from raftdjango.node.database.sqlite_lock_holder import process_with_lock
-from raftdjango.node.database.stale_indexes import StaleIndexes
+from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_lock_holder
+from raftdjango.node.database.stale_indexes import IndexRebuilder
 from raftdjango.node.problems import Kind
 from raftdjango.node.tasks import next_tick, offload, run_periodically
 from raftdjango.system_tables.members import read_members
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 APPLIER_LOCK_TIMEOUT_S = 1.0
 """How long the applier waits for SQLite's write lock before it checks whether it should stop."""
-LOCK_WAIT_S = 1.0
+BLOCKED_THRESHOLD_S = 1.0
 """The applier is considered blocked this many seconds after its first lock timeout."""
 STOP_TIMEOUT_S = 5.0
 """Time allowed for the applier to finish its current batch when the database is being closed."""
@@ -65,9 +65,9 @@ class LocalDatabase(Component):
             owner,
             members=lambda: read_members(connection),
             name=f"raft-apply-{context.name}",
-            find_lock_holder=lambda: process_with_lock(context.database),
+            find_lock_holder=lambda: describe_sqlite_lock_holder(context.database),
         )
-        self.stale_indexes = StaleIndexes(context, connection, applier, self.runner, loop)
+        self.stale_indexes = IndexRebuilder(context, connection, applier, self.runner, loop)
         self.long_entry = LongEntryMonitor(context.name)
         self.write_lock: WriteLock | None = None
         self.is_in_use = True
@@ -107,7 +107,7 @@ class LocalDatabase(Component):
     def is_locked(self) -> bool:
         """Whether the applier has been waiting too long for SQLite's write lock."""
         locked_since = self.runner.locked_since
-        return bool(locked_since) and time.monotonic() - locked_since >= LOCK_WAIT_S
+        return bool(locked_since) and time.monotonic() - locked_since >= BLOCKED_THRESHOLD_S
 
     def sqlite_lock_holder(self) -> str:
         """Return a description of the process that is blocking the applier, or "" if none is."""

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-LONG_S = 3.0
+LONG_ENTRY_THRESHOLD_S = 3.0
 """Time after which an entry that is still being applied is reported as long-running."""
 PACKED_OPERATIONS_MAX = 1_000
 """Maximum number of packed operations that the event loop decodes to find table names."""
@@ -49,7 +49,11 @@ class LongEntryMonitor:
             self._index = index
             self._first_seen_at = time.monotonic()
             self._tables = None
-        elif index and self._tables is None and time.monotonic() - self._first_seen_at >= LONG_S:
+        elif (
+            index
+            and self._tables is None
+            and time.monotonic() - self._first_seen_at >= LONG_ENTRY_THRESHOLD_S
+        ):
             self._tables = table_names(command)
             logger.info(
                 "Group %s is still applying entry %d (tables: %s). Later writes must wait until "

@@ -24,7 +24,7 @@ def is_lost(database: Path) -> bool:
 
     An empty file counts as lost because connecting to a missing database creates an empty file.
     """
-    return not _size(database)
+    return not _file_size(database)
 
 
 def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
@@ -39,11 +39,11 @@ def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
     database = database.resolve()
     wal = _add_suffix(database, "-wal")
     destination = None
-    if _size(database) or _size(wal):
+    if _file_size(database) or _file_size(wal):
         destination = _prepare_destination(database, label)
     # Move the database first. Without its `-wal` file, it could be mistaken for an intact but
     # older database.
-    if destination is not None and _size(database):
+    if destination is not None and _file_size(database):
         database.rename(destination)
     else:
         _remove_empty_database(database)
@@ -91,7 +91,7 @@ def _add_suffix(path: Path, suffix: str) -> Path:
     return path.with_name(path.name + suffix)
 
 
-def _size(path: Path) -> int:
+def _file_size(path: Path) -> int:
     try:
         return path.stat().st_size
     except FileNotFoundError:

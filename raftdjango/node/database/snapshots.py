@@ -70,7 +70,7 @@ class SnapshotServer(Component):
         """Return the handlers for requests from members. `Source` routes requests from replicas."""
         if self._core is None:
             return {}
-        return {GetSnapshot: self.describe, GetChunk: self.read}
+        return {GetSnapshot: self.serve_header, GetChunk: self.serve_chunk}
 
     async def run(self) -> None:
         await run_periodically(1.0, self._discard_if_idle)
@@ -89,7 +89,7 @@ class SnapshotServer(Component):
             return self._snapshot.applied_index
         return 0
 
-    async def describe(self, call: GetSnapshot, caller: object) -> CallEnvelope:
+    async def serve_header(self, call: GetSnapshot, caller: object) -> CallEnvelope:
         """Return the header of the current snapshot if it is recent enough.
 
         Otherwise, start creating a new snapshot and return an empty response.
@@ -102,10 +102,10 @@ class SnapshotServer(Component):
             return self._snapshot.header
         if not self._is_creating:
             self._is_creating = True
-            self._tasks.start(self._create(call.index_min))
+            self._tasks.start(self._create_snapshot(call.index_min))
         return CallEnvelope()
 
-    async def read(self, call: GetChunk, caller: object) -> CallEnvelope:
+    async def serve_chunk(self, call: GetChunk, caller: object) -> CallEnvelope:
         """Return the requested chunk of the snapshot."""
         self._accept_request()
         if self._snapshot is None or self._snapshot.header.digest != call.name:
@@ -124,9 +124,9 @@ class SnapshotServer(Component):
 
     def _discard_if_idle(self) -> None:
         if time.monotonic() - self._last_request_at > SNAPSHOT_IDLE_S:
-            self._replace(None)
+            self._replace_snapshot(None)
 
-    def _replace(self, snapshot: _OpenSnapshot | None) -> None:
+    def _replace_snapshot(self, snapshot: _OpenSnapshot | None) -> None:
         previous_snapshot = self._snapshot
         self._snapshot = snapshot
         if previous_snapshot is not None:
@@ -134,7 +134,7 @@ class SnapshotServer(Component):
             # thread so that the event loop does not miss its heartbeats.
             self._tasks.start(offload(os.close, previous_snapshot.descriptor))
 
-    async def _create(self, index_min: int) -> None:
+    async def _create_snapshot(self, index_min: int) -> None:
         database = self._context.database
         started_at = time.monotonic()
         try:
@@ -149,7 +149,7 @@ class SnapshotServer(Component):
             header = await self._publish(index, metadata)
         except Exception as error:
             if self._snapshot is not None and not self._snapshot.header.name:
-                self._replace(None)
+                self._replace_snapshot(None)
             if may_be_corruption(error):
                 report_corruption(self._context.directory)
             logger.warning(
@@ -176,7 +176,7 @@ class SnapshotServer(Component):
             digest = await offload(digest_of, self._path, self._abort_if_closed)
             header = CallEnvelope(size=self._path.stat().st_size, digest=digest, meta=metadata)
             header.history.CopyFrom(self._context.history)
-            self._replace(_OpenSnapshot(os.open(self._path, os.O_RDONLY), index, header))
+            self._replace_snapshot(_OpenSnapshot(os.open(self._path, os.O_RDONLY), index, header))
             if finding := await check_task:
                 report_corruption(self._context.directory)
                 raise OSError(f"The database is corrupt: {finding}")
@@ -190,7 +190,7 @@ class SnapshotServer(Component):
         database = self._context.database
         # Reserve space for the log so that creating a snapshot cannot fill this node's disk.
         needed_bytes = database.stat().st_size + LOG_KEPT_BYTES
-        if shortage := describe_shortage([self._path.parent], needed_bytes, 1):
+        if shortage := describe_shortage([self._path.parent], needed_bytes, fraction=1):
             raise OSError(shortage)
         source = open_snapshot(database)
         state = read_state(source) or AppliedState()

@@ -96,7 +96,7 @@ def mark_all_stale(group_dir: Path) -> None:
     write_atomically(group_dir / layout.INDEX_VERSIONS, json.dumps(ALL_STALE))
 
 
-class StaleIndexes:
+class IndexRebuilder:
     """Schedules index rebuilds for one database. The rebuilds run in the applier thread."""
 
     def __init__(

@@ -158,7 +158,7 @@ def describe_restore_shortage(
     if stored is None:
         stored = size
     needed_bytes = stored + bytes_needed_to_replace(database, size) + LOG_KEPT_BYTES
-    return describe_shortage([directory, database.resolve().parent], needed_bytes, 1)
+    return describe_shortage([directory, database.resolve().parent], needed_bytes, fraction=1)
 
 
 def finalize_upload(path: Path, digest: bytes, until_ms: int) -> None:

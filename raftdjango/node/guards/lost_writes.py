@@ -48,7 +48,7 @@ logger = logging.getLogger("raftdjango.node")
 TERMS_PER_REPORT = 4
 
 
-class LostWrites(Component):
+class LostWritesGuard(Component):
     """Compares this member's history with those of its peers, and handles `raftctl resync`."""
 
     def __init__(self, state: MemberContext, resync: Callable[[], None]) -> None:
@@ -62,7 +62,7 @@ class LostWrites(Component):
     def handlers(self) -> Handlers:
         return {Resync: self._on_resync}
 
-    def describe(self, member: str, report: MemberReport) -> None:
+    def add_to_report(self, member: str, report: MemberReport) -> None:
         """Add this node's recent terms to a report, with the index at which `member` diverges."""
         history = self._state.history
         report.history.last_index = history.last_index
@@ -92,7 +92,7 @@ class LostWrites(Component):
             self._update_service_state()
 
     def status(self) -> Status:
-        return {"other_history": sorted(map(member_name, self._diverged_peers()))}
+        return {"other_history": sorted(map(member_name, self._divergence_index_by_peer()))}
 
     async def _on_resync(self, call: Resync, caller: object) -> None:
         state = self._state
@@ -105,7 +105,7 @@ class LostWrites(Component):
             raise Declined("The node has not joined a cluster yet.")
         elif state.is_alone:
             raise Declined("There is no other member that could provide a snapshot.")
-        elif self._diverged_peers():
+        elif self._divergence_index_by_peer():
             names = " and ".join(self.status()["other_history"])
             raise Declined(
                 f"The node has diverged from {names} and may hold the only copy of some writes."
@@ -113,7 +113,7 @@ class LostWrites(Component):
         else:
             self._resync()
 
-    def _diverged_peers(self) -> dict[str, int]:
+    def _divergence_index_by_peer(self) -> dict[str, int]:
         """Return the index at which each diverged member's history differs from this node's."""
         state = self._state
         return {
@@ -125,7 +125,7 @@ class LostWrites(Component):
     def _update_service_state(self) -> None:
         """Keep the node in service only while a majority of the voters shares its history."""
         state = self._state
-        diverged_peers = self._diverged_peers()
+        diverged_peers = self._divergence_index_by_peer()
         voters = {row.node_id for row in state.roster.rows.values() if row.role is MemberRole.VOTER}
         if len(voters - diverged_peers.keys()) >= majority(len(voters)):
             if state.problems[Kind.LOST_WRITES]:
@@ -135,7 +135,7 @@ class LostWrites(Component):
 
     def _leave_service(self, resync_failure: str = "") -> None:
         state = self._state
-        diverged_at = min(self._diverged_peers().values())
+        diverged_at = min(self._divergence_index_by_peer().values())
         state.problems[Kind.LOST_WRITES] = join_sentences(
             f"The node has writes that the cluster has lost, starting at entry {diverged_at}.",
             resync_failure,
@@ -169,18 +169,18 @@ class LostWrites(Component):
         )
 
 
-def save_if_writes_lost(database: Path, terms: bytes, *, has_joined: bool) -> None:
+def save_if_writes_lost(database: Path, encoded_history: bytes, *, has_joined: bool) -> None:
     """Save a copy of the database if installing the snapshot would discard any writes.
 
     A node receives no reports while its database is closed, so it cannot detect lost writes in the
-    usual way. Instead, this function compares the last applied entry with `terms`, the snapshot's
-    encoded history. This function blocks.
+    usual way. Instead, this function compares the last applied entry with the snapshot's
+    history, `encoded_history`. This function blocks.
 
     `has_joined` means that the node joined the cluster to obtain the snapshot. The snapshot then
     includes all entries committed before the join, so any later entry in the database was lost.
     """
     applied_state, _ = read_stored_state(database)
-    snapshot_history = decode(terms)
+    snapshot_history = decode(encoded_history)
     own_history = History(last_index=applied_state.applied_index)
     own_history.terms.add(index=applied_state.applied_index, term=applied_state.applied_term)
     is_ahead = has_joined and 0 < snapshot_history.last_index < own_history.last_index

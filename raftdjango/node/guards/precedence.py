@@ -24,21 +24,21 @@ if TYPE_CHECKING:
 
     from raftdjango.wire.peer_pb2 import ClusterInfo
 
-UNCOUNTED = -1
-ROWS_MAX = 5_000_000
+ROW_COUNT_UNKNOWN = -1
+COUNTED_ROWS_MAX = 5_000_000
 """Maximum number of rows to count. Counting this many takes about a second. If both clusters reach
 the limit, the remaining criteria, such as the applied index, determine precedence."""
 
 
 def count_rows(database: Path) -> int:
-    """Return the number of rows in the project's tables, up to `ROWS_MAX`. This function blocks."""
+    """Count the rows in the project's tables, up to `COUNTED_ROWS_MAX`. This function blocks."""
     row_count = 0
     with suppress(sqlite3.Error), closing(connect_read_only(database)) as connection:
         skipped_tables = virtual_tables(connection)
         for table in filter(is_project_name, names(connection, "table")):
             if table not in skipped_tables:
                 sql = f"SELECT count(*) FROM (SELECT 1 FROM main.{quote(table)} LIMIT ?)"  # noqa: S608
-                row_count += connection.execute(sql, (ROWS_MAX - row_count,)).fetchone()[0]
+                row_count += connection.execute(sql, (COUNTED_ROWS_MAX - row_count,)).fetchone()[0]
     return row_count
 
 
@@ -133,14 +133,14 @@ def describe_leaderless(staying: ClusterInfo, other: ClusterInfo, group: str) ->
 
 
 def _describe_clusters(first: ClusterInfo, second: ClusterInfo) -> str:
-    return f"There are two clusters: {_label(first)} and {_label(second)}."
+    return f"There are two clusters: {_describe_cluster(first)} and {_describe_cluster(second)}."
 
 
 def _short_id(cluster: ClusterInfo) -> str:
     return cluster.id.hex()[:8]
 
 
-def _label(cluster: ClusterInfo) -> str:
+def _describe_cluster(cluster: ClusterInfo) -> str:
     if cluster.HasField("rows"):
         size = f"{cluster.rows} rows"
     else:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import MemberRole
 from raftdjango.node.context import Component
 from raftdjango.node.guards.precedence import (
-    UNCOUNTED,
+    ROW_COUNT_UNKNOWN,
     count_rows,
     describe_conflict,
     describe_leaderless,
@@ -50,11 +50,11 @@ CONFLICT_EXPIRY_S = 8.0
 enough for a conflict to persist across a typical restart."""
 RELAYED_CONFLICT_EXPIRY_S = 3.0
 """Expiry time for a conflict that was reported by another member of this cluster."""
-CLONE_WARNING_S = 60.0
+CLONE_WARNING_DURATION_S = 60.0
 """How long `raftctl status` shows the warning about a cloned disk."""
 
 
-class _Outcome(Enum):
+class _ConflictOutcome(Enum):
     STAYS = auto()
     YIELDS = auto()
     """The node's cluster yields. The node reports this outcome to the other members."""
@@ -68,7 +68,7 @@ class _Outcome(Enum):
 @dataclass(frozen=True, slots=True)
 class _Conflict:
     other_cluster: ClusterInfo
-    outcome: _Outcome
+    outcome: _ConflictOutcome
     """The outcome for this node's cluster."""
     message: str
     expires_at: float
@@ -84,7 +84,7 @@ class SplitBrainGuard(Component):
         self._wants_to_join = wants_to_join
         self._conflicts: dict[bytes, _Conflict] = {}
         """The current conflicts, keyed by the id of the other cluster."""
-        self._logged_outcomes: dict[bytes, bool] = {}
+        self._logged_stays_by_cluster: dict[bytes, bool] = {}
         """For each conflict, whether the last log message said this cluster stays in service."""
         self._row_count_task: asyncio.Task[int] | None = None
         """The task that counts the rows. The count is reused for the duration of a conflict so that
@@ -122,7 +122,7 @@ class SplitBrainGuard(Component):
         for cluster_id, conflict in list(self._conflicts.items()):
             if conflict.expires_at < state.now():
                 del self._conflicts[cluster_id]
-                self._logged_outcomes.pop(cluster_id, None)
+                self._logged_stays_by_cluster.pop(cluster_id, None)
                 logger.info(
                     "Group %s: The conflict with cluster %s has been resolved.",
                     state.name,
@@ -137,9 +137,9 @@ class SplitBrainGuard(Component):
         own_info = self._cluster_info()
         member_addresses = [(name, row.url) for name, row in self._roster.members.items()]
         for name, url in dict.fromkeys([*self._roster.nodes, *member_addresses]):
-            is_due = own_info.HasField("yields_to") or not state.transport.is_admitted(name)
+            must_contact = own_info.HasField("yields_to") or not state.transport.is_admitted(name)
             is_pending = (name, url) in self._pending_requests
-            if is_due and url and name != state.machine and not is_pending:
+            if must_contact and url and name != state.machine and not is_pending:
                 self._pending_requests.add((name, url))
                 state.tasks.start(self._exchange_info(name, url, own_info))
 
@@ -162,7 +162,7 @@ class SplitBrainGuard(Component):
         if member is not None and member.incarnation == caller.incarnation and not is_moving:
             message = f"A clone of {caller.node_id} tried to start at {url} and was rejected."
             logger.warning("Group %s: %s", state.name, message)
-            expires_at = state.now() + CLONE_WARNING_S
+            expires_at = state.now() + CLONE_WARNING_DURATION_S
             state.problems.watch(Kind.COPIED, lambda: message if state.now() < expires_at else "")
 
     async def _exchange_info(self, name: str, url: str, own_info: ClusterInfo) -> None:
@@ -202,14 +202,14 @@ class SplitBrainGuard(Component):
         task = self._row_count_task
         if task is not None and task.done() and not task.cancelled():
             return task.result()
-        return UNCOUNTED
+        return ROW_COUNT_UNKNOWN
 
     def _cluster_info(self) -> ClusterInfo:
         state = self._state
         winning_clusters = (
             conflict.other_cluster
             for conflict in self._conflicts.values()
-            if conflict.outcome is _Outcome.YIELDS
+            if conflict.outcome is _ConflictOutcome.YIELDS
         )
         return ClusterInfo(
             id=state.cluster_id,
@@ -239,44 +239,52 @@ class SplitBrainGuard(Component):
             return
         if other_info.id == own_info.id:
             if other_info.HasField("yields_to"):
-                self._record_conflict(own_info, other_info.yields_to, _Outcome.TOLD_TO_YIELD)
+                self._record_conflict(
+                    own_info, other_info.yields_to, _ConflictOutcome.TOLD_TO_YIELD
+                )
             return
         outcome = self._decide_outcome(own_info, other_info)
         if outcome is not None:
             self._record_conflict(own_info, other_info, outcome)
 
-    def _decide_outcome(self, own_info: ClusterInfo, other_info: ClusterInfo) -> _Outcome | None:
+    def _decide_outcome(
+        self, own_info: ClusterInfo, other_info: ClusterInfo
+    ) -> _ConflictOutcome | None:
         """Return the outcome for this node's cluster, or None if it cannot be determined yet."""
-        if UNCOUNTED in {own_info.rows, other_info.rows}:
+        if ROW_COUNT_UNKNOWN in {own_info.rows, other_info.rows}:
             return None
         if precedence_reason(other_info, own_info):
             conflict = self._conflicts.get(other_info.id)
-            is_yielding = conflict is not None and conflict.outcome is not _Outcome.STAYS
+            is_yielding = conflict is not None and conflict.outcome is not _ConflictOutcome.STAYS
             # Keep yielding even if the other cluster temporarily has no leader during an election.
             if other_info.has_leader or is_yielding:
-                return _Outcome.YIELDS if own_info.has_leader else _Outcome.MAY_YIELD
-        return _Outcome.STAYS if own_info.has_leader else None
+                return (
+                    _ConflictOutcome.YIELDS if own_info.has_leader else _ConflictOutcome.MAY_YIELD
+                )
+        return _ConflictOutcome.STAYS if own_info.has_leader else None
 
     def _record_conflict(
-        self, own_info: ClusterInfo, other_info: ClusterInfo, outcome: _Outcome
+        self, own_info: ClusterInfo, other_info: ClusterInfo, outcome: _ConflictOutcome
     ) -> None:
         conflict = self._conflicts.get(other_info.id)
         if conflict is not None and not _may_change_outcome(conflict.outcome, outcome):
             return
         other_info.ClearField("yields_to")
-        stays = outcome is _Outcome.STAYS
-        message = self._describe(own_info, other_info, stays=stays)
-        have_leaders = own_info.has_leader and other_info.has_leader
-        if have_leaders and self._logged_outcomes.get(other_info.id) != stays:
-            self._logged_outcomes[other_info.id] = stays
+        stays = outcome is _ConflictOutcome.STAYS
+        message = self._describe_outcome(own_info, other_info, stays=stays)
+        both_have_leaders = own_info.has_leader and other_info.has_leader
+        if both_have_leaders and self._logged_stays_by_cluster.get(other_info.id) != stays:
+            self._logged_stays_by_cluster[other_info.id] = stays
             logger.error("Group %s: %s", self._state.name, message)
-        is_relayed = outcome is _Outcome.TOLD_TO_YIELD
+        is_relayed = outcome is _ConflictOutcome.TOLD_TO_YIELD
         expiry_s = RELAYED_CONFLICT_EXPIRY_S if is_relayed else CONFLICT_EXPIRY_S
         self._conflicts[other_info.id] = _Conflict(
             other_info, outcome, message, expires_at=self._state.now() + expiry_s
         )
 
-    def _describe(self, own_info: ClusterInfo, other_info: ClusterInfo, *, stays: bool) -> str:
+    def _describe_outcome(
+        self, own_info: ClusterInfo, other_info: ClusterInfo, *, stays: bool
+    ) -> str:
         group = self._state.name
         if not stays:
             return describe_conflict(other_info, own_info, group)
@@ -288,7 +296,7 @@ class SplitBrainGuard(Component):
         problems = self._state.problems
         conflicts = list(self._conflicts.values())
         lost_conflicts = [
-            conflict for conflict in conflicts if conflict.outcome is not _Outcome.STAYS
+            conflict for conflict in conflicts if conflict.outcome is not _ConflictOutcome.STAYS
         ]
         problems[Kind.YIELDS] = _first_message(lost_conflicts)
         problems[Kind.OTHER_CLUSTER] = _first_message(lost_conflicts or conflicts)
@@ -299,12 +307,12 @@ class SplitBrainGuard(Component):
         problems[Kind.ASKS_FOR_OTHER_CLUSTERS] = detail
 
 
-def _may_change_outcome(previous: _Outcome, new: _Outcome) -> bool:
+def _may_change_outcome(previous: _ConflictOutcome, new: _ConflictOutcome) -> bool:
     # Two clusters with nearly equal applied indexes must not take turns yielding. If both have
     # yielded, their indexes stop changing, and the winner resumes when its conflict expires.
-    if new is _Outcome.STAYS:
-        return previous not in {_Outcome.YIELDS, _Outcome.TOLD_TO_YIELD}
-    return not (previous is _Outcome.YIELDS and new is _Outcome.TOLD_TO_YIELD)
+    if new is _ConflictOutcome.STAYS:
+        return previous not in {_ConflictOutcome.YIELDS, _ConflictOutcome.TOLD_TO_YIELD}
+    return not (previous is _ConflictOutcome.YIELDS and new is _ConflictOutcome.TOLD_TO_YIELD)
 
 
 def _first_message(conflicts: list[_Conflict]) -> str:

@@ -115,11 +115,11 @@ class ClusterView:
     removed_ids: frozenset[str]
     live_ids: frozenset[str]
     """The ids of the leader, this member, and all members that recently contacted the leader."""
-    namesake: MemberRow | None
+    existing_member: MemberRow | None
     """The existing member with the same name as the applicant, if any."""
     is_expected: bool
     """Whether the applicant was announced by an operator or admitted by an earlier request."""
-    is_first_member: bool
+    is_initial_member: bool
     """Whether the applicant is an initial member: it was listed in `NODES` when the cluster
     formed, and no other incarnation has been recorded under its name.
     """
@@ -147,7 +147,7 @@ class Probe:
 
 
 @dataclass(frozen=True, slots=True)
-class Case:
+class AdmissionCase:
     """All the inputs needed to decide on a join request."""
 
     applicant: Applicant
@@ -163,33 +163,33 @@ class Case:
     @property
     def is_name_in_use(self) -> bool:
         """Whether the applicant's name belongs to a member that is not being removed."""
-        namesake = self.cluster.namesake
-        return namesake is not None and namesake.role is not MemberRole.LEAVING
+        existing_member = self.cluster.existing_member
+        return existing_member is not None and existing_member.role is not MemberRole.LEAVING
 
     @property
     def was_name_removed(self) -> bool:
         """Whether the last member with the applicant's name has been or is being removed."""
-        if self.cluster.namesake is not None:
-            return self.cluster.namesake.role is MemberRole.LEAVING
+        if self.cluster.existing_member is not None:
+            return self.cluster.existing_member.role is MemberRole.LEAVING
         return self.applicant.name in map(member_name, self.cluster.removed_ids)
 
     @property
-    def is_namesake_live(self) -> bool:
+    def is_existing_member_live(self) -> bool:
         """Whether another machine is running as a member under the applicant's name."""
-        namesake = self.cluster.namesake
-        if namesake is None or namesake.node_id == self.applicant.member_id:
+        existing_member = self.cluster.existing_member
+        if existing_member is None or existing_member.node_id == self.applicant.member_id:
             return False
-        return namesake.node_id in self.cluster.live_ids
+        return existing_member.node_id in self.cluster.live_ids
 
     @property
     def is_still_a_member(self) -> bool:
         """Whether a rejoining applicant's name belongs to its former or new incarnation."""
-        namesake = self.cluster.namesake
-        if namesake is None or namesake.role is MemberRole.LEAVING:
+        existing_member = self.cluster.existing_member
+        if existing_member is None or existing_member.role is MemberRole.LEAVING:
             return False
-        if namesake.node_id == self.applicant.member_id:
+        if existing_member.node_id == self.applicant.member_id:
             return True
-        return namesake.incarnation in {b"", self.applicant.former_incarnation}
+        return existing_member.incarnation in {b"", self.applicant.former_incarnation}
 
     @property
     def is_unannounced(self) -> bool:
@@ -202,7 +202,7 @@ class Case:
         return too_old("The joining machine", self.applicant.release)
 
 
-class Outcome(Enum):
+class AdmissionOutcome(Enum):
     """The action that a member takes in response to a join request."""
 
     REJECT = auto()
@@ -221,18 +221,18 @@ class Rule:
     """An admission rule: a condition and the outcome if the condition is met."""
 
     name: str
-    applies: Callable[[Case], bool]
-    outcome: Outcome
+    applies: Callable[[AdmissionCase], bool]
+    outcome: AdmissionOutcome
     message: str = ""
     """A format string for the message that appears in the applicant's log and status."""
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class AdmissionDecision:
     """The outcome of a join request, with the name of the rule that matched."""
 
     rule: str
-    outcome: Outcome
+    outcome: AdmissionOutcome
     message: str
 
 
@@ -252,7 +252,7 @@ RULES = (
     Rule(
         "release_too_old",
         lambda case: not is_supported(case.applicant.release),
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "{case.release_error}",
     ),
     # An initial member that starts late is already a member. It needs no membership change, and its
@@ -260,59 +260,61 @@ RULES = (
     Rule(
         "first_member_uses_log",
         lambda case: (
-            case.cluster.is_first_member
+            case.cluster.is_initial_member
             and (
                 case.applicant.is_rejoining
                 or (case.cluster.has_same_nodes and not case.cluster.snapshot_index)
             )
         ),
-        Outcome.USE_LOG,
+        AdmissionOutcome.USE_LOG,
         "This machine is one of the initial members and will receive the log from the leader.",
     ),
     Rule(
         "first_member_format_version_too_low",
         lambda case: (
-            case.cluster.is_first_member
+            case.cluster.is_initial_member
             and case.applicant.format_version < case.cluster.format_version
         ),
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         _UNSUPPORTED_FORMAT_VERSION,
     ),
     Rule(
         "first_member_has_other_nodes",
         lambda case: (
-            case.cluster.is_first_member and not case.cluster.has_same_nodes and case.probe is None
+            case.cluster.is_initial_member
+            and not case.cluster.has_same_nodes
+            and case.probe is None
         ),
-        Outcome.PROBE,
+        AdmissionOutcome.PROBE,
     ),
     Rule(
         "first_member_not_at_address",
-        lambda case: case.cluster.is_first_member and case.has_failed_probe,
-        Outcome.REJECT,
+        lambda case: case.cluster.is_initial_member and case.has_failed_probe,
+        AdmissionOutcome.REJECT,
         _NOT_AT_ADDRESS,
     ),
     Rule(
         "first_member_uses_snapshot",
-        lambda case: case.cluster.is_first_member,
-        Outcome.USE_SNAPSHOT,
+        lambda case: case.cluster.is_initial_member,
+        AdmissionOutcome.USE_SNAPSHOT,
     ),
     # The following rules check that the cluster is able to add the machine.
     Rule(
         "no_cluster",
         lambda case: not case.cluster.has_formed,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "The cluster has not formed yet. Start its initial nodes without --join.",
     ),
     Rule(
         "split_brain",
         lambda case: bool(case.cluster.split_brain),
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "{cluster.split_brain}",
     ),
     Rule(
         "cluster_format_version_too_low",
         lambda case: case.cluster.format_version < MEMBERS_FORMAT_VERSION,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "The cluster uses format version {cluster.format_version}, but joining requires version "
         f"{MEMBERS_FORMAT_VERSION}. Install the latest release on every member and keep all "
         "members running for a few seconds. If a member has lost its DATA_DIR, the format version "
@@ -322,7 +324,7 @@ RULES = (
     Rule(
         "format_version_too_low",
         lambda case: case.applicant.format_version < case.cluster.format_version,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         _UNSUPPORTED_FORMAT_VERSION,
     ),
     # A new machine trusts the addresses in the members table, but after a move the old addresses
@@ -330,7 +332,7 @@ RULES = (
     Rule(
         "outdated_addresses",
         lambda case: case.cluster.has_outdated_addresses,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "The members' addresses have changed, and the cluster has not recorded the new addresses "
         "yet.",
     ),
@@ -338,44 +340,45 @@ RULES = (
     Rule(
         "incarnation_removed",
         lambda case: case.applicant.member_id in case.cluster.removed_ids,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "This machine ({name}) was removed from the cluster. Move its DATA_DIR elsewhere so that "
         "the machine can join as a new member.",
     ),
     Rule(
         "voter_without_log",
         lambda case: case.applicant.member_id in case.cluster.voter_ids,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "Node {name} is a voting member but has lost its log and the record of its votes. Move "
         "its DATA_DIR and database file elsewhere so that the machine can join as a new member.",
     ),
     # A running member is never replaced, even if an operator has announced a replacement.
     Rule(
         "former_incarnation_live",
-        lambda case: case.is_namesake_live and case.applicant.is_rejoining,
-        Outcome.REJECT,
+        lambda case: case.is_existing_member_live and case.applicant.is_rejoining,
+        AdmissionOutcome.REJECT,
         "The previous incarnation of {name} was active very recently. This machine will be "
         "admitted once that incarnation has stopped responding.",
     ),
     Rule(
         "namesake_live",
-        lambda case: case.is_namesake_live,
-        Outcome.REJECT,
-        "Node {name} is already a member and is running at {cluster.namesake.url}. Give this "
-        "machine its own NODE_ID, or stop that member if this machine is meant to replace it.",
+        lambda case: case.is_existing_member_live,
+        AdmissionOutcome.REJECT,
+        "Node {name} is already a member and is running at {cluster.existing_member.url}. "
+        "Give this machine its own NODE_ID, or stop that member if this machine is meant to "
+        "replace it.",
     ),
     # A member that has lost its log may replace only its own former incarnation. Verifying this
     # requires an up-to-date members table.
     Rule(
         "rejoin_not_caught_up",
         lambda case: case.applicant.is_rejoining and not case.cluster.has_caught_up,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "The member that received the join request has not caught up with a leader since startup.",
     ),
     Rule(
         "rejoin_no_longer_member",
         lambda case: case.applicant.is_rejoining and not case.is_still_a_member,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "Node {name} was removed from the cluster or replaced by another machine. " + JOIN_AGAIN,
     ),
     # An outdated members table could be missing the name or could list an old address for it.
@@ -384,7 +387,7 @@ RULES = (
         lambda case: (
             case.is_unannounced and not (case.cluster.has_caught_up and case.cluster.has_leader)
         ),
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "The member that received the join request has no leader or has not caught up with the "
         "leader yet.",
     ),
@@ -393,7 +396,7 @@ RULES = (
         lambda case: (
             case.is_unannounced and case.applicant.is_self_joining and case.was_name_removed
         ),
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "Node {name} was removed from the cluster, so it cannot join automatically. Start it with "
         "--join, or run this command on a member: manage.py raftctl add {name} {applicant.url}",
     ),
@@ -402,32 +405,32 @@ RULES = (
     Rule(
         "name_in_use",
         lambda case: case.is_name_in_use and not case.cluster.is_expected and case.probe is None,
-        Outcome.PROBE,
+        AdmissionOutcome.PROBE,
     ),
     Rule(
         "namesake_changed",
-        lambda case: case.probe is not None and case.probe.member != case.cluster.namesake,
-        Outcome.REJECT,
+        lambda case: case.probe is not None and case.probe.member != case.cluster.existing_member,
+        AdmissionOutcome.REJECT,
         "The membership of {name} changed while the join request was being checked.",
     ),
     Rule(
         "rejoin_by_clone",
         lambda case: case.has_failed_probe and case.applicant.is_rejoining,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         "This machine is a clone of {name}, which is running at {probe.member.url}. "
         + CLONE_ADVICE,
     ),
     Rule(
         "not_at_address",
         lambda case: case.has_failed_probe,
-        Outcome.REJECT,
+        AdmissionOutcome.REJECT,
         _NOT_AT_ADDRESS,
     ),
-    Rule("admitted", lambda case: True, Outcome.ADMIT),
+    Rule("admitted", lambda case: True, AdmissionOutcome.ADMIT),
 )
 
 
-def decide(case: Case) -> Decision:
+def decide(case: AdmissionCase) -> AdmissionDecision:
     """Return the decision of the first matching rule."""
     rule = next(rule for rule in RULES if rule.applies(case))
     message = rule.message.format(
@@ -437,17 +440,19 @@ def decide(case: Case) -> Decision:
         cluster=case.cluster,
         probe=case.probe,
     )
-    return Decision(rule.name, rule.outcome, message)
+    return AdmissionDecision(rule.name, rule.outcome, message)
 
 
-def role_for(applicant: Applicant, namesake: MemberRow | None) -> MemberRole:
+def role_for(applicant: Applicant, existing_member: MemberRow | None) -> MemberRole:
     """Return the role to record in the members table for an admitted machine.
 
     A rejoining machine keeps its role, and a machine that replaces an observer becomes an observer.
     `UNCHANGED` makes a new member a voter, but preserves the role if the request is a retry.
     """
-    if namesake is not None and (applicant.is_rejoining or namesake.role is MemberRole.OBSERVER):
-        return namesake.role
+    if existing_member is not None and (
+        applicant.is_rejoining or existing_member.role is MemberRole.OBSERVER
+    ):
+        return existing_member.role
     if applicant.wants_to_observe:
         return MemberRole.OBSERVER
     return MemberRole.UNCHANGED

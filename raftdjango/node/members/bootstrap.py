@@ -44,7 +44,8 @@ logger = logging.getLogger("raftdjango.node")
 
 UNFORMED_LOG_ENTRIES_MAX = 10_000
 """Maximum number of log entries to search at startup for an unapplied cluster id."""
-POLL_S = 0.1
+LOG_READ_BYTES_MAX = 1 << 20
+POLL_INTERVAL_S = 0.1
 
 
 class Bootstrap(Component):
@@ -90,7 +91,7 @@ class Bootstrap(Component):
         has_severe_problem = problem is not None and problem.kind.value < Kind.BEING_ADDED.value
         return {"being_added": not self._state.is_read_only and not has_severe_problem}
 
-    def lead(self) -> None:
+    def propose_if_leader(self) -> None:
         """If this node is the leader, propose the cluster id or any missing incarnations."""
         state = self._state
         proposals = self._raft.proposals
@@ -111,7 +112,7 @@ class Bootstrap(Component):
             overwritten_indexes = [index for index in cluster_ids if index >= entry.index]
             for index in overwritten_indexes:
                 del cluster_ids[index]
-            if entry.kind is EntryKind.COMMAND and (cluster_id := _cluster_id_in(entry.data)):
+            if entry.kind is EntryKind.COMMAND and (cluster_id := _decode_cluster_id(entry.data)):
                 cluster_ids[entry.index] = cluster_id
         first_index = min(cluster_ids, default=0)
         self._roster.set_logged_cluster(cluster_ids.get(first_index, b""))
@@ -155,7 +156,7 @@ class Bootstrap(Component):
         next_index = log.first_index
         last_index = min(log.last_index, log.first_index + UNFORMED_LOG_ENTRIES_MAX)
         while next_index <= last_index and not self._state.cluster_id:
-            entries = log.entries(next_index, last_index, 1 << 20)
+            entries = log.entries(next_index, last_index, LOG_READ_BYTES_MAX)
             self.on_persist(entries)
             next_index = entries[-1].index + 1
 
@@ -164,7 +165,7 @@ class Bootstrap(Component):
         roster = self._roster
         node_count = len(roster.nodes)
         while self._is_being_added or not roster.is_bound or roster.never_seen:
-            self.lead()
+            self.propose_if_leader()
             identity = roster.identity
             if identity.cluster or identity.logged:
                 # Keep the flag until the database is ready, because the rolling restart that adds
@@ -173,7 +174,7 @@ class Bootstrap(Component):
                     self._is_being_added = False
             elif node_count - state.transport.count_without_group() < majority(node_count):
                 self._is_being_added = True
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _join_existing_cluster(self) -> None:
         """Request to join while this node has no data and other nodes have formed a cluster."""
@@ -218,7 +219,7 @@ class Bootstrap(Component):
             )
 
 
-def _cluster_id_in(data: bytes) -> bytes:
+def _decode_cluster_id(data: bytes) -> bytes:
     """Return the cluster id of an encoded `FormCluster` command, or b"" for any other data."""
     try:
         body = decode_command(data).body

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 
-def silence_limit_ms(settings: Settings) -> int:
+def contact_timeout_ms(settings: Settings) -> int:
     """Return the time without contact after which a member is considered absent."""
     return 2 * settings.election_timeout_ms
 
@@ -100,7 +100,9 @@ class MembershipChanges(Component):
             if row.role is MemberRole.LEAVING:
                 if member_id not in membership.members:
                     self._proposals.submit_internal(ChangeMember(member_id, role=MemberRole.GONE))
-                elif member_id in membership.learners or self._can_spare(status, member_id):
+                elif member_id in membership.learners or self._has_majority_without(
+                    status, member_id
+                ):
                     yield Remove(member_id)
             elif row.role is not MemberRole.EXPECTED:
                 change = self._change_for_role(status, member_id, row.role)
@@ -113,12 +115,12 @@ class MembershipChanges(Component):
         if member_id not in membership.members:
             return AddLearner(member_id)
         if role is MemberRole.OBSERVER and member_id in membership.voters:
-            return Demote(member_id) if self._can_spare(status, member_id) else None
+            return Demote(member_id) if self._has_majority_without(status, member_id) else None
         if role is MemberRole.VOTER and member_id in membership.learners:
             return Promote(member_id)
         return None
 
-    def _can_spare(self, status: Status, voter: str) -> bool:
+    def _has_majority_without(self, status: Status, voter: str) -> bool:
         """Return whether the responsive voters would still form a majority without `voter`.
 
         A voter counts only if it has stored the entry that requests the change. Recent contact is
@@ -129,7 +131,7 @@ class MembershipChanges(Component):
             member
             for member in other_voters
             if member.last_contact_ms is not None
-            and member.last_contact_ms < silence_limit_ms(self._state.settings)
+            and member.last_contact_ms < contact_timeout_ms(self._state.settings)
             and member.match_index >= self._roster.rows_index
         ]
         return bool(other_voters) and len(responsive_voters) >= majority(len(other_voters))

@@ -52,7 +52,7 @@ T = TypeVar("T")
 RESPONSE_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 0.5
 """Delay before trying again after a request has failed on every member."""
-_WRONG_CLUSTER = "The node belongs to a different cluster."
+_WRONG_CLUSTER_MESSAGE = "The node belongs to a different cluster."
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,14 +90,14 @@ class Fetcher:
             self._identity_dir, group=context.name, node_id=context.machine
         )
         self._caller = Caller.of_machine(context.settings, context.name, self.identity)
-        self._urls = {name: [url] for name, url in context.settings.nodes.items()}
+        self._urls_by_member = {name: [url] for name, url in context.settings.nodes.items()}
         for row in members:
-            self._urls.setdefault(member_name(row.node_id), []).append(row.url)
-        self._urls.pop(context.machine, None)
+            self._urls_by_member.setdefault(member_name(row.node_id), []).append(row.url)
+        self._urls_by_member.pop(context.machine, None)
         self._download = Download(context)
         self._was_admitted_before = False
         """Whether this machine was already admitted before the raftnode last restarted."""
-        self._errors: dict[str, str] = {}
+        self._errors_by_member: dict[str, str] = {}
         """The most recent error from each member."""
         self._logged_errors: dict[tuple[str, str], str] = {}
         """The most recently logged error, keyed by member name and URL."""
@@ -108,7 +108,7 @@ class Fetcher:
             logger.info(
                 "Requesting to join the cluster through %s. If the cluster does not exist yet, "
                 "start its initial nodes without --join.",
-                ", ".join(self._urls),
+                ", ".join(self._urls_by_member),
             )
         while True:
             result = await self.try_join(request)
@@ -146,7 +146,7 @@ class Fetcher:
         `failure_message` is logged before each new error, with `{name}` replaced by the member's
         name. If it is None, errors are not logged.
         """
-        for name, urls in list(self._urls.items()):
+        for name, urls in list(self._urls_by_member.items()):
             try:
                 with self._caller.at(name, urls, RESPONSE_TIMEOUT_S) as member:
                     result = await send_request(name, member)
@@ -173,13 +173,13 @@ class Fetcher:
 
     def _prefer_member(self, name: str) -> None:
         """Move a member to the front of the order in which the members are tried."""
-        self._urls = {name: self._urls[name]} | self._urls
+        self._urls_by_member = {name: self._urls_by_member[name]} | self._urls_by_member
 
     def _report_error(self, name: str, reason: str) -> None:
         """Add a member's error to `wait_reason`, grouping members that have the same error."""
-        self._errors[name] = reason
+        self._errors_by_member[name] = reason
         names_by_error: dict[str, list[str]] = {}
-        for member, error in self._errors.items():
+        for member, error in self._errors_by_member.items():
             names_by_error.setdefault(error, []).append(member)
         failures = [
             with_reason(f"The last request to {', '.join(names)} failed.", error)
@@ -189,7 +189,7 @@ class Fetcher:
         self._context.download_progress = None
 
     def _clear_errors(self) -> None:
-        self._errors = {}
+        self._errors_by_member = {}
         self._context.wait_reason = ""
 
     async def _join_through(
@@ -227,7 +227,7 @@ class Fetcher:
         cluster_id = member.identity.cluster if member.identity else b""
         is_other_cluster = self.identity.cluster_id not in {b"", cluster_id}
         if not cluster_id or (is_rejoining and is_other_cluster):
-            raise CallFailed("wrong_cluster", _WRONG_CLUSTER)
+            raise CallFailed("wrong_cluster", _WRONG_CLUSTER_MESSAGE)
 
         self._was_admitted_before = bool(self.identity.cluster_id) and not is_rejoining
         if not self._was_admitted_before and partial_snapshots(context):
@@ -244,9 +244,9 @@ class Fetcher:
         request. It is still usable because it already lists this machine as a member.
         """
         if self._was_admitted_before and (partial_digests := partial_snapshots(self._context)):
-            head = await member.call(GetSnapshot(0))
-            if head.digest in partial_digests:
-                return decode_snapshot_meta(head.meta).index
+            header = await member.call(GetSnapshot(index_min=0))
+            if header.digest in partial_digests:
+                return decode_snapshot_meta(header.meta).index
         return None
 
     async def _download_from(
@@ -256,7 +256,7 @@ class Fetcher:
         cluster_id = self.identity.cluster_id
         try:
             resumable_index = await self._resumable_index(member)
-            head = await self._download.request_snapshot(member, resumable_index or index_min)
+            header = await self._download.request_snapshot(member, resumable_index or index_min)
         except CallFailed as error:
             # A lagging member may not have applied the entry that added this machine, so only an
             # up-to-date member's rejection proves that this machine was removed.
@@ -269,25 +269,25 @@ class Fetcher:
                 raise StartupError(removed(context.machine)) from error
             raise
         if member.identity is None or member.identity.cluster != cluster_id:
-            raise CallFailed("wrong_cluster", _WRONG_CLUSTER)
-        if shortage := self._download.describe_space_shortage(head):
+            raise CallFailed("wrong_cluster", _WRONG_CLUSTER_MESSAGE)
+        if shortage := self._download.describe_space_shortage(header):
             context.download_progress = None
             logger.warning("%s", shortage)
             await wait_until(
-                lambda: not self._download.describe_space_shortage(head), pause_s=RETRY_DELAY_S
+                lambda: not self._download.describe_space_shortage(header), pause_s=RETRY_DELAY_S
             )
         self._clear_errors()
 
-        meta = decode_snapshot_meta(head.meta)
+        meta = decode_snapshot_meta(header.meta)
         started_at = time.monotonic()
         # An interrupted download can be resumed only from the same member.
         self._prefer_member(name)
-        await self._download.receive_snapshot(member, head)
+        await self._download.receive_snapshot(member, header)
         logger.info(
             "Downloaded a snapshot from %s at log index %d (%d MiB in %.1f s).",
             name,
             meta.index,
-            head.size >> 20,
+            header.size >> 20,
             time.monotonic() - started_at,
         )
-        return meta, head.history.SerializeToString()
+        return meta, header.history.SerializeToString()

@@ -42,7 +42,7 @@ logger = logging.getLogger("raftdjango.node")
 class Healer(CorruptionMonitor):
     """Monitors a member's database and distinguishes corruption from other applier errors."""
 
-    is_shared: Callable[[CorruptionFound], Awaitable[bool]]
+    is_corruption_shared: Callable[[CorruptionFound], Awaitable[bool]]
     """A callback, set by the group, that returns whether a majority of the members is out of
     service with the same corruption."""
 
@@ -114,7 +114,7 @@ class Healer(CorruptionMonitor):
             self._heal(self._state.corruption)
         super()._tick()
 
-    def _on_finding(self, finding: str) -> None:
+    def _on_check_failed(self, finding: str) -> None:
         """Handle corruption that was found by an integrity check.
 
         The other members may have the same mismatch between an index and its table, so such a
@@ -130,7 +130,7 @@ class Healer(CorruptionMonitor):
             or index_name in self._database.applier.unbuilt_indexes
         ):
             self.on_corruption(finding)
-        elif can_compare and self.compare():
+        elif can_compare and self.propose_comparison():
             self._compared_finding = finding
         else:
             self._tasks.start(self._rebuild_or_heal(CorruptionFound(finding)))
@@ -144,9 +144,9 @@ class Healer(CorruptionMonitor):
         indexes and can then provide snapshots to the other members.
         """
         state = self._state
-        # Other members search this message for their own finding (see `MemberComparer._is_shared`).
+        # Other members search this message for their own finding (see `majority.py`).
         state.problems[Kind.DAMAGED] = corruption.message
-        if not await self.is_shared(corruption):
+        if not await self.is_corruption_shared(corruption):
             self.on_corruption(corruption.finding)
             return
         if state.corruption or state.must_reopen.is_set():
@@ -178,11 +178,11 @@ class Healer(CorruptionMonitor):
     def _find_lost_file(self) -> Path | None:
         """Return the path of a database file that was deleted or emptied, or None."""
         database = self._path
-        if is_lost(database) or inode(database) != self._files[database]:
+        if is_lost(database) or inode(database) != self._inodes_by_path[database]:
             # If an operator has replaced the file with another database, do not overwrite it
             # automatically (see `file_check.py`).
             return database if is_nearly_empty(database) else None
-        for path, original_inode in self._files.items():
+        for path, original_inode in self._inodes_by_path.items():
             if inode(path) != original_inode:
                 return path
         return None

@@ -102,7 +102,7 @@ class InfoExchange(Component):
         if (
             term == state.term
             and not state.roster.is_outside_cluster
-            and self._has_compared(leader)
+            and self._has_leader_checked_history(leader)
         ):
             state.request_snapshot(
                 "The node is missing entries that are no longer in the leader's log.", index_min
@@ -120,7 +120,7 @@ class InfoExchange(Component):
             url = dict(state.roster.nodes).get(member_name(row.node_id), UNKNOWN_URL)
             self._raft.proposals.submit_internal(ChangeMember(row.node_id, url))
 
-    def _has_compared(self, leader: str) -> bool:
+    def _has_leader_checked_history(self, leader: str) -> bool:
         """Return whether the leader has checked this node's entire history for lost writes."""
         report = self._state.peers[leader].last(MemberReport)
         if report is None:
@@ -156,7 +156,10 @@ class InfoExchange(Component):
         if state.leader is None:
             return
         leader_info = current_leader_info(state.peers, status)
-        age_ms = state.role_age_ms if leader_info is None else leader_info[1]
+        if leader_info is None:
+            age_ms = state.role_age_ms
+        else:
+            _, age_ms = leader_info
         is_silent = age_ms > 1000 * INFO_INTERVAL_S + 2 * state.settings.election_timeout_ms
         is_voter = state.node_id in status.membership.voters
         if is_silent and not is_voter:

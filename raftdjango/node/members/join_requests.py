@@ -13,15 +13,15 @@ from raftdjango.node.guards.cloned_disks import probe_member
 from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
 from raftdjango.node.link.client import CallFailed, probe_address
 from raftdjango.node.members.admission import (
+    AdmissionCase,
+    AdmissionOutcome,
     Applicant,
-    Case,
     ClusterView,
-    Outcome,
     Probe,
     decide,
     role_for,
 )
-from raftdjango.node.members.changes import silence_limit_ms
+from raftdjango.node.members.changes import contact_timeout_ms
 from raftdjango.node.members.versions import PACKAGE, version_warnings, versions
 from raftdjango.node.problems import Kind
 from raftdjango.node.raft.leader_info import current_leader_info
@@ -60,29 +60,31 @@ class JoinRequests(Component):
     async def _handle_request(self, call: JoinCluster, machine: PeerIdentity) -> Join:
         """Respond with the index that the machine's snapshot must include, or raise `Declined`."""
         request = call.join
-        applicant = _applicant(machine, request)
-        cluster = self._view_for(machine)
-        decision = decide(Case(applicant, cluster))
-        if decision.outcome is Outcome.PROBE:
-            assert cluster.namesake is not None
-            probe = await self._probe(cluster.namesake, request)
-            cluster = self._view_for(machine)  # The cluster may have changed during the probe.
-            decision = decide(Case(applicant, cluster, probe))
+        applicant = _build_applicant(machine, request)
+        cluster = self._build_cluster_view(machine)
+        decision = decide(AdmissionCase(applicant, cluster))
+        if decision.outcome is AdmissionOutcome.PROBE:
+            assert cluster.existing_member is not None
+            probe = await self._probe(cluster.existing_member, request)
+            cluster = self._build_cluster_view(
+                machine
+            )  # The cluster may have changed during the probe.
+            decision = decide(AdmissionCase(applicant, cluster, probe))
 
         match decision.outcome:
-            case Outcome.ADMIT:
+            case AdmissionOutcome.ADMIT:
                 for warning in version_warnings(applicant.name, request.versions):
                     logger.warning("%s", warning)
-                index = await self._add_member(applicant, cluster.namesake)
-            case Outcome.USE_SNAPSHOT:
+                index = await self._add_member(applicant, cluster.existing_member)
+            case AdmissionOutcome.USE_SNAPSHOT:
                 index = max(self._state.applied_index, cluster.snapshot_index)
-            case Outcome.USE_LOG:
+            case AdmissionOutcome.USE_LOG:
                 raise Declined(decision.message, NEED_NOT_JOIN)
             case _:
                 raise Declined(decision.message, REJECTED)
         return Join(index=index, versions=versions())
 
-    def _view_for(self, machine: PeerIdentity) -> ClusterView:
+    def _build_cluster_view(self, machine: PeerIdentity) -> ClusterView:
         state = self._state
         roster = state.roster
         name = machine.node_id
@@ -101,9 +103,9 @@ class JoinRequests(Component):
             voter_ids=frozenset(status.membership.voters),
             removed_ids=frozenset(status.removed),
             live_ids=frozenset(live_ids),
-            namesake=roster.members.get(name),
+            existing_member=roster.members.get(name),
             is_expected=was_announced or was_admitted,
-            is_first_member=has_formed and roster.is_first_member(name, machine.incarnation),
+            is_initial_member=has_formed and roster.is_first_member(name, machine.incarnation),
             has_same_nodes=machine.nodes_digest == roster.identity.nodes_digest,
             snapshot_index=snapshot_index,
         )
@@ -120,8 +122,10 @@ class JoinRequests(Component):
             return live_ids, snapshot_index
         info, age_ms = leader_info
         for member in info.members:
-            silent_ms = member.last_contact_ms + age_ms
-            if member.HasField("last_contact_ms") and silent_ms < silence_limit_ms(state.settings):
+            since_contact_ms = member.last_contact_ms + age_ms
+            if member.HasField("last_contact_ms") and since_contact_ms < contact_timeout_ms(
+                state.settings
+            ):
                 live_ids.add(member.id)
             if member.id == name:
                 snapshot_index = member.snapshot_index_min
@@ -143,13 +147,13 @@ class JoinRequests(Component):
                 return Probe(member, failure="The member is still running at that address.")
         return Probe(member, failure=None)
 
-    async def _add_member(self, applicant: Applicant, namesake: MemberRow | None) -> int:
+    async def _add_member(self, applicant: Applicant, existing_member: MemberRow | None) -> int:
         """Add the applicant to the members table and return the log index of the change."""
         change = ChangeMember(
             applicant.member_id,
             applicant.url.rstrip("/"),
             applicant.incarnation,
-            role_for(applicant, namesake),
+            role_for(applicant, existing_member),
         )
         outcome: asyncio.Future[Applied | RequestFailure] = asyncio.Future()
         self._proposals.submit_internal(change, outcome.set_result)
@@ -162,7 +166,7 @@ class JoinRequests(Component):
         return result.index
 
 
-def _applicant(machine: PeerIdentity, request: Join) -> Applicant:
+def _build_applicant(machine: PeerIdentity, request: Join) -> Applicant:
     return Applicant(
         name=machine.node_id,
         incarnation=machine.incarnation,

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 HOUR_MS = 3_600_000
-NO_COMPARISON = 1
+CORRUPTION_PROBE_INDEX = 1
 """A log index that never holds a `Compare` entry. A member with a corrupt database responds to a
 request for the digests at this index with a description of the corruption."""
 
@@ -55,7 +55,7 @@ class MemberComparer(Comparer):
         super().__init__(state, database, corruption_monitor)
         self._state = state
         self._proposals = proposals
-        self._period = self._period_at(database.applier.state.time_ms)
+        self._comparison_period = self._period_at(database.applier.state.time_ms)
         if self._marker.differs:
             self._leave_service()
 
@@ -75,7 +75,7 @@ class MemberComparer(Comparer):
 
     async def is_corruption_shared(self, corruption: CorruptionFound) -> bool:
         """Return whether this corruption has taken a majority of the members out of service."""
-        return await self._is_shared(NO_COMPARISON, corruption)
+        return await self._is_corruption_shared(CORRUPTION_PROBE_INDEX, corruption)
 
     def resync(self, reason: str = "The node is downloading a snapshot from another node.") -> None:
         """Resync from another member. The group is not ready until the snapshot is installed."""
@@ -105,7 +105,7 @@ class MemberComparer(Comparer):
             return None
         return [] if peer_digests else None
 
-    async def _is_shared(self, index: int, corruption: CorruptionFound) -> bool:
+    async def _is_corruption_shared(self, index: int, corruption: CorruptionFound) -> bool:
         if self._state.is_alone:
             return False
         intact_digests, errors = await self._fetch_peer_digests(index)
@@ -152,10 +152,10 @@ class MemberComparer(Comparer):
         self._save_marker(DivergenceMarker(differs=divergence, copied_at=resync_times))
         self._leave_service()
 
-    def _on_equal(self, index: int) -> None:
+    def _on_verified(self, index: int) -> None:
         if self._marker.differs:  # A restore has made the databases identical again.
             self._state.reopen()
-        super()._on_equal(index)
+        super()._on_verified(index)
 
     def _leave_service(self) -> None:
         state = self._state
@@ -186,9 +186,13 @@ class MemberComparer(Comparer):
         Followers also track the current period, so that a new leader does not repeat a comparison.
         """
         state = self._state
-        previous_period = self._period
-        self._period = self._period_at(state.cluster_time_ms())
-        if self._period > previous_period and state.role is Role.LEADER and not state.is_alone:
+        previous_period = self._comparison_period
+        self._comparison_period = self._period_at(state.cluster_time_ms())
+        if (
+            self._comparison_period > previous_period
+            and state.role is Role.LEADER
+            and not state.is_alone
+        ):
             self.propose()
 
     def _period_at(self, cluster_time_ms: int) -> int:
@@ -198,5 +202,7 @@ class MemberComparer(Comparer):
         the same time. Return 0 if scheduled comparisons are disabled.
         """
         period_ms = int(self._context.settings.verify_hours * HOUR_MS)
+        if not period_ms:
+            return 0
         offset_ms = zlib.crc32(self._context.name.encode()) % max(period_ms, 1)
-        return (cluster_time_ms + offset_ms) // period_ms if period_ms else 0
+        return (cluster_time_ms + offset_ms) // period_ms

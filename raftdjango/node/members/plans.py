@@ -115,7 +115,7 @@ class RejoinPlan(Plan):
         return self.successor.directory
 
     async def _prepare(self, context: Context, fetcher: Fetcher) -> int | None:
-        result = await fetcher.join(self.successor.join)
+        result = await fetcher.join(self.successor.join_request)
         return result.index if isinstance(result, Admitted) else None
 
 
@@ -138,7 +138,7 @@ class ResyncPlan(Plan):
 
 
 @dataclass(frozen=True, slots=True)
-class Installed:
+class SnapshotInstalled:
     """The snapshot has replaced the database."""
 
     quarantined_log: Path | None
@@ -148,7 +148,7 @@ class Installed:
 
 
 @dataclass(frozen=True, slots=True)
-class TooOld:
+class SnapshotTooOld:
     """The snapshot was not installed because it predates writes that were visible locally."""
 
     index_min: int
@@ -157,7 +157,7 @@ class TooOld:
 
 def install_snapshot(
     context: Context, snapshot: FetchedSnapshot, visible_index: int
-) -> Installed | TooOld:
+) -> SnapshotInstalled | SnapshotTooOld:
     """Replace the closed database with a snapshot.
 
     `visible_index` is the last entry that application processes on this machine may have read. The
@@ -174,15 +174,15 @@ def install_snapshot(
         )
     save_history(context.directory, snapshot.history)
     quarantined_log = plan.successor.take_over() if isinstance(plan, RejoinPlan) else None
-    if not continue_log(context, snapshot.meta, visible_index):
-        return TooOld(visible_index)
+    if not align_log_and_roll_forward(context, snapshot.meta, visible_index):
+        return SnapshotTooOld(visible_index)
     forget_stop_index(context.directory)
     quarantined_database = install(context)
     mark_replaced(context.directory)
-    return Installed(quarantined_log, quarantined_database)
+    return SnapshotInstalled(quarantined_log, quarantined_database)
 
 
-def continue_log(context: Context, meta: SnapshotMeta, visible_index: int) -> bool:
+def align_log_and_roll_forward(context: Context, meta: SnapshotMeta, visible_index: int) -> bool:
     """Align the closed log with the snapshot, and roll the snapshot forward to `visible_index`.
 
     Return False if the snapshot cannot reach that index, for example because an entry in between

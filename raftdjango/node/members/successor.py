@@ -58,7 +58,7 @@ class Successor:
         former_incarnation, self.cluster_id = self._find_former_identity(applied, row)
         self._prepare_new_identity(former_incarnation)
         is_observer = row is not None and row.role is MemberRole.OBSERVER
-        self.join = Join(
+        self.join_request = Join(
             url=context.settings.url, observer=is_observer, replaces=former_incarnation
         )
 

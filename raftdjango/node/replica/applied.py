@@ -26,14 +26,16 @@ if TYPE_CHECKING:
 
 BATCH_BYTES = 256 * 1024
 """Maximum size of the entries in one frame. A larger entry is sent in a frame of its own."""
-TAIL_BYTES = 8 * 1024 * 1024
+RECENT_ENTRIES_BYTES_MAX = 8 * 1024 * 1024
 """Total size of the recent entries that a replica retains in case it becomes a source."""
 APPLY_RESULTS_MAX = 16384
 """Maximum number of apply results that a member retains for its replicas. Older entries are sent
 without their apply results."""
+UNKNOWN_UNIX_TIME = 0
+"""The Unix time of an entry that is sent to a replica. Unix times are not transmitted."""
 
 
-def size_of(entries: Iterable[FeedEntry]) -> int:
+def flow_control_bytes(entries: Iterable[FeedEntry]) -> int:
     """Return the total size of the entries for the purpose of flow control."""
     return sum(ITEM_BYTES + len(entry.command or b"") for entry in entries)
 
@@ -56,13 +58,13 @@ def encode_entries(message: Entries, entries: Sequence[FeedEntry]) -> None:
 
 
 def decode_entries(message: Entries) -> list[FeedEntry]:
-    """Return the entries in a message. Unix times are not transmitted, so they are set to 0."""
+    """Return the entries in a message."""
     return [
         FeedEntry(
             index,
             entry.term,
             entry.cluster_ms,
-            0,
+            UNKNOWN_UNIX_TIME,
             entry.command if entry.HasField("command") else None,
             entry.apply_result,
             entry.rejection,
@@ -94,7 +96,7 @@ class LogEntries:
     def __init__(self, state: GroupState) -> None:
         self._state = state
         self._log = state.opened.store
-        self._apply_results: OrderedDict[int, bytes] = OrderedDict()
+        self._apply_results_by_index: OrderedDict[int, bytes] = OrderedDict()
         self._earlier_rejections: dict[int, str] = {}
         self._rejections_known_after = state.applied_index
         """The log index after which all rejected entries are known without scanning the log."""
@@ -105,9 +107,9 @@ class LogEntries:
 
     def record_results(self, applied: Iterable[Applied]) -> None:
         """Store the apply results of newly applied entries."""
-        self._apply_results.update((entry.index, entry.recorded) for entry in applied)
-        while len(self._apply_results) > APPLY_RESULTS_MAX:
-            self._apply_results.popitem(last=False)
+        self._apply_results_by_index.update((entry.index, entry.recorded) for entry in applied)
+        while len(self._apply_results_by_index) > APPLY_RESULTS_MAX:
+            self._apply_results_by_index.popitem(last=False)
 
     async def begin_after(self, index: int) -> Position:
         term, cluster_ms = term_and_time(self._log, index)
@@ -123,14 +125,19 @@ class LogEntries:
 
     def read(self, after: int) -> list[FeedEntry]:
         rejections = {**self._earlier_rejections, **self._state.opened.rejections.rejected}
-        results = self._apply_results
+        results = self._apply_results_by_index
         return [
-            feed_entry(entry, 0, results.get(entry.index, b""), rejections.get(entry.index, ""))
+            feed_entry(
+                entry,
+                UNKNOWN_UNIX_TIME,
+                results.get(entry.index, b""),
+                rejections.get(entry.index, ""),
+            )
             for entry in read_log(self._log, after, self.last_index, BATCH_BYTES)
         ]
 
 
-class Tail:
+class RecentEntries:
     """An in-memory buffer of the entries that a replica has applied most recently."""
 
     def __init__(self) -> None:
@@ -161,14 +168,14 @@ class Tail:
         may grow to the higher limit `LOG_KEPT_BYTES` in order to retain them.
         """
         self._entries.update((entry.index, entry) for entry in entries)
-        self._size_bytes += size_of(entries)
+        self._size_bytes += flow_control_bytes(entries)
         while self._size_bytes > self._size_limit(needed_after):
             oldest = self._entries.pop(self._base.index + 1)
             self._base = position_of(oldest)
-            self._size_bytes -= size_of([oldest])
+            self._size_bytes -= flow_control_bytes([oldest])
 
     def _size_limit(self, needed_after: int) -> int:
-        return TAIL_BYTES if self._base.index < needed_after else LOG_KEPT_BYTES
+        return RECENT_ENTRIES_BYTES_MAX if self._base.index < needed_after else LOG_KEPT_BYTES
 
     async def begin_after(self, index: int) -> Position:
         if index == self._base.index:
@@ -177,9 +184,9 @@ class Tail:
 
     def read(self, after: int) -> list[FeedEntry]:
         batch = [self._entry(after + 1)]
-        size = size_of(batch)
+        size = flow_control_bytes(batch)
         while entry := self._entries.get(batch[-1].index + 1):
-            size += size_of([entry])
+            size += flow_control_bytes([entry])
             if size > BATCH_BYTES:
                 break
             batch.append(entry)

@@ -35,13 +35,13 @@ class Channel(SignedStream):
     def __init__(self, keys: tuple[bytes, bytes], settings: Settings) -> None:
         super().__init__(keys, keepalive_s=settings.election_timeout_ms / 2000)
         self._reassembly_bytes_max = settings.transaction_bytes_max + OVERHEAD_BYTES
-        self._unsent: deque[memoryview] = deque()
-        self._fragments = bytearray()
+        self._unsent_frames: deque[memoryview] = deque()
+        self._reassembly_buffer = bytearray()
 
     @property
     def is_drained(self) -> bool:
         """Whether all outgoing data has been passed to the socket and more can be written."""
-        return self.is_writable and not self._unsent
+        return self.is_writable and not self._unsent_frames
 
     def send(self, frame: Frame, *, in_order: bool = False) -> None:
         """Send a frame. A small frame may overtake queued frames unless `in_order` is true."""
@@ -49,11 +49,11 @@ class Channel(SignedStream):
 
     def send_encoded(self, data: bytes, *, in_order: bool) -> None:
         """Send a frame that has already been serialized."""
-        if len(data) <= FRAGMENT_BYTES and not (in_order and self._unsent):
+        if len(data) <= FRAGMENT_BYTES and not (in_order and self._unsent_frames):
             self.write(data)
         else:
-            self._unsent.append(memoryview(data))
-            if len(self._unsent) == 1:
+            self._unsent_frames.append(memoryview(data))
+            if len(self._unsent_frames) == 1:
                 self._on_writable()
 
     def receive(self, frame: Frame) -> None:
@@ -67,10 +67,10 @@ class Channel(SignedStream):
         if self.is_drained:
             self.on_drained()
         elif self.is_writable:
-            data = self._unsent.popleft()
+            data = self._unsent_frames.popleft()
             remainder = data[FRAGMENT_BYTES:]
             if remainder:
-                self._unsent.appendleft(remainder)
+                self._unsent_frames.appendleft(remainder)
             fragment = Fragment(data=bytes(data[:FRAGMENT_BYTES]), is_last=not remainder)
             self.write(Frame(fragment=fragment).SerializeToString())
             # Send one fragment per event loop iteration so that a member can send its heartbeats
@@ -91,14 +91,14 @@ class Channel(SignedStream):
             self.end("error", "This node failed to process a frame. See its log for details.")
 
     def _on_fragment(self, fragment: Fragment) -> None:
-        self._fragments += fragment.data
-        if len(self._fragments) > self._reassembly_bytes_max:
+        self._reassembly_buffer += fragment.data
+        if len(self._reassembly_buffer) > self._reassembly_bytes_max:
             self.end(
                 "too_large",
                 "The other node sent a frame that exceeds this node's size limit. Set "
                 "RAFTDJANGO['TRANSACTION_BYTES_MAX'] to the same value on all machines.",
             )
         elif fragment.is_last:
-            data = self._fragments
-            self._fragments = bytearray()
+            data = self._reassembly_buffer
+            self._reassembly_buffer = bytearray()
             self.receive(Frame.FromString(bytes(data)))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Command, Compare, encode_command
-from raftdjango.node.database.comparing import POLL_S, Comparer, fetch_digests
+from raftdjango.node.database.comparing import POLL_INTERVAL_S, Comparer, fetch_digests
 from raftdjango.node.replica.uplink import SourceLost
 from raftdjango.wire.application_pb2 import Propose, Request
 
@@ -50,22 +50,22 @@ class ReplicaComparer(Comparer):
 
     async def _find_diverged_tables(self, index: int, own_digests: Digests) -> list[str]:
         state = self._state
-        timeout = self._new_deadline()
-        deadline = state.now() + timeout.timeout_s
-        while state.now() < deadline:
+        digest_deadline = self._new_deadline()
+        retry_until = state.now() + digest_deadline.timeout_s
+        while state.now() < retry_until:
             if state.link is not None:
                 with suppress(SourceLost):  # Retry with the next source.
-                    source_digests = await fetch_digests(state.link, index, timeout)
+                    source_digests = await fetch_digests(state.link, index, digest_deadline)
                     differences = own_digests.items() ^ source_digests.items()
                     return sorted({table for table, _ in differences})
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         raise OSError("Timed out waiting for digests from the replica's source.")
 
-    def _suspect(self, applied_index: int, warning: str) -> None:
+    def _mark_suspect(self, applied_index: int, warning: str) -> None:
         # If a snapshot is already needed, the divergence marker may contain the reason and must not
         # be overwritten.
         if not self._state.snapshot_needed:
-            super()._suspect(applied_index, warning)
+            super()._mark_suspect(applied_index, warning)
 
     def _on_diverged(self, tables: str) -> None:
         self._state.mark_diverged(

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-MARK_BYTES = 128
+COMMAND_EXCERPT_BYTES = 128
 """Number of leading bytes of an encoded command that are sure to include its proposal id."""
 
 
@@ -59,7 +59,7 @@ class ReplicaDatabase(LocalDatabase):
                 connection = on_error.enter_context(closing(open_database(state.database)))
                 applied = read_state(connection) or AppliedState()
                 index = applied.applied_index
-                self.mark = last_proposal(connection) if index else (0, b"")
+                self.last_command = last_proposal(connection) if index else (0, b"")
                 """The index and an excerpt of the last command. The source uses this pair to detect
                 diverged histories (see `Follow.mark`)."""
             except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
@@ -85,7 +85,7 @@ class ReplicaDatabase(LocalDatabase):
         state.reset_after_open()
         super().__init__(state, connection, applier, self)
         self.corruption_monitor = CorruptionMonitor(state)
-        self._unapplied: deque[FeedEntry] = deque()
+        self._unapplied_entries: deque[FeedEntry] = deque()
 
     async def close(self) -> None:
         await super().close()
@@ -99,18 +99,18 @@ class ReplicaDatabase(LocalDatabase):
             return
         for entry in entries:
             if entry.command:
-                self.mark = entry.index, entry.command[:MARK_BYTES]
+                self.last_command = entry.index, entry.command[:COMMAND_EXCERPT_BYTES]
             if entry.rejection:
                 self.applier.gate.reject(entry.index, entry.rejection)
         self.received = position_of(entries[-1])
-        self._unapplied += entries
+        self._unapplied_entries += entries
         self.runner.put([_to_log_entry(entry) for entry in entries])
 
     def on_applied(self, batch: AppliedBatch) -> None:
         state = self._state
         if state.must_reopen.is_set() or self.runner.is_stopped:
             return
-        entries = [self._unapplied.popleft() for _ in batch.applied]
+        entries = [self._unapplied_entries.popleft() for _ in batch.applied]
         for entry, applied in zip(entries, batch.applied, strict=True):
             if entry.apply_result and not entry.has_same_effect(applied.recorded):
                 self.runner.stop()

@@ -17,7 +17,7 @@ from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import with_reason
-from raftdjango.node.replica.applied import decode_entries, size_of
+from raftdjango.node.replica.applied import decode_entries, flow_control_bytes
 from raftdjango.node.replica.channel import REPLICA, WINDOW_BYTES
 from raftdjango.node.replica.clusters import Lineage
 from raftdjango.node.replica.spool import Spool
@@ -34,13 +34,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-SPOOL_POLL_S = 0.01
-FAULT_RETRY_S = 2.0
+SPOOL_POLL_INTERVAL_S = 0.01
+FAULT_RETRY_DELAY_S = 2.0
 """Delay before a replica retries after a local fault, such as a full disk."""
 DOWNLOADS_MAX = 3
 """Maximum number of snapshot downloads per `DOWNLOAD_WINDOW_S`, to limit the load on the source."""
 DOWNLOAD_WINDOW_S = 30.0
-FAILURES_MAX = 5
+LISTED_FAILURES_MAX = 5
 """Maximum number of failed sources that are listed in the replica's status."""
 REJECTION_REASONS = {
     SourceInfo.GONE: "The source no longer has the entries that this replica needs.",
@@ -76,7 +76,7 @@ class Follower(Component):
         self._has_source_url = asyncio.Event()
         self._link: Uplink | None = None
         """The stream to the source. Unlike `state.link`, this is also set during a download."""
-        self._admitted: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._admission: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         """A future that is resolved with the index after which the source will send entries."""
         self._spool: Spool | None = None
         self._download_times: list[float] = []
@@ -111,7 +111,7 @@ class Follower(Component):
         """Record a database write error, and return an awaitable that delays the retry."""
         self._record_write_fault(error)
         self.reset()
-        return asyncio.sleep(FAULT_RETRY_S)
+        return asyncio.sleep(FAULT_RETRY_DELAY_S)
 
     def set_source(self, url: str | None) -> None:
         """Switch to the source at `url`, or stop following if `url` is None."""
@@ -168,8 +168,8 @@ class Follower(Component):
         del self._download_times[:-DOWNLOADS_MAX]
         if self._state.snapshot_needed and len(self._download_times) == DOWNLOADS_MAX:
             window_end = self._download_times[0] + DOWNLOAD_WINDOW_S
-            return max(FAULT_RETRY_S, window_end - time.monotonic())
-        return FAULT_RETRY_S if self._state.fault else 0.0
+            return max(FAULT_RETRY_DELAY_S, window_end - time.monotonic())
+        return FAULT_RETRY_DELAY_S if self._state.fault else 0.0
 
     # -- Using a source --------------------------------------------------------------------------
 
@@ -190,7 +190,7 @@ class Follower(Component):
                 link = await self._connect(url)
                 self._link = link
                 link.on_frame = self._on_frame
-                self._admitted = asyncio.Future()
+                self._admission = asyncio.Future()
             if url == self._source_url:
                 await action(link)
                 return True
@@ -224,11 +224,11 @@ class Follower(Component):
         database = state.local
         if database is None or state.must_reopen.is_set():
             return
-        if not self._admitted.done():
+        if not self._admission.done():
             follow = Follow(name=state.machine, after=database.received)
-            follow.mark_index, follow.mark = database.mark
+            follow.mark_index, follow.mark = database.last_command
             link.send(Frame(follow=follow))
-            await link.wait_for(self._admitted)
+            await link.wait_for(self._admission)
         if link.close_reason.done():
             raise SourceLost(link.close_reason.result())
         logger.info(
@@ -254,7 +254,7 @@ class Follower(Component):
         partial_digest = next(iter(partial_snapshots(state)), b"")
         follow = Follow(name=state.machine, visible_index=visible_index, mark=partial_digest)
         link.send(Frame(follow=follow))
-        await link.wait_for(self._admitted)
+        await link.wait_for(self._admission)
         reason = state.snapshot_needed.reason if state.snapshot_needed else ""
         message = with_reason(f"Downloading a snapshot from {link.url}.", reason)
         logger.info("Group %s: %s", state.name, message)
@@ -264,12 +264,12 @@ class Follower(Component):
 
     async def _transfer_snapshot(self, download: Download, link: Uplink) -> None:
         while True:
-            description = await download.request_snapshot(link, self._admitted.result())
-            if shortage := download.describe_space_shortage(description):
+            header = await download.request_snapshot(link, self._admission.result())
+            if shortage := download.describe_space_shortage(header):
                 raise OSError(shortage)
             received_before = download.received
             try:
-                await download.receive_snapshot(link, description)
+                await download.receive_snapshot(link, header)
             except CallFailed:  # The source has created a newer snapshot for another replica.
                 continue
             except SourceLost as error:
@@ -289,7 +289,7 @@ class Follower(Component):
                 database.enqueue(decode_entries(self._spool.pop()))
                 await asyncio.sleep(0)
             else:
-                await asyncio.sleep(SPOOL_POLL_S)
+                await asyncio.sleep(SPOOL_POLL_INTERVAL_S)
         self._discard_spool()
 
     def _discard_spool(self) -> None:
@@ -312,14 +312,14 @@ class Follower(Component):
                     self._record_source_info(frame.source_info)
 
     def _on_entries(self, link: Uplink, message: Entries) -> None:
-        if not self._admitted.done():
-            self._admitted.set_result(message.after.index)
+        if not self._admission.done():
+            self._admission.set_result(message.after.index)
         entries = decode_entries(message)
         if self._spool is not None:
             self._spool.add(message)
         elif self._state.local is not None:
             self._state.local.enqueue(entries)
-        link.uncredited_bytes += size_of(entries)
+        link.uncredited_bytes += flow_control_bytes(entries)
         self.grant_credit()
 
     def _record_source_info(self, info: SourceInfo) -> None:
@@ -394,7 +394,7 @@ class Follower(Component):
         if previous_reason != reason and self._state.link is None:
             logger.warning("Group %s: %s", self._state.name, describe_source_failure(url, reason))
         failures[url] = reason
-        if len(failures) > FAILURES_MAX:
+        if len(failures) > LISTED_FAILURES_MAX:
             oldest_url = next(iter(failures))
             del failures[oldest_url]
 

@@ -16,15 +16,15 @@ from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.limits import DRAIN_S
 from raftdjango.node.problems import Blocks
-from raftdjango.node.replica.applied import Tail
+from raftdjango.node.replica.applied import RecentEntries
 from raftdjango.node.replica.comparing import ReplicaComparer
 from raftdjango.node.replica.database import ReplicaDatabase, replace_database
 from raftdjango.node.replica.follower import Follower
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.source import Source, replica_call_handlers
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.replica.tree.choice import ReplicaInfo
 from raftdjango.node.replica.tree.exchange import TreeExchange
+from raftdjango.node.replica.tree.source_selector import ReplicaInfo
 from raftdjango.node.status.readiness import Readiness, not_ready_reason
 from raftdjango.node.status.slowness import SlownessMonitor
 from raftdjango.node.status.summary import replica_health
@@ -57,8 +57,8 @@ class Replica(LifeCycle[ReplicaState]):
         self._relay = Relay(state, self.status)
         self._follower = Follower(state, self._relay, self)
         self.tree = TreeExchange(state.machine, url, follow_urls, self._tree_info, self._follower)
-        self._tail = Tail()
-        self.source = Source(state, self._tail, self)
+        self._recent_entries = RecentEntries()
+        self.source = Source(state, self._recent_entries, self)
         self.call_handlers: Handlers = {}
         self.snapshots: SnapshotServer | None = None
         self._readiness = Readiness(state, self.first_ready)
@@ -96,7 +96,7 @@ class Replica(LifeCycle[ReplicaState]):
         database = ReplicaDatabase(state, self._on_applied)
         state.local = database
         database.write_lock = self._relay
-        self._tail.reset(database.received)
+        self._recent_entries.reset(database.received)
         corruption_monitor = database.corruption_monitor
         comparer = ReplicaComparer(state, database, corruption_monitor, self._relay)
         self.snapshots = SnapshotServer(state, None)
@@ -152,7 +152,7 @@ class Replica(LifeCycle[ReplicaState]):
         self.tree.on_source_failed(url, reason)
 
     def _on_applied(self, entries: Sequence[FeedEntry]) -> None:
-        self._tail.extend(entries, needed_after=self.source.min_sent_index())
+        self._recent_entries.extend(entries, needed_after=self.source.min_sent_index())
         self.source.on_applied()
         self._relay.on_applied()
         self._follower.grant_credit()
@@ -213,7 +213,7 @@ class Replica(LifeCycle[ReplicaState]):
             problem = "needs a snapshot of the database"
         return ReplicaInfo(
             applied_index=0 if state.snapshot_needed else state.applied_index,
-            first_index=self._tail.first_index,
+            first_index=self._recent_entries.first_index,
             problem=problem,
             members=self._candidate_members(),
         )
@@ -225,7 +225,11 @@ class Replica(LifeCycle[ReplicaState]):
         `NODES` or `--follow`. Otherwise, this machine may be a clone of another site's replica,
         and it must not reconnect to that site.
         """
-        recorded = self._state.members
-        configured = self._state.settings.nodes
-        configured_urls = {url.rstrip("/") for url in (*configured.values(), *self._follow_urls)}
-        return configured if configured_urls.isdisjoint(recorded.values()) else recorded
+        recorded_members = self._state.members
+        configured_members = self._state.settings.nodes
+        configured_urls = {
+            url.rstrip("/") for url in (*configured_members.values(), *self._follow_urls)
+        }
+        if configured_urls.isdisjoint(recorded_members.values()):
+            return configured_members
+        return recorded_members

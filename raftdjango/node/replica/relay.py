@@ -70,7 +70,7 @@ class Relay:
     lock_index_min: int = 0
     """Requests for the write lock are not relayed until the entry at this index is applied."""
     fairness: LockFairness = field(default_factory=lambda: LockFairness(GRANT_TIMEOUT_S))
-    _counter: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
+    _id_counter: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
 
     @property
     def is_held_here(self) -> bool:
@@ -114,7 +114,7 @@ class Relay:
 
     def open_session(self, connection: Responder, *, is_greeted: bool = False) -> RelaySession:
         """Create and return the session for a new connection."""
-        number = next(self._counter)
+        number = next(self._id_counter)
         session = RelaySession(self, number, connection, is_greeted=is_greeted)
         self.sessions[number] = session
         return session
@@ -131,7 +131,7 @@ class Relay:
 
     def send_internal(self, request: Request) -> None:
         """Send a request on behalf of the replica itself."""
-        request.sequence = next(self._counter)
+        request.sequence = next(self._id_counter)
         self.send(INTERNAL_SESSION, request.SerializeToString())
 
     def release_write_lock(self, token: bytes) -> None:
@@ -256,8 +256,8 @@ class RelaySession:
         if state.link is None:
             reason = describe_not_ready(f"Replica {state.machine}", state.describe_disconnection())
             return self._unavailable_response(request, kind, reason)
-        if kind != "get_status" and (blocked := self._relay.describe_blocked_applier()):
-            return self._unavailable_response(request, kind, blocked)
+        if kind != "get_status" and (blocked_reason := self._relay.describe_blocked_applier()):
+            return self._unavailable_response(request, kind, blocked_reason)
         return None
 
     def _is_from_lock_holder(self, request: Request) -> bool:

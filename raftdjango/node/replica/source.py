@@ -17,7 +17,7 @@ from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.link.calls import GetChunk, GetDigests, GetSnapshot, decode_call, handle_call
 from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
 from raftdjango.node.problems import with_reason
-from raftdjango.node.replica.applied import encode_entries, position_of, size_of
+from raftdjango.node.replica.applied import encode_entries, flow_control_bytes, position_of
 from raftdjango.node.replica.channel import (
     CONNECTION_CLOSED,
     REPLICA,
@@ -85,8 +85,8 @@ class SourceHost(Protocol):
 def replica_call_handlers(snapshots: SnapshotServer, comparer: Comparer) -> Handlers:
     """Return the handlers for the calls that a replica is allowed to make."""
     return {
-        GetSnapshot: snapshots.describe,
-        GetChunk: snapshots.read,
+        GetSnapshot: snapshots.serve_header,
+        GetChunk: snapshots.serve_chunk,
         GetDigests: comparer.serve_confirmed_digests,
     }
 
@@ -144,7 +144,7 @@ class Source:
             self._cached_batch = EncodedBatch(
                 after=after,
                 last=position_of(entries[-1]),
-                size=size_of(entries),
+                size=flow_control_bytes(entries),
                 data=frame.SerializeToString(),
             )
         return self._cached_batch
@@ -158,10 +158,10 @@ class Source:
     def broadcast_info(self) -> None:
         """Send this node's state to its replicas. Call this once a second and after any change."""
         self._cached_batch = None  # Free the batch, which may be large.
-        admitted = [stream for stream in self.streams if stream.last_sent is not None]
-        if admitted:
+        admitted_streams = [stream for stream in self.streams if stream.last_sent is not None]
+        if admitted_streams:
             info = self.host.source_info()
-            for stream in admitted:
+            for stream in admitted_streams:
                 stream.send_info(info)
 
     def close(self) -> None:

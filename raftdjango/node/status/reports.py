@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.node.context import Handlers
-    from raftdjango.node.guards.lost_writes import LostWrites
+    from raftdjango.node.guards.lost_writes import LostWritesGuard
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
     from raftdjango.node.status.machine import MachineInfo
@@ -54,7 +54,7 @@ class MemberReports(Component):
         state: GroupState,
         machine: MachineInfo,
         audit_trail: AuditTrailKeeper,
-        lost_writes: LostWrites,
+        lost_writes: LostWritesGuard,
         fairness: LockFairness,
     ) -> None:
         self._state = state
@@ -98,7 +98,7 @@ class MemberReports(Component):
         report.sent_s = self._state.now()
         report.audit_trail_digest = self._audit_trail.digest
         report.wall_s = wall_time()
-        self._lost_writes.describe(member, report)
+        self._lost_writes.add_to_report(member, report)
         peer_report = peer.last(MemberReport)
         if peer_report is not None:
             age_s = peer.age_s(MemberReport)

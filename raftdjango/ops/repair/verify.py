@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.conf import get_settings, group_of
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.fileio.progress import no_progress
-from raftdjango.node.database.comparing import POLL_S, DigestDeadline, diverging_tables
+from raftdjango.node.database.comparing import POLL_INTERVAL_S, DigestDeadline, diverging_tables
 from raftdjango.node.link.calls import GetDigests
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.health.audit_trail import record_event
@@ -74,7 +74,7 @@ def compare_members(
                     if digests is not None:
                         break
                     report_progress(member, response.offset, response.size)
-                    time.sleep(POLL_S)
+                    time.sleep(POLL_INTERVAL_S)
         except OSError as error:
             del steps_done[member["id"]]
             return str(error)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.node.database.integrity_check import CHILD_FROM_BYTES
+from raftdjango.node.database.integrity_check import CHILD_DATABASE_BYTES_MIN
 from raftdjango.wire.releases import OLDEST_SUPPORTED
 from tests.support.harness import Cluster, releases
 from tests.support.harness.cluster import STEADY
@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 
 SCHEMA = f"""
 CREATE TABLE large (id INTEGER PRIMARY KEY, data BLOB);
-INSERT INTO large VALUES (1, zeroblob({CHILD_FROM_BYTES}));
+INSERT INTO large VALUES (1, zeroblob({CHILD_DATABASE_BYTES_MIN}));
 CREATE TABLE "Größe" (name TEXT COLLATE NOCASE PRIMARY KEY, size DEFAULT 'größer');
 INSERT INTO "Größe" VALUES ('a', 1), ('B', 1.0), ('c', -0.0);
 CREATE TABLE word (id INTEGER PRIMARY KEY, name TEXT);

@@ -294,7 +294,7 @@ class TestSupervisor:
         supervisor = Supervisor(directory, Layout(1), lambda *line: self.said.append(line))
         yield supervisor
         for child in supervisor.children:
-            child.send(signal.SIGKILL)
+            child.send_signal(signal.SIGKILL)
             child.wait(10)
 
     def start(self, supervisor: Supervisor, kind: str, code: str) -> Any:
@@ -330,7 +330,7 @@ class TestSupervisor:
     def test_child_exit_is_reported_once(self, supervisor: Supervisor) -> None:
         child = self.start(supervisor, "node", SLEEP)
         assert supervisor.collect_exited() == []
-        child.send(signal.SIGKILL)
+        child.send_signal(signal.SIGKILL)
         child.wait(10)
         assert supervisor.collect_exited() == [child]
         assert supervisor.collect_exited() == []

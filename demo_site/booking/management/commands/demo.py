@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 NODES_MAX = 9
 START_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 40.0
-POLL_S = 0.2
+POLL_INTERVAL_S = 0.2
 STOPPED_MESSAGE = "Stopped. Your data will still be available the next time you start the demo."
 OTHER_BASE_PORTS = (17000, 27000, 37000, 47000)
 COMMANDS_BY_KIND = {
@@ -88,7 +88,7 @@ class Command(BaseCommand):
         layout = self._resolve_layout(directory, nodes, base_port)
         self._check_not_running(directory)
         if ports := _ports_in_use(layout):
-            raise CommandError(_ports_error(ports, directory))
+            raise CommandError(_describe_ports_in_use(ports, directory))
         save_layout(directory, layout)
         for node_id in layout.node_ids:
             (directory / node_id).mkdir(parents=True, exist_ok=True)
@@ -156,14 +156,14 @@ class Command(BaseCommand):
             supervisor.start(node_id, "node", "raftnode")
         for node_id in layout.node_ids:
             ready_url = f"{layout.raft_url(node_id)}/raft/v1/health/ready"
-            self._wait_until(supervisor, partial(_responds, ready_url))
+            self._wait_until(supervisor, partial(_url_responds, ready_url))
         prepare = supervisor.start("n1", "setup", "prepare_demo")
         self._wait_until(supervisor, lambda: prepare.exit_code == 0)
-        prepare.reported = True
+        prepare.is_exit_reported = True
         for node_id in layout.node_ids:
             supervisor.start(node_id, "site", "serve")
         for node_id in layout.node_ids:
-            self._wait_until(supervisor, partial(_responds, layout.site_url(node_id)))
+            self._wait_until(supervisor, partial(_url_responds, layout.site_url(node_id)))
         if supervisor.stopping.is_set():
             return
         self._print_addresses(layout, time.monotonic() - started_at)
@@ -183,22 +183,22 @@ class Command(BaseCommand):
         while not supervisor.stopping.is_set() and not condition():
             failed = [child for child in supervisor.collect_exited() if child.exit_code]
             if failed:
-                raise CommandError(_exit_report(supervisor.directory, failed[0]))
+                raise CommandError(_describe_exit(supervisor.directory, failed[0]))
             if time.monotonic() >= deadline:
-                raise CommandError(_timeout_report(supervisor.children))
-            supervisor.stopping.wait(POLL_S)
+                raise CommandError(_describe_timeout(supervisor.children))
+            supervisor.stopping.wait(POLL_INTERVAL_S)
 
     def _monitor(self, supervisor: Supervisor) -> None:
         """Monitor the child processes until the demo is stopped, and report any that exit.
 
         The remaining processes keep running, so the user can see how the cluster handles a failure.
         """
-        while not supervisor.stopping.wait(POLL_S):
+        while not supervisor.stopping.wait(POLL_INTERVAL_S):
             for child in supervisor.collect_exited():
                 node_id, kind = child.name.split()
                 if kind == "import" and child.exit_code == 0:
                     continue
-                self.stdout.write(self.style.ERROR(_exit_report(supervisor.directory, child)))
+                self.stdout.write(self.style.ERROR(_describe_exit(supervisor.directory, child)))
                 restart_command = manage_command(COMMANDS_BY_KIND[kind], node_id=node_id)
                 self.stdout.write(
                     "The other processes are still running. To restart this process, run the "
@@ -255,14 +255,14 @@ class Command(BaseCommand):
             )
         deadline = time.monotonic() + START_TIMEOUT_S
         for node_id in layout.node_ids:
-            while not _responds(layout.site_url(node_id)):
+            while not _url_responds(layout.site_url(node_id)):
                 if process.poll() is not None or time.monotonic() >= deadline:
                     self._stop(directory)
                     text = "\n".join(log_path.read_text().splitlines()[-30:])
                     raise CommandError(
                         f"The demo failed to start. The last lines of {log_path} are:\n{text}"
                     )
-                time.sleep(POLL_S)
+                time.sleep(POLL_INTERVAL_S)
         self._print_addresses(layout)
         self.stdout.write(f"  Logs: {log_path} and {directory}/n*/*.log")
         self.stdout.write(f"  To stop the demo, run: {manage_command('demo --stop')}")
@@ -311,7 +311,7 @@ def _ports_in_use(layout: Layout) -> list[int]:
     return sorted(set(ports))
 
 
-def _ports_error(ports: list[int], directory: Path) -> str:
+def _describe_ports_in_use(ports: list[int], directory: Path) -> str:
     """Return an error message that lists the ports in use and explains how to use other ports."""
     if len(ports) == 1:
         problem = f"The demo cannot start because port {ports[0]} is in use by another program."
@@ -330,7 +330,7 @@ def _ports_error(ports: list[int], directory: Path) -> str:
     return "\n".join(lines)
 
 
-def _responds(url: str) -> bool:
+def _url_responds(url: str) -> bool:
     try:
         with urllib.request.urlopen(url, timeout=5) as response:  # noqa: S310
             return bool(response.status == 200)
@@ -343,7 +343,7 @@ def _log_path(directory: Path, child_name: str) -> Path:
     return directory / node_id / f"{kind}.log"
 
 
-def _timeout_report(children: list[Child]) -> str:
+def _describe_timeout(children: list[Child]) -> str:
     lines = [
         f"The demo was not ready after {START_TIMEOUT_S:.0f} seconds. The last line of each log is:"
     ]
@@ -351,7 +351,7 @@ def _timeout_report(children: list[Child]) -> str:
     return "\n    ".join(lines)
 
 
-def _exit_report(directory: Path, child: Child) -> str:
+def _describe_exit(directory: Path, child: Child) -> str:
     code = child.exit_code or 0
     if code < 0:
         summary = f"Process '{child.name}' was terminated by {signal.Signals(-code).name}."

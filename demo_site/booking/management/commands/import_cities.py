@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
-from demo_site.booking.models import City, Country, fold
+from demo_site.booking.models import City, Country, normalize_for_search
 from demo_site.booking.progress import ProgressBar
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ def _load_geonames(limit: int | None) -> tuple[list[Country], list[City]]:
         City(
             geoname_id=city["geonameid"],
             name=city["name"],
-            folded_name=fold(city["name"]),
+            folded_name=normalize_for_search(city["name"]),
             country_id=city["countrycode"],
             latitude=city["latitude"],
             longitude=city["longitude"],

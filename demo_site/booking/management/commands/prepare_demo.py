@@ -8,7 +8,7 @@ from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.core.management.base import BaseCommand
 
-FIRST_CITIES = 500
+INITIAL_CITY_COUNT = 500
 
 
 class Command(BaseCommand):
@@ -32,5 +32,5 @@ class Command(BaseCommand):
         if not users.filter(username="admin").exists():
             users.create_superuser("admin", "admin@example.com", "admin")
             self.stdout.write("Created the user 'admin' with the password 'admin'.")
-        call_command("import_cities", limit=FIRST_CITIES, stdout=self.stdout)
+        call_command("import_cities", limit=INITIAL_CITY_COUNT, stdout=self.stdout)
         call_command("seed_events", stdout=self.stdout)

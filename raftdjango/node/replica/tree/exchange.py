@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.node.replica.tree.choice import ReplicaInfo, SourceSelector
 from raftdjango.node.replica.tree.slots import RESPONSE_TIMEOUT_S
+from raftdjango.node.replica.tree.source_selector import ReplicaInfo, SourceSelector
 from raftdjango.node.tasks import wait_for
 from raftdjango.wire.tree_pb2 import ReportResponse
 

@@ -32,9 +32,9 @@ class MemberTree:
         self._branch = Branch(name=state.machine, problem=NOT_READY)
         self._member_urls: dict[str, str] = {}
         self._is_another_member_up = False
-        self._stamp_offset_ms = 0
-        """The offset that is added to this machine's clock to produce a stamp. It is increased as
-        needed so that stamps never fall behind any stamp that this member has received."""
+        self._sequence_offset_ms = 0
+        """The offset that is added to this machine's clock to produce a sequence number. It is
+        increased as needed so that the result never falls behind a number that was received."""
 
     def handle_report(self, data: bytes) -> bytes:
         """Respond to a replica's report. Raise `ValueError` if the report is malformed."""
@@ -42,7 +42,7 @@ class MemberTree:
         report = decode_report(data)
         response = ReportResponse(
             name=state.machine,
-            stamp=self._advance_stamp(report.stamp + 1),
+            sequence=self._advance_sequence(report.sequence + 1),
             problem=self._branch.problem,
             member=state.machine,
             commit_index=state.commit_index,
@@ -64,11 +64,11 @@ class MemberTree:
         self._update_from_status(status)
         add_branches(self._branch, self._slots.branches(self._state.now()))
         for report in self._peer_reports():
-            # Keep the members' stamps close together so that replicas can move between branches.
-            self._advance_stamp(report.stamp)
+            # Keep the sequence numbers close together so that replicas can move between branches.
+            self._advance_sequence(report.sequence)
         if not self._branch.replicas:
             return b""
-        return Report(branch=self._branch, stamp=self._advance_stamp(0)).SerializeToString()
+        return Report(branch=self._branch, sequence=self._advance_sequence(0)).SerializeToString()
 
     def _update_from_status(self, status: Status) -> None:
         machine = self._state.machine
@@ -92,8 +92,8 @@ class MemberTree:
         reports = self._state.peers.recent(MemberReport, REPORT_EXPIRY_S).values()
         return [decode_report(report.replicas) for report in reports if report.replicas]
 
-    def _advance_stamp(self, minimum: int) -> int:
-        """Return the current stamp, after raising it to `minimum` if necessary."""
+    def _advance_sequence(self, minimum: int) -> int:
+        """Return the current sequence number, after raising it to `minimum` if necessary."""
         now_ms = int(1000 * self._state.now())
-        self._stamp_offset_ms = max(self._stamp_offset_ms, minimum - now_ms)
-        return now_ms + self._stamp_offset_ms
+        self._sequence_offset_ms = max(self._sequence_offset_ms, minimum - now_ms)
+        return now_ms + self._sequence_offset_ms

@@ -45,12 +45,12 @@ class Slots:
     def __init__(self) -> None:
         self._reports: dict[ReplicaKey, tuple[float, Report]] = {}
         """The arrival time and the content of each replica's latest report."""
-        self._occupants: dict[ReplicaKey, int] = {}
+        self._descendants_by_occupant: dict[ReplicaKey, int] = {}
         """Maps each replica that has a slot to the number of its descendants."""
         self._urls: dict[ReplicaKey, str] = {}
         """The URLs of the replicas that can act as sources. Storing these URLs separately avoids
         scanning a potentially large number of reports."""
-        self._expired_at = 0.0
+        self._last_expiry_check_at = 0.0
 
     def assign(
         self,
@@ -67,22 +67,28 @@ class Slots:
         self._expire_reports(now)
         branch = report.branch
         key = branch.name, branch.url
-        replicas_min = self._replicas_min(slot_count)
+        replicas_min = self._descendants_needed_for_slot(slot_count)
         response.has_slot = replicas_min is not None and (
-            key in self._occupants or branch.replicas >= replicas_min
+            key in self._descendants_by_occupant or branch.replicas >= replicas_min
         )
         self._store_report(key, report, response, now)
-        while len(self._occupants) > slot_count:
-            smallest = min(self._occupants, key=self._occupants.__getitem__)
-            del self._occupants[smallest]
+        while len(self._descendants_by_occupant) > slot_count:
+            smallest = min(
+                self._descendants_by_occupant, key=self._descendants_by_occupant.__getitem__
+            )
+            del self._descendants_by_occupant[smallest]
         if not response.problem:
-            replicas_min = self._replicas_min(slot_count)
+            replicas_min = self._descendants_needed_for_slot(slot_count)
             if replicas_min is not None:
                 response.slot_replicas_min = replicas_min
         if not response.has_slot:
             response.replica_urls.extend(itertools.islice(self._urls.values(), SLOTS_MAX))
         elif _has_slot_for(upstream, branch):
-            largest = max(self._occupants, key=self._occupants.__getitem__, default=None)
+            largest = max(
+                self._descendants_by_occupant,
+                key=self._descendants_by_occupant.__getitem__,
+                default=None,
+            )
             response.may_move_up = key == largest
 
     def _store_report(
@@ -100,15 +106,15 @@ class Slots:
             if branch.url:
                 self._urls[key] = branch.url
             if response.has_slot:
-                self._occupants[key] = branch.replicas
+                self._descendants_by_occupant[key] = branch.replicas
 
-    def _replicas_min(self, slot_count: int) -> int | None:
+    def _descendants_needed_for_slot(self, slot_count: int) -> int | None:
         """Return the number of descendants needed to get a slot, or None if there are no slots."""
-        if len(self._occupants) < slot_count:
+        if len(self._descendants_by_occupant) < slot_count:
             return 0
         if not slot_count:
             return None
-        return DISPLACEMENT_FACTOR * (1 + min(self._occupants.values()))
+        return DISPLACEMENT_FACTOR * (1 + min(self._descendants_by_occupant.values()))
 
     def branches(self, now: float) -> list[Branch]:
         """Return the branches of the replicas that follow this node."""
@@ -116,9 +122,9 @@ class Slots:
         return [report.branch for _, report in self._reports.values() if report.follows]
 
     def _expire_reports(self, now: float) -> None:
-        if now - self._expired_at < REPORT_INTERVAL_S / 2:
+        if now - self._last_expiry_check_at < REPORT_INTERVAL_S / 2:
             return
-        self._expired_at = now
+        self._last_expiry_check_at = now
         expired_keys = [
             key
             for key, (received_at, _) in self._reports.items()
@@ -126,7 +132,7 @@ class Slots:
         ]
         for key in expired_keys:
             del self._reports[key]
-            self._occupants.pop(key, None)
+            self._descendants_by_occupant.pop(key, None)
             self._urls.pop(key, None)
 
 

@@ -20,7 +20,8 @@ from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.node.database import comparing, integrity_check
 from raftdjango.node.database.comparing import (
     PEER_TIMEOUT_S,
-    RETRY_S,
+    RETRY_DELAY_MAX_S,
+    RETRY_DELAY_S,
     DigestDeadline,
     diverging_tables,
     encode_digests,
@@ -198,14 +199,14 @@ def test_suspect_or_diverged_node_serves_no_snapshot(node: Any) -> None:
         finish(SnapshotServer(n.state, None).read(GetChunk(b"name", 0), None))
     # The node asks until a peer answers.
     n.compare(3, "are down")
-    sleep(RETRY_S[0] + 1)
+    sleep(RETRY_DELAY_S + 1)
     assert len(n.proposed) == 2
     n.compare(4)  # This comparison predates the write.
     assert "being compared" in n.snapshot_block()
-    sleep(RETRY_S[0] + 1)
+    sleep(RETRY_DELAY_S + 1)
     assert len(n.proposed) == 3
     n.compare(5)
-    sleep(RETRY_S[1] + 1)
+    sleep(RETRY_DELAY_MAX_S + 1)
     assert len(n.proposed) == 3
     assert not n.snapshot_block()
     assert not n.left
@@ -222,7 +223,7 @@ def test_external_write_is_remembered_until_format_version_allows_comparison(nod
     assert not n.proposed
     assert "being compared" in n.snapshot_block()
     n.state.format_version = RESTORE_FORMAT_VERSION
-    sleep(RETRY_S[0])
+    sleep(RETRY_DELAY_S)
     assert len(n.proposed) == 1
 
 

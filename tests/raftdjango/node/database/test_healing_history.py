@@ -165,7 +165,7 @@ def test_repeated_healing_backs_off(monkeypatch: pytest.MonkeyPatch) -> None:
     async def heal_six_times() -> None:
         healings = history.HealingHistory("g", "n1")
         for _ in range(6):
-            await healings.pause()
+            await healings.throttle()
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     asyncio.run(heal_six_times())

@@ -38,8 +38,8 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture(autouse=True)
 def writer(path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(integrity_check, "CHILD_FROM_BYTES", 0)
-    monkeypatch.setattr(integrity_check, "CHILD_START_S", 600)
+    monkeypatch.setattr(integrity_check, "CHILD_DATABASE_BYTES_MIN", 0)
+    monkeypatch.setattr(integrity_check, "CHILD_START_TIMEOUT_S", 600)
     with closing(open_database(path)) as connection:
         connection.executescript("""
             CREATE TABLE t (id integer NOT NULL PRIMARY KEY, name text NOT NULL, price real);
@@ -57,8 +57,8 @@ def digests_now(path: Path) -> Digests:
 
 def child_that(does: str) -> str:
     """Return the child's program with its last line replaced by `does`."""
-    assert integrity_check._CHILD.endswith("\nrun_child_check(connection)\n")
-    return integrity_check._CHILD.replace("run_child_check(connection)", does)
+    assert integrity_check._CHILD_SCRIPT.endswith("\nrun_child_check(connection)\n")
+    return integrity_check._CHILD_SCRIPT.replace("run_child_check(connection)", does)
 
 
 def test_the_child_reads_the_database_as_it_was(path: Path, writer: Any) -> None:
@@ -76,11 +76,13 @@ def test_node_reads_the_database_itself_if_child_fails(
     if fault == "is missing":
         monkeypatch.setattr(sys, "executable", str(path.with_name("python")))
     elif fault == "hangs":
-        monkeypatch.setattr(integrity_check, "CHILD_START_S", 0.01)
-        monkeypatch.setattr(integrity_check, "_CHILD", "input()")
+        monkeypatch.setattr(integrity_check, "CHILD_START_TIMEOUT_S", 0.01)
+        monkeypatch.setattr(integrity_check, "_CHILD_SCRIPT", "input()")
     else:
         then = "os.kill(os.getpid(), 9)" if fault == "is killed" else "print('hello', flush=True)"
-        monkeypatch.setattr(integrity_check, "_CHILD", f"import os; os.write(1, b'+'); {then}")
+        monkeypatch.setattr(
+            integrity_check, "_CHILD_SCRIPT", f"import os; os.write(1, b'+'); {then}"
+        )
     before, examination = digests_now(path), IntegrityCheck(path)
     writer.execute("DELETE FROM t WHERE id = 7")
     assert examination.run() == before
@@ -107,8 +109,8 @@ def test_mismatch_in_plain_index_is_corruption(path: Path, writer: Any) -> None:
 
 @pytest.mark.parametrize("has_child", [True, False])
 def test_stop_interrupts_the_check(path: Path, monkeypatch: Any, has_child: bool) -> None:
-    monkeypatch.setattr(integrity_check, "CHILD_FROM_BYTES", 0 if has_child else 1 << 40)
-    monkeypatch.setattr(integrity_check, "_CHILD", child_that(NEVER_ENDS))
+    monkeypatch.setattr(integrity_check, "CHILD_DATABASE_BYTES_MIN", 0 if has_child else 1 << 40)
+    monkeypatch.setattr(integrity_check, "_CHILD_SCRIPT", child_that(NEVER_ENDS))
     examination = IntegrityCheck(path)
 
     def find_corruption(connection: sqlite3.Connection, **options: Any) -> None:
@@ -131,7 +133,7 @@ def test_the_child_has_a_low_priority_and_ends_with_its_node(path: Path) -> None
     )
     node = (
         "import pathlib, sys; from raftdjango.node.database import integrity_check as e;"
-        "e.CHILD_FROM_BYTES, e.CHILD_START_S, e._CHILD = 0, 600, sys.argv[1];"
+        "e.CHILD_DATABASE_BYTES_MIN, e.CHILD_START_TIMEOUT_S, e._CHILD_SCRIPT = 0, 600, sys.argv[1];"
         "e.IntegrityCheck(pathlib.Path(sys.argv[2])).run()"
     )
     command = [sys.executable, "-c", node, program, str(path)]

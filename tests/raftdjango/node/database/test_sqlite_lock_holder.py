@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.node.database import local
-from raftdjango.node.database.sqlite_lock_holder import process_with_lock
+from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_lock_holder
 from tests.support.node.nodes import member, write
 from tests.support.node.notes import await_reason
 from tests.support.simulated_nodes.clockwork import _is_event_loop, sleep
@@ -33,10 +33,10 @@ def test_the_holder_of_sqlites_write_lock_is_named_while_it_holds(tmp_path: Path
         [sys.executable, "-c", HOLD, path], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as shell:
         assert shell.stdout.readline() == "holding\n"
-        named = process_with_lock(path)
+        named = describe_sqlite_lock_holder(path)
         shell.communicate("\n")
     assert named.startswith(f"process {shell.pid} (python")
-    assert process_with_lock(path) == "an unknown process"
+    assert describe_sqlite_lock_holder(path) == "an unknown process"
 
 
 def test_the_event_loop_never_waits_for_the_name_of_the_holder(cluster, monkeypatch) -> None:
@@ -49,7 +49,7 @@ def test_the_event_loop_never_waits_for_the_name_of_the_holder(cluster, monkeypa
             sleep(0.2)
         return "process 7 (gunicorn)"
 
-    monkeypatch.setattr(local, "process_with_lock", read_slowly)
+    monkeypatch.setattr(local, "describe_sqlite_lock_holder", read_slowly)
     with closing(sqlite3.connect(cluster.database("n2"), isolation_level=None)) as paused:
         paused.execute("BEGIN IMMEDIATE")
         write(cluster, cluster.client("n1"), 1)

@@ -313,7 +313,9 @@ def test_a_mismatch_of_one_node_is_corruption(cluster, software):
 def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, monkeypatch):
     waiting, released = [], []
 
-    async def is_shared_later(comparer, index, damage, is_shared=MemberComparer._is_shared):
+    async def is_shared_later(
+        comparer, index, damage, is_shared=MemberComparer._is_corruption_shared
+    ):
         result = await is_shared(comparer, index, damage)
         waiting.append(comparer)
         while not released:
@@ -321,7 +323,7 @@ def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, mon
         waiting.remove(comparer)
         return result
 
-    monkeypatch.setattr(MemberComparer, "_is_shared", is_shared_later)
+    monkeypatch.setattr(MemberComparer, "_is_corruption_shared", is_shared_later)
     with monkeypatch.context() as patch:
         patch.setattr(integrity_check, "find_corruption", lambda *_, **__: "Page 7: never used")
         change(cluster, "n1", Compare())

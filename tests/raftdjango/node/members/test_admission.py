@@ -10,10 +10,10 @@ from raftdjango import __version__
 from raftdjango.entries import FORMAT_VERSION, MEMBERS_FORMAT_VERSION, MemberRole
 from raftdjango.node.members.admission import (
     RULES,
+    AdmissionCase,
+    AdmissionOutcome,
     Applicant,
-    Case,
     ClusterView,
-    Outcome,
     Probe,
     decide,
     role_for,
@@ -40,9 +40,9 @@ CLUSTER = ClusterView(
     voter_ids=frozenset({"n1", "n2"}),
     removed_ids=frozenset(),
     live_ids=frozenset({"n1", "n2"}),
-    namesake=None,
+    existing_member=None,
     is_expected=False,
-    is_first_member=False,
+    is_initial_member=False,
     has_same_nodes=True,
     snapshot_index=0,
 )
@@ -62,11 +62,11 @@ LOW_FORMAT_VERSION = replace(APPLICANT, format_version=FORMAT_VERSION - 1)
 
 
 def case(applicant=APPLICANT, probe=None, **cluster):
-    return Case(applicant, replace(CLUSTER, **cluster), probe)
+    return AdmissionCase(applicant, replace(CLUSTER, **cluster), probe)
 
 
 def first_member(applicant=APPLICANT, probe=None, **cluster):
-    return case(applicant, probe, is_first_member=True, namesake=MEMBER, **cluster)
+    return case(applicant, probe, is_initial_member=True, existing_member=MEMBER, **cluster)
 
 
 ADMITTED = {
@@ -74,17 +74,21 @@ ADMITTED = {
     "a new name without --join": case(SELF_JOINING),
     "a new name with other NODES": case(has_same_nodes=False),
     "a removed name with --join": case(removed_ids={"n3"}),
-    "a leaving member's name with --join": case(namesake=LEAVING),
+    "a leaving member's name with --join": case(existing_member=LEAVING),
     "a removed name that is expected": case(SELF_JOINING, removed_ids={"n3"}, is_expected=True),
     "an expected machine without a leader": case(is_expected=True, has_leader=False),
-    "an expected replacement": case(namesake=MEMBER, is_expected=True),
-    "a replacement at the member's address": case(probe=PASSED, namesake=MEMBER),
-    "a rejoining member": case(REJOINING, PASSED, namesake=MEMBER),
+    "an expected replacement": case(existing_member=MEMBER, is_expected=True),
+    "a replacement at the member's address": case(probe=PASSED, existing_member=MEMBER),
+    "a rejoining member": case(REJOINING, PASSED, existing_member=MEMBER),
     "a rejoining member during an election": case(
-        REJOINING, PASSED, namesake=MEMBER, has_leader=False
+        REJOINING, PASSED, existing_member=MEMBER, has_leader=False
     ),
-    "a repeated request": case(namesake=ADMITTED_BEFORE, is_expected=True, live_ids={NEW_ID}),
-    "a repeated request to rejoin": case(REJOINING, namesake=ADMITTED_BEFORE, is_expected=True),
+    "a repeated request": case(
+        existing_member=ADMITTED_BEFORE, is_expected=True, live_ids={NEW_ID}
+    ),
+    "a repeated request to rejoin": case(
+        REJOINING, existing_member=ADMITTED_BEFORE, is_expected=True
+    ),
 }
 
 # Each row has the facts, the rule that must decide, and a part of its message.
@@ -113,50 +117,54 @@ REJECTED = [
     (case(removed_ids={NEW_ID}, is_expected=True), "incarnation_removed", "DATA_DIR elsewhere"),
     (case(voter_ids={NEW_ID}, is_expected=True), "voter_without_log", "has lost its log"),
     (
-        case(REJOINING, namesake=MEMBER, live_ids={"n3"}),
+        case(REJOINING, existing_member=MEMBER, live_ids={"n3"}),
         "former_incarnation_live",
         "stopped responding",
     ),
-    (case(namesake=MEMBER, live_ids={"n3"}), "namesake_live", "running at http://n3"),
-    (case(namesake=MEMBER, live_ids={"n3"}, is_expected=True), "namesake_live", "NODE_ID"),
-    (case(probe=PASSED, namesake=MEMBER, live_ids={"n3"}), "namesake_live", "NODE_ID"),
-    (case(REJOINING, namesake=MEMBER, has_caught_up=False), "rejoin_not_caught_up", "a leader"),
+    (case(existing_member=MEMBER, live_ids={"n3"}), "namesake_live", "running at http://n3"),
+    (case(existing_member=MEMBER, live_ids={"n3"}, is_expected=True), "namesake_live", "NODE_ID"),
+    (case(probe=PASSED, existing_member=MEMBER, live_ids={"n3"}), "namesake_live", "NODE_ID"),
+    (
+        case(REJOINING, existing_member=MEMBER, has_caught_up=False),
+        "rejoin_not_caught_up",
+        "a leader",
+    ),
     (case(REJOINING), "rejoin_no_longer_member", "n3 was removed"),
-    (case(REJOINING, namesake=LEAVING), "rejoin_no_longer_member", "n3 was removed"),
-    (case(REJOINING, namesake=STRANGER), "rejoin_no_longer_member", "another machine"),
+    (case(REJOINING, existing_member=LEAVING), "rejoin_no_longer_member", "n3 was removed"),
+    (case(REJOINING, existing_member=STRANGER), "rejoin_no_longer_member", "another machine"),
     (case(has_leader=False), "unannounced_without_leader", "no leader"),
     (case(has_caught_up=False), "unannounced_without_leader", "no leader"),
     (case(SELF_JOINING, removed_ids={"n3@00"}), "self_join_after_removal", "add n3 http://new"),
-    (case(SELF_JOINING, namesake=LEAVING), "self_join_after_removal", "add n3 http://new"),
-    (case(probe=PASSED, namesake=STRANGER), "namesake_changed", "n3 changed"),
-    (case(REJOINING, FAILED, namesake=MEMBER), "rejoin_by_clone", "running at http://n3"),
-    (case(probe=FAILED, namesake=MEMBER), "not_at_address", "http://n3: not reachable"),
+    (case(SELF_JOINING, existing_member=LEAVING), "self_join_after_removal", "add n3 http://new"),
+    (case(probe=PASSED, existing_member=STRANGER), "namesake_changed", "n3 changed"),
+    (case(REJOINING, FAILED, existing_member=MEMBER), "rejoin_by_clone", "running at http://n3"),
+    (case(probe=FAILED, existing_member=MEMBER), "not_at_address", "http://n3: not reachable"),
 ]
 
 OTHER_OUTCOMES = [
-    (first_member(), "first_member_uses_log", Outcome.USE_LOG),
-    (first_member(REJOINING, snapshot_index=9), "first_member_uses_log", Outcome.USE_LOG),
-    (first_member(snapshot_index=9), "first_member_uses_snapshot", Outcome.USE_SNAPSHOT),
-    (first_member(has_same_nodes=False), "first_member_has_other_nodes", Outcome.PROBE),
+    (first_member(), "first_member_uses_log", AdmissionOutcome.USE_LOG),
+    (first_member(REJOINING, snapshot_index=9), "first_member_uses_log", AdmissionOutcome.USE_LOG),
+    (first_member(snapshot_index=9), "first_member_uses_snapshot", AdmissionOutcome.USE_SNAPSHOT),
+    (first_member(has_same_nodes=False), "first_member_has_other_nodes", AdmissionOutcome.PROBE),
     (
         first_member(probe=PASSED, has_same_nodes=False),
         "first_member_uses_snapshot",
-        Outcome.USE_SNAPSHOT,
+        AdmissionOutcome.USE_SNAPSHOT,
     ),
-    (case(namesake=MEMBER), "name_in_use", Outcome.PROBE),
-    (case(REJOINING, namesake=MEMBER), "name_in_use", Outcome.PROBE),
+    (case(existing_member=MEMBER), "name_in_use", AdmissionOutcome.PROBE),
+    (case(REJOINING, existing_member=MEMBER), "name_in_use", AdmissionOutcome.PROBE),
 ]
 
 
 @pytest.mark.parametrize("facts", ADMITTED.values(), ids=ADMITTED)
 def test_eligible_applicant_is_admitted(facts):
-    assert decide(facts).outcome is Outcome.ADMIT
+    assert decide(facts).outcome is AdmissionOutcome.ADMIT
 
 
 @pytest.mark.parametrize(("facts", "rule", "text"), REJECTED, ids=[row[1] for row in REJECTED])
 def test_ineligible_applicant_is_rejected_by_expected_rule(facts, rule, text):
     decision = decide(facts)
-    assert (decision.rule, decision.outcome) == (rule, Outcome.REJECT)
+    assert (decision.rule, decision.outcome) == (rule, AdmissionOutcome.REJECT)
     assert text in decision.message
 
 
@@ -174,7 +182,7 @@ def test_every_rule_has_a_test_case():
 
 
 @pytest.mark.parametrize(
-    ("applicant", "namesake", "role"),
+    ("applicant", "existing_member", "role"),
     [
         (APPLICANT, None, MemberRole.UNCHANGED),
         (APPLICANT, MEMBER, MemberRole.UNCHANGED),
@@ -183,5 +191,5 @@ def test_every_rule_has_a_test_case():
         (replace(REJOINING, wants_to_observe=True), MEMBER, MemberRole.VOTER),
     ],
 )
-def test_role_depends_on_request_and_former_member(applicant, namesake, role):
-    assert role_for(applicant, namesake) is role
+def test_role_depends_on_request_and_former_member(applicant, existing_member, role):
+    assert role_for(applicant, existing_member) is role

@@ -51,7 +51,7 @@ def test_database_fault_stops_the_applier_until_restart(cluster):
 
 @carries_out(Kind.SQLITE_LOCKED)
 def test_sqlite_lock_holder_is_reported_and_applying_resumes_on_release(node, monkeypatch, caplog):
-    monkeypatch.setattr(local, "LOCK_WAIT_S", 0.1)
+    monkeypatch.setattr(local, "BLOCKED_THRESHOLD_S", 0.1)
     client = node.client()
     proposal = command(insert(make_table(client), 1, "x"), client=client, expires_in_ms=600_000)
     with closing(sqlite3.connect(node.database, NODE_TIMEOUT_S, isolation_level=None)) as holder:

@@ -12,7 +12,7 @@ from raftdjango.entries import Barrier, Command, Reject, encode_command
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.limits import LOG_KEPT_BYTES
-from raftdjango.node.replica.applied import TAIL_BYTES, LogEntries, Tail
+from raftdjango.node.replica.applied import RECENT_ENTRIES_BYTES_MAX, LogEntries, RecentEntries
 from tests.support.node.states import member_state
 
 MEBIBYTE = bytes(1024 * 1024)
@@ -30,7 +30,7 @@ def test_rejected_entry_is_marked_even_if_source_skipped_it_by_snapshot() -> Non
 
 
 def test_tail_grows_for_lagging_replica_up_to_a_limit() -> None:
-    tail = Tail()
+    tail = RecentEntries()
 
     def add(mebibytes: int, needed_after: int) -> None:
         first = tail.last_index + 1
@@ -44,4 +44,4 @@ def test_tail_grows_for_lagging_replica_up_to_a_limit() -> None:
     with pytest.raises(FeedGap):
         tail.read(2)
     add(1, needed_after=tail.last_index)
-    assert tail.last_index - tail.first_index < TAIL_BYTES >> 20
+    assert tail.last_index - tail.first_index < RECENT_ENTRIES_BYTES_MAX >> 20

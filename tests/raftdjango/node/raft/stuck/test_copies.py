@@ -17,7 +17,7 @@ from raftdjango.entries import ApplyResultKind, Barrier, Pins, Statement, WriteS
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.context import Context, Process
 from raftdjango.node.database.installing import install, received_snapshot_path
-from raftdjango.node.members.plans import continue_log
+from raftdjango.node.members.plans import align_log_and_roll_forward
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
@@ -76,6 +76,6 @@ def test_snapshot_from_before_rejected_entry_catches_up_without_it(node):
     context = Context(Process(node.settings), GROUP, database)
     context.corruption = "its database is damaged"
     path.rename(received_snapshot_path(context))
-    assert continue_log(context, meta, last)
+    assert align_log_and_roll_forward(context, meta, last)
     install(context)
     assert node.rows() == [(2, "applied")]

@@ -13,8 +13,8 @@ from collections import Counter
 import pytest
 
 from raftdjango.node.replica.tree.branches import LISTED_MAX
-from raftdjango.node.replica.tree.choice import SourceSelector
 from raftdjango.node.replica.tree.slots import SLOTS_MAX
+from raftdjango.node.replica.tree.source_selector import SourceSelector
 from tests.support.node.nodes import make_table, write
 from tests.support.node.replicas import (
     add_chain,
@@ -263,7 +263,7 @@ def test_partitioned_branches_form_no_cycle_and_report_a_problem(cluster, fleet)
 
 
 def test_partitioned_branches_form_a_cycle_without_stamps(cluster, fleet, monkeypatch):
-    monkeypatch.setattr(SourceSelector, "_has_higher_stamp", lambda self, answer: True)
+    monkeypatch.setattr(SourceSelector, "_has_higher_sequence", lambda self, answer: True)
     with pytest.raises(Violation, match="a cycle"):
         branches_lose_their_members(cluster, fleet)
 

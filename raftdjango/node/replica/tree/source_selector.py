@@ -7,11 +7,12 @@ time. It keeps following its current source during the search. The replica switc
 a candidate that has no drawbacks. If there is no such candidate, the replica considers the best
 remaining candidate at the end of the search (see `Drawbacks`).
 
-Stamps prevent cycles. Each member includes an increasing number, the stamp, in its responses. A
-replica only follows a node whose stamp is higher than its own, and then sets its own stamp to that
-value minus one. Because stamps never decrease, all descendants of a replica have lower stamps than
-the replica itself. A replica therefore never follows a descendant, even if its view of the tree is
-outdated. Babel avoids routing loops in a similar way (RFC 8966, section 2.4).
+Sequence numbers prevent cycles. Each member includes an increasing sequence number in its
+responses. A replica only follows a node whose sequence number is higher than its own, and then sets
+its own number to that value minus one. Because sequence numbers never decrease, all descendants of
+a replica have lower numbers than the replica itself. A replica therefore never follows a
+descendant, even if its view of the tree is outdated. Babel avoids routing loops in a similar way
+(RFC 8966, section 2.4).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ PROBE_INTERVAL_S = 0.25
 """Delay after which a search probes the next node, even if the previous node has not responded."""
 PROBES_MAX = 24
 """Number of probes after which a search stops probing replicas."""
-UNREADY_MAX = 3
+UNREADY_CANDIDATES_MAX = 3
 """A search stops probing replicas after it has found this many candidates that are not ready."""
 BACKOFF_S = 1.0
 """Initial delay after an unsuccessful search. The delay doubles after each further failure."""
@@ -49,11 +50,11 @@ BACKOFF_MAX_S = 16.0
 """Maximum delay between searches while the replica has a responsive source."""
 URGENT_BACKOFF_MAX_S = 4.0
 """Maximum delay between searches while the replica has no responsive source."""
-SLOT_WAIT_S = 5.0
+SLOT_TIMEOUT_S = 5.0
 """How long a replica waits for candidates to become ready before it accepts a source that has
 drawbacks, such as a node without a free slot."""
-FIRST_SLOT_WAIT_S = 300.0
-"""Used instead of `SLOT_WAIT_S` while the replica has no database. The wait is longer because
+FIRST_SLOT_TIMEOUT_S = 300.0
+"""Used instead of `SLOT_TIMEOUT_S` while the replica has no database. The wait is longer because
 replicas that started at the same time must download their own snapshots before becoming sources."""
 FAILURE_PENALTY_S = 30.0
 """For this long after a failure, a source is selected only as a last resort."""
@@ -114,15 +115,15 @@ class _Search:
 
     urls: list[str]
     """A stack of URLs to probe. The last URL is probed first."""
-    probed: set[str] = field(default_factory=set)
+    probed_urls: set[str] = field(default_factory=set)
     best: _Candidate | None = None
     skip_leader: bool = False
     """Whether an up-to-date node other than the leader has responded, which makes it unnecessary to
     probe the leader."""
     unready_count: int = 0
     """The number of nodes that have responded but cannot be followed yet."""
-    found_low_stamp: bool = False
-    """Whether a better candidate was rejected only because its stamp was too low."""
+    found_low_sequence: bool = False
+    """Whether a better candidate was rejected only because its sequence number was too low."""
 
 
 class SourceSelector:
@@ -147,7 +148,7 @@ class SourceSelector:
         self._url = url
         self._get_info = get_info
         self._rng = rng
-        self._preferred = dict.fromkeys(follow_urls, "")
+        self._names_by_follow_url = dict.fromkeys(follow_urls, "")
         """Maps each `--follow` URL to the node's name, or to "" if the name is not known yet."""
         self._slots = Slots()
         self.source: str | None = None
@@ -157,17 +158,17 @@ class SourceSelector:
         self._source_healthy_at = 0.0
         """The time at which the source was selected or last reported that it had no problem."""
         self._grace_period_s = GRACE_PERIOD_S
-        self._stamp = 0
-        self._is_stamp_frozen = False
-        """Whether the stamp is frozen so that the stamp of a better source can overtake it."""
+        self._sequence = 0
+        self._is_sequence_frozen = False
+        """Whether the sequence number is frozen so that a better source can overtake it."""
         self._leader = ""
         self._members: Mapping[str, str] = {}
         self._commit_index = 0
         self._lag = 0
         self._apply_delay = ApplyDelay()
         self._is_behind = True
-        self._failed_at: dict[str, float] = {}
-        self._in_flight: set[str] = set()
+        self._failed_at_by_url: dict[str, float] = {}
+        self._in_flight_urls: set[str] = set()
         """The URLs from which a response is outstanding."""
         self._goal: SearchGoal | None = None
         self._goal_since = 0.0
@@ -189,10 +190,10 @@ class SourceSelector:
             probe_url = self._continue_search(now)
             if probe_url:
                 urls.append(probe_url)
-        if self.source and now >= self._next_report_at and self.source not in self._in_flight:
+        if self.source and now >= self._next_report_at and self.source not in self._in_flight_urls:
             self._next_report_at = now + REPORT_INTERVAL_S
             urls.append(self.source)
-        self._in_flight.update(urls)
+        self._in_flight_urls.update(urls)
         self.wake_at = self._next_wakeup(now)
         return [(url, self._encode_report(url, now)) for url in urls]
 
@@ -202,24 +203,24 @@ class SourceSelector:
 
     def on_response(self, url: str, response: ReportResponse, now: float) -> None:
         """Handle the response to a report."""
-        self._in_flight.discard(url)
-        if url in self._preferred:
-            self._preferred[url] = response.name
+        self._in_flight_urls.discard(url)
+        if url in self._names_by_follow_url:
+            self._names_by_follow_url[url] = response.name
         if response.members and (not response.problem or not self._members):
             self._leader = response.leader
             self._members = response.members
         if url == self.source:
-            if self._has_higher_stamp(response):
+            if self._has_higher_sequence(response):
                 self._on_source_response(response, now)
             else:  # The source has restarted and might now be a descendant of this replica.
                 self.source = None
-        elif self._search and url in self._search.probed:
+        elif self._search and url in self._search.probed_urls:
             self._next_probe_at = now
             self._on_probe_response(self._search, url, response, now)
 
     def on_no_response(self, url: str, now: float) -> None:
         """Handle a report that has failed or has timed out after `RESPONSE_TIMEOUT_S`."""
-        self._in_flight.discard(url)
+        self._in_flight_urls.discard(url)
         if url == self.source:
             # The source may still be sending a snapshot, so keep it until a replacement is found.
             self._is_source_unresponsive = True
@@ -228,12 +229,12 @@ class SourceSelector:
 
     def on_failed(self, url: str, now: float) -> None:
         """Abandon a source that has failed to provide entries or a snapshot."""
-        self._failed_at = {
+        self._failed_at_by_url = {
             failed_url: failed_at
-            for failed_url, failed_at in self._failed_at.items()
+            for failed_url, failed_at in self._failed_at_by_url.items()
             if now - failed_at < FAILURE_PENALTY_S
         }
-        self._failed_at[url] = now
+        self._failed_at_by_url[url] = now
         if url == self.source:
             self.source = None
 
@@ -244,7 +245,7 @@ class SourceSelector:
         upstream = self._upstream if self._has_responsive_source else None
         response = ReportResponse(
             name=self._name,
-            stamp=self._stamp,
+            sequence=self._sequence,
             problem=self.problem,
             member=upstream.member if upstream is not None else "",
             path=[*self._upstream.path, self._name] if self.source else [self._name],
@@ -252,7 +253,7 @@ class SourceSelector:
             first_index=info.first_index,
             leader=self._leader,
             members=self._members,
-            follow=self._preferred,
+            follow=self._names_by_follow_url,
             source_url=self.source,
         )
         self._slots.assign(response, report, SLOTS_MAX, now, upstream)
@@ -293,7 +294,7 @@ class SourceSelector:
         return self.source is not None and not self._is_source_unresponsive
 
     def _encode_report(self, url: str, now: float) -> bytes:
-        report = Report(stamp=self._stamp, follows=url == self.source)
+        report = Report(sequence=self._sequence, follows=url == self.source)
         branch = report.branch
         branch.name = self._name
         branch.url = self._url
@@ -304,9 +305,9 @@ class SourceSelector:
 
     # -- The current source ----------------------------------------------------------------------
 
-    def _has_higher_stamp(self, response: ReportResponse) -> bool:
-        """Return whether the stamp proves that the responding node is not a descendant."""
-        return response.stamp > self._stamp
+    def _has_higher_sequence(self, response: ReportResponse) -> bool:
+        """Return whether the sequence number proves that the responder is not a descendant."""
+        return response.sequence > self._sequence
 
     def _switch_to(self, url: str, response: ReportResponse, now: float) -> None:
         self.source = url
@@ -322,8 +323,8 @@ class SourceSelector:
             self._grace_period_s = GRACE_PERIOD_S * (1 + len(response.path))
         self._upstream = response
         self._is_source_unresponsive = False
-        if not self._is_stamp_frozen:
-            self._stamp = response.stamp - 1
+        if not self._is_sequence_frozen:
+            self._sequence = response.sequence - 1
         if not response.problem:
             self._source_healthy_at = now
         applied_index = self._get_info().applied_index
@@ -351,14 +352,14 @@ class SourceSelector:
         self._goal = goal
         self._goal_since = now
         self._search = None
-        self._is_stamp_frozen = False
+        self._is_sequence_frozen = False
         self._next_probe_at = now
         self._backoff_s = BACKOFF_S
 
     def _better_position_urls(self) -> list[str]:
         upstream = self._upstream
         urls = self._preferred_urls() if self._should_return_to_preferred() else []
-        if upstream.may_move_up and upstream.name not in self._preferred.values():
+        if upstream.may_move_up and upstream.name not in self._names_by_follow_url.values():
             urls.append(upstream.source_url)
         return urls
 
@@ -368,13 +369,13 @@ class SourceSelector:
             return False
         # If the source has a `--follow` URL in common with this replica, the source will move there
         # and take its subtree along.
-        return self._preferred.keys().isdisjoint(self._upstream.follow)
+        return self._names_by_follow_url.keys().isdisjoint(self._upstream.follow)
 
     def _is_in_preferred_subtree(self, response: ReportResponse) -> bool:
         """Return whether the responding node, or one of its ancestors, is named by `--follow`."""
         return any(
             name and (name == response.member or name in response.path)
-            for name in self._preferred.values()
+            for name in self._names_by_follow_url.values()
         )
 
     def _preferred_urls(self) -> list[str]:
@@ -382,7 +383,7 @@ class SourceSelector:
         leader_url = self._members.get(self._leader)
         return [
             url
-            for url, name in self._preferred.items()
+            for url, name in self._names_by_follow_url.items()
             if url != leader_url and not (name and name == self._leader)
         ]
 
@@ -397,11 +398,11 @@ class SourceSelector:
             self._search = self._start_search()
         search = self._search
         for url in self._remaining_urls(search):
-            search.probed.add(url)
-            if url not in self._in_flight:
+            search.probed_urls.add(url)
+            if url not in self._in_flight_urls:
                 self._next_probe_at = now + PROBE_INTERVAL_S
                 return url
-        if (search.probed & self._in_flight) <= {self.source}:
+        if (search.probed_urls & self._in_flight_urls) <= {self.source}:
             self._finish_search(search, now)
         return None
 
@@ -416,11 +417,13 @@ class SourceSelector:
 
     def _remaining_urls(self, search: _Search) -> list[str]:
         """Return the URLs that the search has not probed yet, in order of priority."""
-        probes_replicas = len(search.probed) < PROBES_MAX and search.unready_count < UNREADY_MAX
+        probes_replicas = (
+            len(search.probed_urls) < PROBES_MAX and search.unready_count < UNREADY_CANDIDATES_MAX
+        )
         urls = search.urls[::-1] if probes_replicas else []
         if self._goal is not SearchGoal.BETTER_POSITION:
             urls = self._with_fallback_urls(urls, search, probes_replicas=probes_replicas)
-        excluded = {*search.probed, "", self._url, self.source}
+        excluded = {*search.probed_urls, "", self._url, self.source}
         return [url for url in urls if url not in excluded]
 
     def _with_fallback_urls(
@@ -435,7 +438,7 @@ class SourceSelector:
             urls += self._upstream.replica_urls
         if not search.skip_leader:
             # Include the `--follow` URLs, which may be this replica's only route to the leader.
-            urls += [*self._preferred, leader_url or ""]
+            urls += [*self._names_by_follow_url, leader_url or ""]
         return urls
 
     def _on_probe_response(
@@ -469,7 +472,7 @@ class SourceSelector:
         self, search: _Search, url: str, response: ReportResponse, now: float
     ) -> None:
         """Switch to the candidate if it has no drawbacks. Otherwise, track the best candidate."""
-        since_failure_s = now - self._failed_at.get(url, -math.inf)
+        since_failure_s = now - self._failed_at_by_url.get(url, -math.inf)
         drawbacks = self._drawbacks_of(response)._replace(
             has_failed=since_failure_s < FAILURE_PENALTY_S,
             is_missing_entries=0 < self._get_info().applied_index < response.first_index - 1,
@@ -477,10 +480,10 @@ class SourceSelector:
         )
         if since_failure_s < BACKOFF_S or not self._is_improvement(drawbacks):
             return
-        if not self._has_higher_stamp(response):
+        if not self._has_higher_sequence(response):
             search.unready_count += 1
-            search.found_low_stamp = True
-            self._is_stamp_frozen = True
+            search.found_low_sequence = True
+            self._is_sequence_frozen = True
         elif not any(drawbacks):
             self._switch_to(url, response, now)
         elif search.best is None or drawbacks <= search.best.drawbacks:
@@ -507,19 +510,19 @@ class SourceSelector:
 
     def _finish_search(self, search: _Search, now: float) -> None:
         """Switch to the best candidate despite its drawbacks, or schedule another search."""
-        wait_s = SLOT_WAIT_S if self._get_info().applied_index else FIRST_SLOT_WAIT_S
+        wait_s = SLOT_TIMEOUT_S if self._get_info().applied_index else FIRST_SLOT_TIMEOUT_S
         should_wait = search.unready_count > 0 and now - self._goal_since < wait_s
         if search.best is not None and not should_wait:
             drawbacks, url, response = search.best
-            if self._has_higher_stamp(response) and self._is_improvement(drawbacks):
+            if self._has_higher_sequence(response) and self._is_improvement(drawbacks):
                 self._switch_to(url, response, now)
                 return
         self._schedule_next_search(search, now)
 
     def _schedule_next_search(self, search: _Search, now: float) -> None:
         self._search = None
-        self._is_stamp_frozen = search.found_low_stamp
-        backoff_s = BACKOFF_S if search.found_low_stamp else self._backoff_s
+        self._is_sequence_frozen = search.found_low_sequence
+        backoff_s = BACKOFF_S if search.found_low_sequence else self._backoff_s
         self._next_probe_at = now + backoff_s * self._rng.uniform(0.5, 1.0)
         backoff_max_s = BACKOFF_MAX_S if self._has_responsive_source else URGENT_BACKOFF_MAX_S
         self._backoff_s = min(2 * backoff_s, backoff_max_s)

@@ -47,7 +47,7 @@ LEASE_S = 15.0
 """Default lease duration. If the lock holder dies, other processes wait up to this long."""
 RENEWALS_PER_LEASE = 3
 """Number of renewals per lease period. Renewing early means that one slow renewal is harmless."""
-POLL_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
 class HeldLock:
@@ -226,7 +226,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         self.timeout = timeout
         self.lease = lease
         self.using = using
-        self._held: HeldLock | None = None
+        self._held_lock: HeldLock | None = None
         self._renewer: _LeaseRenewer | None = None
 
     def _recreate_cm(self) -> lock:
@@ -249,7 +249,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
 
     def __enter__(self) -> HeldLock:
         """Acquire the lock, waiting for it if necessary."""
-        if self._held is not None:
+        if self._held_lock is not None:
             raise RuntimeError(
                 f"This lock({self.name!r}) is already in use. Call lock() separately for each "
                 "'with' block."
@@ -263,7 +263,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         except BaseException:
             renewer.stop_and_release()
             raise
-        self._held = held
+        self._held_lock = held
         self._renewer = renewer
         return held
 
@@ -276,14 +276,14 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         """Release the lock."""
         renewer = self._renewer
         self._renewer = None
-        self._held = None
+        self._held_lock = None
         assert renewer is not None
         renewer.stop_and_release()
 
     def _join(self, held: HeldLock) -> None:
         try:
             if self.timeout == 0 and held.is_taken():
-                raise self._not_acquired()
+                raise self._not_acquired_error()
             held.join()
         except OperationalError as error:
             if not str(error).startswith("no such table"):
@@ -301,10 +301,10 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
         deadline = None if self.timeout is None else time.monotonic() + self.timeout
         while not held.is_first():
             if deadline is not None and time.monotonic() >= deadline:
-                raise self._not_acquired()
-            time.sleep(POLL_S)
+                raise self._not_acquired_error()
+            time.sleep(POLL_INTERVAL_S)
 
-    def _not_acquired(self) -> LockNotAcquired:
+    def _not_acquired_error(self) -> LockNotAcquired:
         return LockNotAcquired(
             f"The lock {self.name!r} could not be acquired within {self.timeout:g} seconds because "
             "another process holds it."
@@ -315,7 +315,7 @@ class _LeaseRenewer:
     """Renews the lease of a slot in a lock's queue from a background thread."""
 
     def __init__(self, held: HeldLock) -> None:
-        self._held = held
+        self._held_lock = held
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
         # Don't start the thread if a transaction is open, as that would block the renewals.
@@ -329,17 +329,17 @@ class _LeaseRenewer:
         if self._thread is not None:
             self._thread.join()
         try:
-            self._held.leave()
+            self._held_lock.leave()
         except Error as error:
             logger.warning(
                 "The lock %r could not be released and will remain held for up to %g seconds: %s",
-                self._held.name,
-                self._held.lease_s,
+                self._held_lock.name,
+                self._held_lock.lease_s,
                 error,
             )
 
     def _run(self) -> None:
-        held = self._held
+        held = self._held_lock
         interval_s = held.lease_s / RENEWALS_PER_LEASE
         try:
             last_attempt_at = time.monotonic()

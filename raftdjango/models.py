@@ -34,7 +34,7 @@ class ReplicatedModel(models.Model):
         abstract = True
 
 
-class ReadOnly(TypeError):
+class ReadOnlyModelError(TypeError):
     """Raised on an attempt to write to a system table through its model."""
 
     def __init__(self, model: type[models.Model]) -> None:
@@ -45,10 +45,10 @@ class ReadOnly(TypeError):
 
 
 class ReadOnlyQuerySet(models.QuerySet[Any]):
-    """A queryset that raises `ReadOnly` for all write operations."""
+    """A queryset that raises `ReadOnlyModelError` for all write operations."""
 
     def _reject_write(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise ReadOnly(self.model)
+        raise ReadOnlyModelError(self.model)
 
     create = get_or_create = update_or_create = _reject_write
     bulk_create = bulk_update = update = delete = _reject_write
@@ -67,10 +67,10 @@ class SystemTableModel(InternalModel):
         default_permissions = ()
 
     def save(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise ReadOnly(type(self))
+        raise ReadOnlyModelError(type(self))
 
     def delete(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise ReadOnly(type(self))
+        raise ReadOnlyModelError(type(self))
 
 
 class State(SystemTableModel):

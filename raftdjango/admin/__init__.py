@@ -1,6 +1,6 @@
 """The cluster page in the Django admin: its URL, its permissions and its action requests.
 
-* `context.py` builds the template context. It uses `picture.py` for the diagram of the members,
+* `context.py` builds the template context. It uses `diagram.py` for the diagram of the members,
   and `activity.py` for the plots and the section on slow writes.
 * An action is an operation in `raftdjango.ops.subcommands` that declares a button. `actions.py`
   lists and runs the actions, and `log.py` records them in Django's admin log.
@@ -107,8 +107,10 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         if request.method == "POST" or "verb" in request.GET:
             return self._handle_action(request)
 
-        permitted = {subcommand for subcommand in BUTTONS if self.can_run(request, subcommand)}
-        context = page_context(_page_aliases(request), permitted)
+        permitted_subcommands = {
+            subcommand for subcommand in BUTTONS if self.can_run(request, subcommand)
+        }
+        context = page_context(_page_aliases(request), permitted_subcommands)
         context |= _navigation_context(request) | (extra_context or {})
         if "live" in request.GET:
             return TemplateResponse(request, "admin/raftdjango/_live.html", context)
@@ -151,7 +153,7 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
         options = {"node": form.node}
         options |= {field.option: form.field_values[field.name] for field in fields}
         requester = f"{request.user.get_username()} in the admin on {get_settings().node_id}"
-        outcome, has_failed = run_action(
+        result, has_failed = run_action(
             form.subcommand, form.aliases, asked_by=requester, **options
         )
         is_logged = log_action(
@@ -159,23 +161,23 @@ class ClusterAdmin(admin.ModelAdmin):  # type: ignore[type-arg]
             form.subcommand,
             _describe_databases(form.aliases),
             options["node"],
-            outcome.text,
+            result.text,
             has_failed=has_failed,
         )
-        self._add_messages(request, outcome, has_failed=has_failed, is_logged=is_logged)
-        if outcome.file is not None:
-            return FileResponse(outcome.file, as_attachment=True, filename=outcome.filename)  # type: ignore[return-value]
+        self._add_messages(request, result, has_failed=has_failed, is_logged=is_logged)
+        if result.file is not None:
+            return FileResponse(result.file, as_attachment=True, filename=result.filename)  # type: ignore[return-value]
         if has_failed and any(field.type != "hidden" for field in fields):
             # Redisplay the form so that the user can correct the input.
             return self._render_confirmation(request, form)
         return HttpResponseRedirect(_page_url(request))
 
     def _add_messages(
-        self, request: HttpRequest, outcome: AdminResult, *, has_failed: bool, is_logged: bool
+        self, request: HttpRequest, result: AdminResult, *, has_failed: bool, is_logged: bool
     ) -> None:
-        if outcome.file is None:
+        if result.file is None:
             level = messages.ERROR if has_failed else messages.SUCCESS
-            self.message_user(request, Truncator(outcome.text).chars(MESSAGE_LENGTH_MAX), level)
+            self.message_user(request, Truncator(result.text).chars(MESSAGE_LENGTH_MAX), level)
         if not is_logged:
             warning = gettext(
                 "This action has not been recorded in the admin log yet. It will be recorded when "

@@ -112,20 +112,20 @@ def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple
         # A membership change iterates over the databases itself, so run it only once.
         options["aliases"] = list(aliases)
         aliases = aliases[:1]
-    outcomes: list[AdminResult] = []
+    results: list[AdminResult] = []
     for alias in aliases:
         try:
             check_node_can_run(operation_class)
             operation = operation_class(alias, Dialog(), timeout=status_timeout_s(), **options)
-            outcomes.append(operation.run_in_admin())
+            results.append(operation.run_in_admin())
         except (OperationAborted, Unreachable, ReplicationError) as error:
             sentences = [str(error)]
             if len(aliases) > 1:
                 sentences.append(describe_scope([alias]))
-            if outcomes:
-                completed = join_names(aliases[: len(outcomes)])
+            if results:
+                completed = join_names(aliases[: len(results)])
                 sentences.append(gettext("The action was completed only for %s.") % completed)
             return AdminResult(" ".join(sentences)), True
     if len(aliases) > 1:
-        return AdminResult(f"{outcomes[0].text} {describe_scope(aliases)}"), False
-    return outcomes[0], False
+        return AdminResult(f"{results[0].text} {describe_scope(aliases)}"), False
+    return results[0], False

@@ -16,7 +16,7 @@ from django.utils.translation import gettext_lazy as _
 
 from raftdjango.admin.actions import site_actions
 from raftdjango.admin.activity import activity_context
-from raftdjango.admin.picture import draw
+from raftdjango.admin.diagram import draw_diagram
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.health.archive_status import describe_archive
@@ -53,7 +53,7 @@ HEALTH_LABELS = {
     "degraded": _("degraded"),
     "read-only": _("read-only"),
 }
-RECENT_EVENTS = 6
+RECENT_EVENTS_MAX = 6
 """Number of audit trail events that are visible without expanding "Older events"."""
 EVENTS_MAX = 100
 
@@ -66,20 +66,28 @@ def page_context(aliases: Sequence[str], subcommands: Collection[str]) -> dict[s
     context: dict[str, Any] = {"machine": get_settings().node_id, "now": timezone.now()}
     if not aliases:
         return context
-    queries: list[Query] = [(get_overview, alias) for alias in aliases]
-    if len(aliases) == 1:
-        queries.append((_render_activity, aliases[0]))
-    results = run_concurrently(queries)
-    site = build_site_view(results[: len(aliases)])
+    overviews, activity_sections = _query_raftnodes(aliases)
+    site = build_site_view(overviews)
     actions = [action for action in site_actions(site) if action.offer.subcommand in subcommands]
     now = datetime.now(UTC)
     members = [_member_context(machine, actions, now) for machine in site.machines]
     _mark_minority_versions(members)
     if len(aliases) == 1:
-        context["database"] = _database_context(site.databases[0], members, now) | results[1]
+        database = _database_context(site.databases[0], members, now)
+        context["database"] = database | activity_sections
     else:
         context |= _database_table_context(site, now)
     return context | _site_context(site, members, actions)
+
+
+def _query_raftnodes(aliases: Sequence[str]) -> tuple[list[Overview], dict[str, Any]]:
+    """Return each database's overview and, for a single database, its activity sections."""
+    queries: list[Query] = [(get_overview, alias) for alias in aliases]
+    if len(aliases) > 1:
+        return run_concurrently(queries), {}
+    queries.append((_render_activity, aliases[0]))
+    overview, activity_sections = run_concurrently(queries)
+    return [overview], activity_sections
 
 
 def _site_context(
@@ -119,14 +127,14 @@ def _database_context(
     return {
         "source": overview.source,
         "status": status,
-        "picture": draw(members),
+        "diagram": draw_diagram(members),
         "is_replica": is_replica(get_settings().data_dir),
         "replica_location": describe_location(status) if "replica" in status else None,
         "last_backup": _event_context(status.get("last_backup"), now),
         "archive": describe_archive(archive) if archive else None,
         "last_comparison": _event_context(status.get("last_comparison"), now),
-        "events": events[:RECENT_EVENTS],
-        "older_events": events[RECENT_EVENTS:],
+        "events": events[:RECENT_EVENTS_MAX],
+        "older_events": events[RECENT_EVENTS_MAX:],
     }
 
 

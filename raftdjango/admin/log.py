@@ -23,7 +23,7 @@ from raftdjango.models import Cluster
 
 logger = logging.getLogger("raftdjango.admin")
 
-WRITE_WAIT_S = 1.0
+WRITE_TIMEOUT_S = 1.0
 """Maximum time that a request waits for its log entry to be written."""
 RETRY_INTERVAL_S = 2.0
 RETRY_TIMEOUT_S = 3600.0
@@ -52,7 +52,7 @@ def log_action(
     Thread(
         target=_write_entry, args=(fields, written), name="raftdjango-admin-log", daemon=True
     ).start()
-    return written.wait(WRITE_WAIT_S)
+    return written.wait(WRITE_TIMEOUT_S)
 
 
 def _write_entry(fields: dict[str, Any], written: Event) -> None:

@@ -123,15 +123,15 @@ class _Canvas(NamedTuple):
             }
         ticks = [format_amount(value) for value in (top, top / 2, 0)]
         line = self._path(values, lambda value: value / top)
-        return Plot(title, summary, ticks, self._grid(3), line)
+        return Plot(title, summary, ticks, grid=self._grid(len(ticks)), line=line)
 
     def plot_durations(self, title: str, means_us: Values, maximums_us: Values) -> Plot:
         """Plot durations on a logarithmic scale, so that a spike does not flatten other values."""
         means = [value for value in means_us if value is not None]
         peak_us = max((value for value in maximums_us if value is not None), default=0)
-        # The scale extends from 10**low to 10**high microseconds.
-        low = max(2, math.floor(math.log10(max(min(means, default=1000), 1))))
-        high = max(low + 2, math.ceil(math.log10(max(peak_us, 1))))
+        # The scale extends from 10**min_exponent to 10**max_exponent microseconds.
+        min_exponent = max(2, math.floor(math.log10(max(min(means, default=1000), 1))))
+        max_exponent = max(min_exponent + 2, math.ceil(math.log10(max(peak_us, 1))))
         summary = gettext("no data yet")
         if means:
             summary = gettext("latest %(latest)s, peak %(peak)s") % {
@@ -140,9 +140,13 @@ class _Canvas(NamedTuple):
             }
 
         def normalize(value: float) -> float:
-            return (math.log10(max(value, 10**low)) - low) / (high - low)
+            exponent = math.log10(max(value, 10**min_exponent))
+            return (exponent - min_exponent) / (max_exponent - min_exponent)
 
-        ticks = [format_duration(10**exponent / 1e6) for exponent in range(high, low - 1, -1)]
+        ticks = [
+            format_duration(10**exponent / 1e6)
+            for exponent in range(max_exponent, min_exponent - 1, -1)
+        ]
         return Plot(
             title,
             summary,

@@ -55,13 +55,13 @@ class LockPlaceAdmin(ReadOnlyAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[LockPlace]:
         """Return the queue slots, and cache the lowest token of each lock for `holds_lock()`."""
         slots = super().get_queryset(request)
-        self._lowest_tokens = dict(slots.order_by("-token").values_list("lock", "token"))
+        self._lowest_token_by_lock = dict(slots.order_by("-token").values_list("lock", "token"))
         return slots
 
     @admin.display(description=_("holds the lock"), boolean=True)
     def holds_lock(self, slot: LockPlace) -> bool:
         """Return whether the slot is first in its lock's queue."""
-        return self._lowest_tokens.get(slot.lock_id) == slot.token
+        return self._lowest_token_by_lock.get(slot.lock_id) == slot.token
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Deny deletion, since a lock expires automatically when its holder dies."""
@@ -157,7 +157,9 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
         context = {
             "title": _("Queued tasks"),
             "summary": _summarize,
-            "chosen": [(labels[key], request.GET[key]) for key in labels if key in request.GET],
+            "active_filters": [
+                (labels[key], request.GET[key]) for key in labels if key in request.GET
+            ],
             "dead_lettered": QueuedTask.State.ASIDE.value,
             "may_cancel": self.has_delete_permission(request),
         }
@@ -178,9 +180,9 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
             self.message_user(request, text, messages.WARNING)
             return None
         if not request.POST.get("confirmed"):
-            return self._confirm_cancelling(request, rows)
+            return self._render_cancel_confirmation(request, rows)
         deadline = time.monotonic() + CANCEL_TIMEOUT_S
-        count = cancelling.cancel(current_app, rows, until=deadline)
+        count = cancelling.cancel(current_app, rows, deadline=deadline)
         logger.info("User %s cancelled %d task(s).", request.user, count)
         summary = ngettext(
             "%(count)d task was cancelled.", "%(count)d tasks were cancelled.", count
@@ -194,7 +196,9 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
             self.message_user(request, text, messages.WARNING)
         return None
 
-    def _confirm_cancelling(self, request: HttpRequest, rows: QuerySet[QueuedTask]) -> HttpResponse:
+    def _render_cancel_confirmation(
+        self, request: HttpRequest, rows: QuerySet[QueuedTask]
+    ) -> HttpResponse:
         context = {
             **self.admin_site.each_context(request),
             "title": _("Cancel tasks"),

@@ -20,7 +20,7 @@ from uuid import NAMESPACE_URL, UUID, uuid5
 from celery import Task
 
 from raftdjango.conf import is_shard
-from raftdjango.events.sources import Source
+from raftdjango.events.sources import ChangeSource
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
 from raftdjango.system_tables.events import Position
@@ -38,7 +38,18 @@ logger = logging.getLogger("raftdjango.celery")
 
 HEADER = "raft_change"
 """Message header that identifies a task sent by `@on_change`."""
-_SERIALIZABLE = (int, float, str, bytes, UUID, Decimal, date, datetime, time_of_day, type(None))
+_SERIALIZABLE_TYPES = (
+    int,
+    float,
+    str,
+    bytes,
+    UUID,
+    Decimal,
+    date,
+    datetime,
+    time_of_day,
+    type(None),
+)
 """Primary key types that survive a round trip through kombu's JSON serializer."""
 
 
@@ -46,7 +57,7 @@ class Listener(NamedTuple):
     """Associates an `@on_change` task with one of the models that the task listens to."""
 
     task: Any
-    source: Source
+    source: ChangeSource
 
     @property
     def name(self) -> str:
@@ -71,7 +82,7 @@ def on_change(*models: type[Model], using: str | None = None) -> Callable[[T], T
     """
     if not models:
         raise TypeError("on_change() requires at least one model, for example @on_change(Order).")
-    sources = [source for model in models for source in _expand_shards(Source(model, using))]
+    sources = [source for model in models for source in _expand_shards(ChangeSource(model, using))]
 
     def decorate(task: T) -> T:
         # `isinstance()` would evaluate a lazy task before the project's Celery app exists.
@@ -83,10 +94,10 @@ def on_change(*models: type[Model], using: str | None = None) -> Callable[[T], T
     return decorate
 
 
-def _expand_shards(source: Source) -> list[Source]:
+def _expand_shards(source: ChangeSource) -> list[ChangeSource]:
     """Return one source per shard if the model is sharded and no database was specified."""
     if source.using is None and is_sharded(source.model):
-        return [Source(source.model, alias) for alias in all_shards()]
+        return [ChangeSource(source.model, alias) for alias in all_shards()]
     return [source]
 
 
@@ -115,7 +126,7 @@ class ChangeTask(NamedTuple):
         """Publish the task. Its ID is derived from the change, so a retry uses the same ID."""
         listener = self.listener
         change = self.change
-        pk = _serializable(change.pk)
+        pk = _to_serializable(change.pk)
         identity = repr((*listener.key, change.index, change.action, pk))
         kwargs = {"action": change.action, "pk": pk, "index": change.index}
         alias = listener.source.alias
@@ -127,10 +138,10 @@ class ChangeTask(NamedTuple):
             )
 
 
-def _serializable(pk: Any) -> Any:
+def _to_serializable(pk: Any) -> Any:
     if isinstance(pk, tuple):
-        return [_serializable(part) for part in pk]
-    return pk if isinstance(pk, _SERIALIZABLE) else str(pk)
+        return [_to_serializable(part) for part in pk]
+    return pk if isinstance(pk, _SERIALIZABLE_TYPES) else str(pk)
 
 
 class ChangeQueue:
@@ -169,8 +180,8 @@ class ChangeQueue:
 
     def record(self, sent: list[ChangeTask]) -> None:
         """Advance each subscription past the changes that have been sent."""
-        last_sent = {task.listener.key: task for task in sent}
-        for task in last_sent.values():
+        last_sent_by_key = {task.listener.key: task for task in sent}
+        for task in last_sent_by_key.values():
             listener = task.listener
             listener.source.subscribe(listener.name, task.next_position)
             if not self._is_paused(listener):

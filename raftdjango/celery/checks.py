@@ -81,9 +81,9 @@ def check_celery(**kwargs: Any) -> list[CheckMessage]:
     These are warnings because an error would also prevent the raftnode from starting.
     """
     warnings = [
-        warning("W085", feature.describe_loss(), patches.UPGRADE_HINT)
+        warning("W085", feature.describe_missing_internals(), patches.UPGRADE_HINT)
         for feature in patches.FEATURES
-        if feature.is_needed() and feature.missing()
+        if feature.is_needed() and feature.missing_names()
     ]
     major, minor = celery.VERSION[:2]
     if (major, minor) > patches.NEWEST_TESTED:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from celery.schedules import crontab
 
-SEARCHED_DAYS = 41 * 366
+SEARCH_DAYS_MAX = 41 * 366
 """Number of days to search for a match.
 
 The rarest possible match, February 29 on a specific weekday, occurs at least once every 40 years.
@@ -49,7 +49,7 @@ def _matching_days(schedule: crontab, first: date) -> Iterator[date]:
 
     Unlike cron, Celery requires both the day of the month and the day of the week to match.
     """
-    for day in map(date.fromordinal, range(first.toordinal(), first.toordinal() + SEARCHED_DAYS)):
+    for day in map(date.fromordinal, range(first.toordinal(), first.toordinal() + SEARCH_DAYS_MAX)):
         if (
             day.month in schedule.month_of_year
             and day.day in schedule.day_of_month

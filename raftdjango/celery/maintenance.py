@@ -11,7 +11,7 @@ from celery.schedules import crontab
 
 __all__ = ["maintenance"]
 
-EXPIRES_S = 3600
+TASK_EXPIRY_S = 3600
 """If no worker starts a maintenance task within this time, that night's run is skipped."""
 
 
@@ -39,7 +39,7 @@ def maintenance(*, backups: str = "", keep: int = 14) -> dict[str, dict[str, Any
             "task": f"raftdjango.celery.tasks.{task}",
             "schedule": schedule,
             "kwargs": arguments,
-            "options": {"expire_seconds": EXPIRES_S},
+            "options": {"expire_seconds": TASK_EXPIRY_S},
         }
         for name, (task, schedule, arguments) in nightly.items()
     }

@@ -51,7 +51,7 @@ def after_commits(send: Callable[[], object], aliases: Collection[str]) -> None:
 
     `send` runs in the shard that is current when this function is called.
     """
-    shard = current.chosen_shard()
+    shard = current.current_shard_or_none()
     uncommitted = set(aliases)
 
     def mark_committed(alias: str) -> None:

@@ -51,14 +51,14 @@ __all__ = ["deliver", "send"]
 
 logger = logging.getLogger("raftdjango.celery")
 
-BATCH = 100
-SHARD_KEY = "raft_shard"
+BATCH_SIZE = 100
+SHARD_FIELD = "raft_shard"
 """Key under which a stored signature records the shard to run the task in."""
 OUTAGE_ERRORS = (OperationalError, OSError, ClusterUnavailable, CommitUncertain)
 """Errors that indicate a broker outage. All tasks stay in the outbox, in their original order."""
 TASK_ERRORS = (TypeError, ValueError, LookupError, SerializationError, SerializerNotInstalled)
 """Permanent errors caused by the task itself, such as invalid arguments or an unknown queue."""
-POSTPONED_S = 5.0
+RETRY_DELAY_S = 5.0
 """Retry delay after a transient send error, such as a full queue or a result backend failure."""
 
 
@@ -91,15 +91,15 @@ def _apply_message(
     message: Message, app: Celery, apply: Callable[[Signature], None] = apply_signature
 ) -> None:
     serialized = loads(message.signature)  # type: ignore[no-untyped-call]
-    with current.using_shard(serialized.pop(SHARD_KEY, None)):
+    with current.using_shard(serialized.pop(SHARD_FIELD, None)):
         apply(Signature.from_dict(serialized, app=app))
 
 
 def _shard_in_transaction() -> str | None:
     """Return the alias of a shard with an open transaction, preferring the current shard."""
     shards = [alias for alias in open_transactions() if is_shard(alias)]
-    if current.chosen_shard() in shards:
-        return current.chosen_shard()
+    if current.current_shard_or_none() in shards:
+        return current.current_shard_or_none()
     return shards[0] if shards else None
 
 
@@ -109,8 +109,8 @@ def build_message(signature: Signature) -> tuple[Message, AsyncResult]:
     _use_absolute_times(signature.options)
     result = signature.freeze()
     name = signature.get("task") or type(signature).__name__
-    if shard := current.chosen_shard():
-        signature[SHARD_KEY] = shard
+    if shard := current.current_shard_or_none():
+        signature[SHARD_FIELD] = shard
     serialized = dumps(signature)  # type: ignore[no-untyped-call]
     return Message(task=name, task_id=result.id, signature=serialized), result
 
@@ -130,13 +130,13 @@ def deliver(using: str, *, until: float = math.inf) -> int:
     Stop early if `time.monotonic()` exceeds `until`. If the broker is unavailable, its error is
     propagated.
     """
-    delivery = Delivery(using, current_app, changes_of=[using, *all_shards()])
-    delivery.until = until
+    delivery = Delivery(using, current_app, change_aliases=[using, *all_shards()])
+    delivery.deadline = until
     try:
         delivery.publish(delivery.next_batch())
     finally:
-        sent = delivery.record()
-    return sent
+        sent_count = delivery.record()
+    return sent_count
 
 
 class Delivery:
@@ -146,17 +146,17 @@ class Delivery:
     thread.
     """
 
-    def __init__(self, using: str, app: Celery, *, changes_of: Collection[str] = ()) -> None:
+    def __init__(self, using: str, app: Celery, *, change_aliases: Collection[str] = ()) -> None:
         """Set up delivery from the outboxes of the database `using` and of all shards.
 
-        `changes_of` lists the databases whose `@on_change` tasks are also delivered.
+        `change_aliases` lists the databases whose `@on_change` tasks are also delivered.
         """
         self._using = using
-        self._changes = ChangeQueue(changes_of)
+        self._changes = ChangeQueue(change_aliases)
         self._app = app
         self.apply: Callable[[Signature], None] = apply_signature
         """Callable that publishes one outbox task. The scheduler overrides this attribute."""
-        self.until = math.inf
+        self.deadline = math.inf
         """Monotonic deadline after which `publish()` doesn't start sending any more tasks."""
         self._processed: deque[Message | ChangeTask] = deque()
         """Tasks that were sent or have failed permanently, and are waiting for `record()`."""
@@ -169,10 +169,10 @@ class Delivery:
         for shard in set(outboxes) - {self._using}:
             # `restore --hold-tasks` marks tasks in the shards' outboxes as failed. Move them to
             # the main outbox, because the admin doesn't show the shards' outboxes.
-            for held_message in Message.objects.using(shard).exclude(error="")[:BATCH]:
+            for held_message in Message.objects.using(shard).exclude(error="")[:BATCH_SIZE]:
                 self._record_failure(held_message)
         messages = [message for alias in outboxes for message in self._next_messages(alias)]
-        return [*messages, *self._changes.next_batch(BATCH)]
+        return [*messages, *self._changes.next_batch(BATCH_SIZE)]
 
     def _outbox_aliases(self) -> list[str]:
         """Return the aliases of the main outbox and of the shards whose outboxes aren't empty."""
@@ -184,14 +184,14 @@ class Delivery:
         now = time.monotonic()
         retry_times = self._postponed[alias]
         pending = Message.objects.using(alias).filter(error="")
-        keys = list(pending.values_list("pk", flat=True)[: BATCH + len(retry_times)])
+        keys = list(pending.values_list("pk", flat=True)[: BATCH_SIZE + len(retry_times)])
         postponed = {key: retry_times[key] for key in keys if key in retry_times}
         self._postponed[alias] = postponed
-        batch_keys = [key for key in keys if key not in postponed][:BATCH]
+        batch_keys = [key for key in keys if key not in postponed][:BATCH_SIZE]
         # To avoid starving new tasks, retry postponed tasks only if no other task is waiting.
         if not batch_keys:
             retry_keys = (key for key, retry_at in postponed.items() if retry_at <= now)
-            batch_keys = list(islice(retry_keys, BATCH))
+            batch_keys = list(islice(retry_keys, BATCH_SIZE))
         return list(pending.filter(pk__in=batch_keys))
 
     def publish(self, messages: list[Message | ChangeTask]) -> None:
@@ -202,7 +202,7 @@ class Delivery:
         # expires. Recording a later change would advance the subscription past the failed change.
         failed_task_names: set[str] = set()
         for message in messages:
-            if time.monotonic() > self.until:
+            if time.monotonic() > self.deadline:
                 return
             if isinstance(message, Message):
                 if message._state.db != broker and self._publish_message(message):
@@ -225,7 +225,7 @@ class Delivery:
         processed = []
         with transaction.atomic(broker):
             for row in rows:
-                if time.monotonic() <= self.until and self._publish_message(row):
+                if time.monotonic() <= self.deadline and self._publish_message(row):
                     processed.append(row)  # noqa: PERF401 - the condition has side effects
         self._processed.extend(processed)
 
@@ -273,7 +273,7 @@ class Delivery:
                 raise
             if not isinstance(error, TASK_ERRORS):
                 self._check_broker()
-            self._changes.pause(task, POSTPONED_S, _describe_error(error))
+            self._changes.pause(task, RETRY_DELAY_S, _describe_error(error))
             return False
         self._processed.append(task)
         return True
@@ -335,7 +335,7 @@ class Delivery:
                 message,
                 _describe_error(error),
             )
-        postponed[message.pk] = time.monotonic() + POSTPONED_S
+        postponed[message.pk] = time.monotonic() + RETRY_DELAY_S
 
 
 def _delete_messages(messages: list[Message]) -> None:

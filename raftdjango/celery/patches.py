@@ -35,12 +35,14 @@ class CeleryFeature(Feature):
     """A raftdjango feature that depends on the internals of Celery or a related library."""
 
     prefix: ClassVar[str] = ""
-    in_workers: bool = False
+    workers_only: bool = False
     """Whether the patches apply only in workers, to avoid importing worker modules elsewhere."""
 
-    def describe_loss(self) -> str:
+    def describe_missing_internals(self) -> str:
         """Return a sentence explaining which missing Celery internals disable this feature."""
-        names = ", ".join(name.replace(":", ".").replace("#", "'s ") for name in self.missing())
+        names = ", ".join(
+            name.replace(":", ".").replace("#", "'s ") for name in self.missing_names()
+        )
         return (
             f"raftdjango cannot {self.title}, because the installed version of Celery does not "
             f"provide {names}."
@@ -51,7 +53,7 @@ def _prefixed(prefix: str, *names: str) -> tuple[str, ...]:
     return tuple(prefix + name for name in names)
 
 
-def _uses_our_broker() -> bool:
+def _uses_raftdjango_broker() -> bool:
     return broker_alias() is not None
 
 
@@ -59,7 +61,7 @@ def _has_beat() -> bool:
     return apps.is_installed("django_celery_beat")
 
 
-def _with_our_transport(transports: set[str]) -> set[str]:
+def _with_raftdjango_transport(transports: set[str]) -> set[str]:
     return {*transports, SCHEME}
 
 
@@ -87,8 +89,8 @@ FEATURES = (
                 "queue_index",
             ),
         ),
-        when=_uses_our_broker,
-        guards_data=True,
+        condition=_uses_raftdjango_broker,
+        protects_data=True,
     ),
     CeleryFeature(
         "record the start and the outcome of each task",
@@ -108,7 +110,7 @@ FEATURES = (
             "celery.concurrency.thread#f",
             "celery.worker.worker:WorkController.exitcode",
         ),
-        wraps_on_objects=(
+        instance_patches=(
             "celery.worker.consumer.consumer#on_task_request",
             *_prefixed(
                 "celery.worker.request:Request.",
@@ -118,25 +120,25 @@ FEATURES = (
                 "on_success",
             ),
         ),
-        when=_uses_our_broker,
-        guards_data=True,
+        condition=_uses_raftdjango_broker,
+        protects_data=True,
     ),
     CeleryFeature(
         "preserve messages that a worker cannot decode",
-        wraps_on_objects=("celery.worker.consumer.consumer:Consumer.on_decode_error",),
-        when=_uses_our_broker,
-        guards_data=True,
+        instance_patches=("celery.worker.consumer.consumer:Consumer.on_decode_error",),
+        condition=_uses_raftdjango_broker,
+        protects_data=True,
     ),
     CeleryFeature(
         "acknowledge a task that starts while its worker is shutting down",
-        wraps_on_objects=("celery.concurrency.base:BasePool.flush",),
-        when=_uses_our_broker,
-        guards_data=True,
+        instance_patches=("celery.concurrency.base:BasePool.flush",),
+        condition=_uses_raftdjango_broker,
+        protects_data=True,
     ),
     CeleryFeature(
         "send a chord's callback if a process dies just after storing its result",
-        wraps_on_objects=("celery.worker.request:Request._success_was_stored",),
-        when=lambda: _uses_our_broker() and celery.VERSION[:2] >= (5, 7),
+        instance_patches=("celery.worker.request:Request._success_was_stored",),
+        condition=lambda: _uses_raftdjango_broker() and celery.VERSION[:2] >= (5, 7),
     ),
     CeleryFeature(
         "queue the tasks of a group or chord atomically",
@@ -148,11 +150,11 @@ FEATURES = (
     CeleryFeature(
         "synchronize revoked tasks and logical clocks between workers",
         patches={
-            "celery.worker.consumer:Gossip.compatible_transports": _with_our_transport,
-            "celery.worker.consumer:Mingle.compatible_transports": _with_our_transport,
+            "celery.worker.consumer:Gossip.compatible_transports": _with_raftdjango_transport,
+            "celery.worker.consumer:Mingle.compatible_transports": _with_raftdjango_transport,
         },
-        when=_uses_our_broker,
-        in_workers=True,
+        condition=_uses_raftdjango_broker,
+        workers_only=True,
     ),
     CeleryFeature(
         "make `delay_on_commit()` wait for a shard's transaction",
@@ -164,19 +166,19 @@ FEATURES = (
                 lambda original: on_commit.apply_async_on_commit
             ),
         },
-        when=lambda: bool(all_shards()),
+        condition=lambda: bool(all_shards()),
     ),
     CeleryFeature(
         "reload the schedule of periodic tasks",
         uses=_prefixed(
             "django_celery_beat.schedulers:DatabaseScheduler.", "_last_timestamp", "_schedule"
         ),
-        when=_has_beat,
+        condition=_has_beat,
     ),
     CeleryFeature(
         "compare a periodic task with its entry in `beat_schedule`",
         uses=("django_celery_beat.schedulers:ModelEntry._unpack_fields",),
-        when=_has_beat,
+        condition=_has_beat,
     ),
 )
 
@@ -187,12 +189,12 @@ patched: set[CeleryFeature] = set()
 def patch_celery() -> None:
     """Apply the patches that are needed in every application process."""
     for feature in FEATURES:
-        if feature.patches and not feature.in_workers and feature.is_needed():
+        if feature.patches and not feature.workers_only and feature.is_needed():
             _patch_once(feature)
 
 
 def _patch_once(feature: CeleryFeature) -> None:
-    if feature not in patched and not feature.missing():
+    if feature not in patched and not feature.missing_names():
         patched.add(feature)
         feature.apply_patches()
 
@@ -207,8 +209,8 @@ class RequireInternals(bootsteps.Step):  # type: ignore[misc]
     def __init__(self, worker: Any, **kwargs: Any) -> None:
         super().__init__(worker, **kwargs)
         for feature in FEATURES:
-            if feature.guards_data and feature.missing():
-                raise ImproperlyConfigured(f"{feature.describe_loss()} {UPGRADE_HINT}")
+            if feature.protects_data and feature.missing_names():
+                raise ImproperlyConfigured(f"{feature.describe_missing_internals()} {UPGRADE_HINT}")
 
 
 @worker_init.connect
@@ -217,5 +219,5 @@ def patch_worker(sender: Any, **kwargs: Any) -> None:
     if broker_alias(sender.app.conf.broker_read_url) is not None:
         sender.app.steps["worker"].add(RequireInternals)
         for feature in FEATURES:
-            if feature.in_workers:
+            if feature.workers_only:
                 _patch_once(feature)

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 
-class Pauses:
+class PauseTracker:
     """Tracks which periodic tasks are disabled and re-enabled while a scheduler is active."""
 
     def __init__(self) -> None:
-        self._enabled: dict[int, PeriodicTask] = {}
-        self._disabled: set[int] = set()
+        self._enabled_tasks_by_pk: dict[int, PeriodicTask] = {}
+        self._disabled_pks: set[int] = set()
 
     def enabled_tasks(self, changed_at: datetime) -> list[PeriodicTask]:
         """Update the rows of tasks that were disabled or re-enabled, and return the enabled tasks.
@@ -32,21 +32,21 @@ class Pauses:
         disabled = set(paused.values_list("pk", flat=True))
         # Clearing `last_run_at` lets a later scheduler detect that the task was disabled. Most ways
         # of disabling a task have already cleared it.
-        unmarked = paused.exclude(last_run_at=None)
-        if unmarked.exists():
-            unmarked.update(last_run_at=None)
+        with_last_run = paused.exclude(last_run_at=None)
+        if with_last_run.exists():
+            with_last_run.update(last_run_at=None)
         tasks = PeriodicTask.objects.filter(enabled=True)
         enabled = tasks.select_related("interval", "crontab", "solar", "clocked").in_bulk()
         # A task may have been enabled or disabled between the two queries.
-        disabled |= self._enabled.keys() - enabled.keys()
+        disabled |= self._enabled_tasks_by_pk.keys() - enabled.keys()
         for key, task in enabled.items():
-            last_known_run = self._enabled.get(key, task).last_run_at
+            last_known_run = self._enabled_tasks_by_pk.get(key, task).last_run_at
             has_run = task.total_run_count > 0 or last_known_run is not None
-            if key in self._disabled or (has_run and task.last_run_at is None):
+            if key in self._disabled_pks or (has_run and task.last_run_at is None):
                 # Take the maximum, as `changed_at` may come from a machine whose clock is behind.
                 _resume(task, max(changed_at, task.date_changed, last_known_run or changed_at))
-        self._enabled = enabled
-        self._disabled = disabled - enabled.keys()
+        self._enabled_tasks_by_pk = enabled
+        self._disabled_pks = disabled - enabled.keys()
         return list(enabled.values())
 
 

@@ -23,7 +23,7 @@ from django_celery_results.backends.database import DatabaseBackend, trigger_cal
 from django_celery_results.models import ChordCounter, TaskResult
 
 from raftdjango.celery.broker.sending import current_batch
-from raftdjango.celery.broker.worker import ThisProcess, defer_until_task_ends
+from raftdjango.celery.broker.worker import WorkerProcessState, defer_until_task_ends
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -40,8 +40,8 @@ __all__ = ["ResultBackend"]
 
 logger = logging.getLogger("raftdjango.celery")
 
-PAUSE_S = 0.5
-CHORDS_CACHED = 256
+RETRY_DELAY_S = 0.5
+CACHED_CHORDS_MAX = 256
 """Maximum number of chords whose progress is cached in each process."""
 QUERY_IDS_MAX = 512
 
@@ -94,7 +94,7 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
         elif _is_in_transaction():
             if not defer_until_task_ends(body.options, record_with_retry):
                 record()
-        elif ThisProcess.is_worker:
+        elif WorkerProcessState.is_worker:
             record_with_retry()
         else:
             record()
@@ -175,7 +175,7 @@ def _is_chord_complete(group_id: str) -> bool:
         return False
 
 
-@lru_cache(maxsize=CHORDS_CACHED)
+@lru_cache(maxsize=CACHED_CHORDS_MAX)
 def _chord_progress(group_id: str, key: int) -> ChordProgress:
     """Return the cached progress of a chord.
 
@@ -201,7 +201,7 @@ def _retry_until_available(operation: Callable[[], object]) -> None:
             operation()
         except (ClusterUnavailable, CommitUncertain) as error:
             logger.warning("Waiting for the cluster before updating a chord: %s", error)
-            time.sleep(PAUSE_S)
+            time.sleep(RETRY_DELAY_S)
         else:
             return
 

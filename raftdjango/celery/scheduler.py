@@ -31,7 +31,7 @@ from django_celery_beat.schedulers import DatabaseScheduler
 from raftdjango.celery.due_times import DueEntry
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
-from raftdjango.celery.pauses import Pauses
+from raftdjango.celery.pauses import PauseTracker
 from raftdjango.celery.sender import Sender, set_transport_defaults
 from raftdjango.celery.subscribing import SubscriptionMaintainer
 from raftdjango.conf import replicated_aliases
@@ -49,19 +49,19 @@ logger = logging.getLogger("raftdjango.celery")
 LOCK_NAME = "celery beat"
 LEASE_S = 6.0
 """Lease duration of the scheduler lock. Failover takes this long if the active scheduler dies."""
-RENEW_S = 2.0
-TICK_S = 0.25
+RENEWAL_INTERVAL_S = 2.0
+TICK_INTERVAL_S = 0.25
 """Interval for polling the local database for changes to the outbox, schedule and lock."""
-ERROR_PAUSE_S = 2.0
+RETRY_DELAY_S = 2.0
 """Delay before the next tick after a database error or the loss of the lock."""
-BROKER_WAIT_S = 1.0
+BROKER_TIMEOUT_S = 1.0
 """Maximum time the broker may delay a lease renewal. Also the retry delay after a broker error."""
-HAND_OVER_S = 30.0
+STEP_DOWN_TIMEOUT_S = 30.0
 """If sending keeps failing for this long, the scheduler steps down to let a standby take over."""
-SUBSCRIPTION_CHECK_S = 30.0
+SUBSCRIPTION_CHECK_INTERVAL_S = 30.0
 """Interval at which `@on_change` subscriptions are checked and, if necessary, renewed."""
 CATCH_UP = timedelta(minutes=10)
-BATCH = 200
+BATCH_SIZE = 200
 APPLIED_SIGNATURES_MAX = 1000
 """Maximum size of the cache of signatures that have been processed by `apply_entry()`."""
 
@@ -82,9 +82,9 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._using = _scheduler_alias()
         self._lock: HeldLock | None = None
         self._renewed_at = 0.0
-        self._pauses = Pauses()
+        self._pause_tracker = PauseTracker()
         self._subscriptions = SubscriptionMaintainer(self._using)
-        self._next_subscription_check = 0.0
+        self._next_subscription_check_at = 0.0
         self._is_ticking = False
         self._was_interrupted = False
         self._applied_signatures: dict[str, Signature] = {}
@@ -121,14 +121,14 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             self._maintain_subscriptions()
             if not self._acquire_or_renew_lock():
                 self._sender.record()
-                return TICK_S
-            has_more_due = self._write_due()
-            sent = self._deliver()
-            if sent or has_more_due:
+                return TICK_INTERVAL_S
+            has_more_due = self._write_due_tasks()
+            sent_count = self._deliver()
+            if sent_count or has_more_due:
                 return 0.0
-            failing_s = self._sender.failing_s()
-            if failing_s < HAND_OVER_S:
-                return BROKER_WAIT_S if failing_s else TICK_S
+            failure_duration_s = self._sender.failure_duration_s()
+            if failure_duration_s < STEP_DOWN_TIMEOUT_S:
+                return BROKER_TIMEOUT_S if failure_duration_s else TICK_INTERVAL_S
             logger.info(
                 "This scheduler cannot reach the broker and is stepping down so that another "
                 "scheduler can take over."
@@ -144,7 +144,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         except Error as error:
             logger.warning("This scheduler cannot send tasks right now and will retry: %s", error)
             close_old_connections()
-        return ERROR_PAUSE_S
+        return RETRY_DELAY_S
 
     def close(self) -> None:
         """Release the lock so that another scheduler can take over immediately."""
@@ -162,7 +162,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         self._lock = None
         if lock is not None:
             try:
-                self._sender.stop(wait_s=BROKER_WAIT_S)
+                self._sender.stop(timeout_s=BROKER_TIMEOUT_S)
                 self._sender.record()
                 lock.leave()
             except Error as error:
@@ -189,7 +189,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
         if timestamp not in (None, self._last_timestamp):
             changed_at = min(changed_at, timestamp)
         entries = {}
-        for task in self._pauses.enabled_tasks(changed_at):
+        for task in self._pause_tracker.enabled_tasks(changed_at):
             with _log_task_errors(task.name):
                 entries[task.name] = self.Entry(task, app=self.app)
         self._last_timestamp = timestamp
@@ -204,7 +204,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
     def _acquire_or_renew_lock(self) -> bool:
         """Renew the lock or try to acquire it, and return whether this scheduler holds it."""
         if self._lock is not None:
-            if time.monotonic() - self._renewed_at >= RENEW_S:
+            if time.monotonic() - self._renewed_at >= RENEWAL_INTERVAL_S:
                 self._renew(self._lock)
             return True
         lock = HeldLock(LOCK_NAME, using=self._using, lease_s=LEASE_S)
@@ -216,7 +216,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             if not lock.is_first():
                 return False
             # Discard cached state, since another scheduler may have been active in the meantime.
-            self._pauses = Pauses()
+            self._pause_tracker = PauseTracker()
             self._last_timestamp = None
             self._schedule = self.all_as_schedule()
             super().setup_schedule()
@@ -236,7 +236,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
 
     # -- Due tasks -----------------------------------------------------------------------------
 
-    def _write_due(self) -> bool:
+    def _write_due_tasks(self) -> bool:
         """Write one batch of due tasks to the outbox, and return whether more may be due."""
         now = self.now()
         runs_per_entry = [
@@ -244,10 +244,10 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             for entry in self.schedule.values()
             if entry.next_due is not None and entry.next_due <= now
         ]
-        runs = list(islice(heapq.merge(*runs_per_entry, key=itemgetter(1)), BATCH))
+        runs = list(islice(heapq.merge(*runs_per_entry, key=itemgetter(1)), BATCH_SIZE))
         if runs and not self._write_batch(runs):
             self._schedule = self.all_as_schedule()
-        return len(runs) == BATCH
+        return len(runs) == BATCH_SIZE
 
     def _write_batch(self, runs: Sequence[tuple[DueEntry, datetime]]) -> bool:
         """Write tasks to the outbox and store their due times, in one transaction.
@@ -348,19 +348,20 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             return None
 
     def _maintain_subscriptions(self) -> None:
-        if time.monotonic() >= self._next_subscription_check:
+        if time.monotonic() >= self._next_subscription_check_at:
             # Schedule the next check first, so that a persistent error doesn't abort every tick.
-            self._next_subscription_check = time.monotonic() + SUBSCRIPTION_CHECK_S
+            self._next_subscription_check_at = time.monotonic() + SUBSCRIPTION_CHECK_INTERVAL_S
             if not self._subscriptions.run():
-                self._next_subscription_check = time.monotonic() + ERROR_PAUSE_S
+                self._next_subscription_check_at = time.monotonic() + RETRY_DELAY_S
 
     def _deliver(self) -> int:
         """Send outbox tasks while the lease is valid, and return the number sent."""
         assert self._lock is not None
-        if time.monotonic() - self._renewed_at >= RENEW_S:
+        if time.monotonic() - self._renewed_at >= RENEWAL_INTERVAL_S:
             self._renew(self._lock)
         return self._sender.deliver(
-            until=self._renewed_at + LEASE_S, wait_until=self._renewed_at + RENEW_S + BROKER_WAIT_S
+            send_deadline=self._renewed_at + LEASE_S,
+            wait_deadline=self._renewed_at + RENEWAL_INTERVAL_S + BROKER_TIMEOUT_S,
         )
 
 

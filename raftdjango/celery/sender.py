@@ -34,10 +34,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
-BLOCKED_S = 5.0
+BLOCKED_THRESHOLD_S = 5.0
 """The scheduler logs a warning if the broker has not responded for this long."""
-KEEPALIVE = {"TCP_KEEPIDLE": 5, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 2, "TCP_USER_TIMEOUT": 15_000}
+KEEPALIVE_OPTIONS = {
+    "TCP_KEEPIDLE": 5,
+    "TCP_KEEPINTVL": 5,
+    "TCP_KEEPCNT": 2,
+    "TCP_USER_TIMEOUT": 15_000,
+}
 """TCP options that make a connection to an unreachable machine fail within 15 seconds."""
+ALREADY_EXPIRED = 0.0
+"""A monotonic deadline in the past, which makes `Delivery.publish()` abandon its batch."""
 
 
 def set_transport_defaults(app: Celery) -> None:
@@ -52,12 +59,12 @@ def set_transport_defaults(app: Celery) -> None:
         # The RabbitMQ client enables TCP keepalive by default, but the Redis client doesn't.
         keepalive_options = {
             getattr(socket, name): value
-            for name, value in KEEPALIVE.items()
+            for name, value in KEEPALIVE_OPTIONS.items()
             if hasattr(socket, name)
         }
         options.setdefault("socket_keepalive", True)
         options.setdefault("socket_keepalive_options", keepalive_options)
-        options.setdefault("socket_connect_timeout", BLOCKED_S)
+        options.setdefault("socket_connect_timeout", BLOCKED_THRESHOLD_S)
 
 
 class Sender:
@@ -68,7 +75,7 @@ class Sender:
 
     def __init__(self, using: str, app: Celery, apply: Callable[[Signature], None]) -> None:
         self._app = app
-        self._delivery = Delivery(using, app, changes_of=replicated_aliases())
+        self._delivery = Delivery(using, app, change_aliases=replicated_aliases())
         self._delivery.apply = apply
         self._batches: SimpleQueue[tuple[Batch, Future[None]] | None] | None = None
         self._current_batch: Future[None] | None = None
@@ -77,62 +84,65 @@ class Sender:
         self._is_blocked = False
         self._has_warned = False
 
-    def deliver(self, *, until: float, wait_until: float) -> int:
+    def deliver(self, *, send_deadline: float, wait_deadline: float) -> int:
         """Continue the current batch or start the next, and return the number of tasks sent.
 
-        Don't start sending any task after `until`, and stop waiting for the broker at
-        `wait_until`. Both deadlines are `time.monotonic()` values.
+        Don't start sending any task after `send_deadline`, and stop waiting for the broker at
+        `wait_deadline`. Both deadlines are `time.monotonic()` values.
         """
-        sent = 0
+        sent_count = 0
         if self._current_batch is None:
-            sent += self.record()
+            sent_count += self.record()
             messages = self._delivery.next_batch()
             if not messages:
                 self._failing_since = None
-                return sent
-            self._delivery.until = until
+                return sent_count
+            self._delivery.deadline = send_deadline
             self._current_batch = self._start_batch(messages)
         elif not self._is_blocked:
-            self._delivery.until = until
+            self._delivery.deadline = send_deadline
         batch = self._current_batch
-        wait([batch], timeout=0 if self._is_blocked else wait_until - time.monotonic())
+        wait([batch], timeout=0 if self._is_blocked else wait_deadline - time.monotonic())
         is_done = batch.done()
-        sent += self.record()
-        if sent:
+        sent_count += self.record()
+        if sent_count:
             self._last_progress_at = time.monotonic()
         if is_done:
             self._current_batch = None
             self._is_blocked = False
-            self._report_result(batch.exception(), sent)
-        elif not self._is_blocked and time.monotonic() - self._last_progress_at >= BLOCKED_S:
+            self._report_result(batch.exception(), sent_count)
+        elif (
+            not self._is_blocked
+            and time.monotonic() - self._last_progress_at >= BLOCKED_THRESHOLD_S
+        ):
             # Abandon the rest of the batch and reload it later, because an operator may cancel
             # tasks while the broker is blocked.
-            self._delivery.until = 0.0
+            self._delivery.deadline = ALREADY_EXPIRED
             self._is_blocked = True
             self._warn_once(
-                f"The Celery broker or result backend has not responded for {BLOCKED_S:g} seconds. "
-                "RabbitMQ blocks publishers when it is low on disk space or memory, so check the "
-                "RabbitMQ log if that is your broker."
+                f"The Celery broker or result backend has not responded for "
+                f"{BLOCKED_THRESHOLD_S:g} seconds. RabbitMQ blocks publishers when it is low on "
+                "disk space or memory, so check the RabbitMQ log if that is your broker."
             )
-        return sent
+        return sent_count
 
     def record(self) -> int:
         """Delete the outbox rows of newly sent tasks, and return the number of tasks sent."""
         return self._delivery.record()
 
-    def failing_s(self) -> float:
+    def failure_duration_s(self) -> float:
         """Return how long sending has been failing, or 0 while an attempt is in progress."""
         if self._failing_since is None or self._current_batch is not None:
             return 0.0
         return time.monotonic() - self._failing_since
 
-    def stop(self, wait_s: float = 0.0) -> None:
-        """Abandon the rest of the batch, and wait up to `wait_s` for the task being sent."""
-        self._delivery.until = 0.0
+    def stop(self, timeout_s: float = 0.0) -> None:
+        """Abandon the rest of the batch, and wait up to `timeout_s` for the task being sent."""
+        self._delivery.deadline = ALREADY_EXPIRED
         self._failing_since = None
         if self._current_batch is not None:
             self._is_blocked = True
-            wait([self._current_batch], timeout=wait_s)
+            wait([self._current_batch], timeout=timeout_s)
 
     def close(self) -> None:
         """Signal the background thread to exit."""
@@ -166,9 +176,9 @@ class Sender:
             else:
                 future.set_result(None)
 
-    def _report_result(self, error: BaseException | None, sent: int) -> None:
+    def _report_result(self, error: BaseException | None, sent_count: int) -> None:
         """Update the failure state after a batch, and log the start or end of an outage."""
-        if error is None or sent:
+        if error is None or sent_count:
             self._failing_since = None
         if error is not None:
             if self._failing_since is None:
@@ -176,7 +186,7 @@ class Sender:
             self._warn_once(
                 f"The Celery broker is unreachable or rejected the connection: {error!r}."
             )
-        elif sent and self._has_warned:
+        elif sent_count and self._has_warned:
             self._has_warned = False
             logger.warning("The Celery broker is available again.")
 

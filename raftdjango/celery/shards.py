@@ -14,7 +14,7 @@ HEADER = "raft_shard"
 @before_task_publish.connect
 def add_shard(headers: dict[str, Any] | None = None, **kwargs: Any) -> None:
     """Add the current shard to the message headers. A retried task keeps its original shard."""
-    if headers is not None and (alias := current.chosen_shard()):
+    if headers is not None and (alias := current.current_shard_or_none()):
         headers.setdefault(HEADER, alias)
 
 

@@ -43,7 +43,7 @@ UNKNOWN_TASK_ERROR = (
 
 Do not reword this text. It is stored in the outbox, and schedulers compare it for equality.
 """
-RETURN_PAUSE_S = 1.0
+REQUEUE_DELAY_S = 1.0
 """Delay before returning a task to the broker, which may redeliver it to the same worker."""
 
 
@@ -178,7 +178,7 @@ def return_to_outbox(message: Any, name: str, **kwargs: Any) -> None:
                 name,
                 error,
             )
-            time.sleep(RETURN_PAUSE_S)
+            time.sleep(REQUEUE_DELAY_S)
             task.apply_async()
         finally:
             connections.close_all()

@@ -33,7 +33,7 @@ def back_up(folder: str, keep: int = 14) -> list[str]:
 
     Return the paths of the new backups.
     """
-    written = []
+    backup_paths = []
     for alias in backup.backup_order():
         backup.check_not_diverged(alias, timeout_s=TIMEOUT_S)
         name = group_of(alias)
@@ -42,11 +42,11 @@ def back_up(folder: str, keep: int = 14) -> list[str]:
         with begin_restore(alias, timeout_s=TIMEOUT_S) as restore:
             restore.prepare(target, no_progress)
         record_backup(alias, index, str(target), asked_by="the nightly maintenance")
-        written.append(str(target))
+        backup_paths.append(str(target))
         # Old backups are deleted only after a new one is known to be restorable.
         for old_backup in nightly_files(Path(folder), name)[:-keep]:
             old_backup.unlink()
-    return written
+    return backup_paths
 
 
 @shared_task

@@ -26,13 +26,13 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.client.own_writes import last_write_index
 from raftdjango.conf import get_settings, is_shard, replicated_aliases
-from raftdjango.shards.current import chosen_shard
+from raftdjango.shards.current import current_shard_or_none
 from raftdjango.transaction.waiting import applied_index, wait_applied
 
 logger = logging.getLogger("raftdjango.celery")
 
 HEADER = "raft_applied"
-LOCAL_WAIT_S = 0.02
+LOCAL_APPLY_TIMEOUT_S = 0.02
 """How long a worker waits for an entry locally before asking the leader for the commit index."""
 
 
@@ -56,7 +56,7 @@ def _may_have_been_used(alias: str) -> bool:
     """
     return (
         not is_shard(alias)
-        or alias == chosen_shard()
+        or alias == current_shard_or_none()
         or connections[alias].connection is not None
         or last_write_index(alias) > 0
     )
@@ -89,7 +89,7 @@ def _catch_up(alias: str, index: int, deadline: float) -> bool:
     Return False if the deadline passes first.
     """
     connection = connections[alias]
-    while not wait_applied(connection, index, LOCAL_WAIT_S):
+    while not wait_applied(connection, index, LOCAL_APPLY_TIMEOUT_S):
         remaining_s = deadline - time.monotonic()
         if remaining_s <= 0:
             return False

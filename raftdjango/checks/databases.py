@@ -13,7 +13,7 @@ from django.core.checks import CheckMessage, Error, Tags, register
 from django.db import connections, router
 
 from raftdjango import conf
-from raftdjango.checks.lenient_settings import database_file
+from raftdjango.checks.lenient_settings import database_name_setting
 from raftdjango.checks.messages import error, warning
 from raftdjango.client.local_database import adoption_instructions
 from raftdjango.fileio.permissions import first_inaccessible
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from django.db.backends.base.base import BaseDatabaseWrapper
     from django.db.models import Model
 
-SQLITE_MIN = (3, 34)
+SQLITE_VERSION_MIN = (3, 34)
 """The oldest SQLite version that raftdjango is tested with."""
 RUNTIME_ONLY_HINT = (
     "You can ignore this warning on a machine that runs neither a raftnode nor the application."
@@ -47,8 +47,8 @@ def check_databases(**kwargs: Any) -> list[CheckMessage]:
 
 
 def _check_sqlite_version() -> Iterator[CheckMessage]:
-    if conf.replicated_aliases() and sqlite3.sqlite_version_info < SQLITE_MIN:
-        minimum = ".".join(map(str, SQLITE_MIN))
+    if conf.replicated_aliases() and sqlite3.sqlite_version_info < SQLITE_VERSION_MIN:
+        minimum = ".".join(map(str, SQLITE_VERSION_MIN))
         yield error(
             "E035",
             f"Replicated databases require SQLite {minimum} or later (found "
@@ -61,7 +61,7 @@ def _check_sqlite_version() -> Iterator[CheckMessage]:
 def _check_files() -> Iterator[CheckMessage]:
     alias_by_path: dict[str, str] = {}
     for alias in conf.replicated_aliases():
-        name = database_file(alias)
+        name = database_name_setting(alias)
         hint = f'Set NAME to a file path, such as BASE_DIR / "{alias}.sqlite3".'
         if not name:
             yield error(
@@ -127,7 +127,7 @@ def check_unadopted_files(**kwargs: Any) -> list[CheckMessage]:
     """
     messages = []
     for alias in conf.replicated_aliases():
-        name = database_file(alias)
+        name = database_name_setting(alias)
         if name and name != ":memory:" and not name.startswith("file:"):
             with suppress(sqlite3.Error):  # The raftnode reports unreadable files on startup.
                 if message := adoption_instructions(Path(name).absolute()):

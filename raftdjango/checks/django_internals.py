@@ -24,15 +24,15 @@ def check_django(**kwargs: Any) -> list[CheckMessage]:
     )
     messages = []
     for feature in FEATURES:
-        if feature.is_needed() and (missing := feature.missing()):
+        if feature.is_needed() and (missing_names := feature.missing_names()):
             names = ", ".join(
-                f"django.{name}".replace(":", ".").replace("#", "'s ") for name in missing
+                f"django.{name}".replace(":", ".").replace("#", "'s ") for name in missing_names
             )
             message = (
                 f"raftdjango cannot {feature.title} because the installed version of Django does "
                 f"not provide {names}."
             )
-            if feature.guards_data:
+            if feature.protects_data:
                 message += " As a result, the project could read or store incorrect data."
                 messages.append(error("E091", message, hint))
             else:

@@ -49,7 +49,7 @@ class LenientSettings:
         """Return the configured or default data directory, or None if `DATA_DIR` is invalid."""
         if "DATA_DIR" in self.raw:
             return Path(self.valid["DATA_DIR"]).absolute() if "DATA_DIR" in self.valid else None
-        aliases = [alias for alias in conf.replicated_aliases() if database_file(alias)]
+        aliases = [alias for alias in conf.replicated_aliases() if database_name_setting(alias)]
         if aliases:
             return conf.database_path(aliases[0]).parent / "raft"
         return Path("raft").absolute()
@@ -63,6 +63,6 @@ class LenientSettings:
             yield "LISTEN", f"//{self.listen}"
 
 
-def database_file(alias: str) -> str:
+def database_name_setting(alias: str) -> str:
     """Return a database's `NAME` as a string, or an empty string if it is not set."""
     return str(django_settings.DATABASES[alias].get("NAME") or "")

@@ -11,7 +11,7 @@ from django.utils.module_loading import import_string
 from raftdjango.checks.messages import warning
 from raftdjango.middleware import ReadYourWritesMiddleware, RetryMiddleware
 
-MAY_USE_DATABASE = frozenset(
+DATABASE_MIDDLEWARE = frozenset(
     {
         "django.contrib.auth.middleware.AuthenticationMiddleware",
         "django.contrib.auth.middleware.LoginRequiredMiddleware",
@@ -61,9 +61,9 @@ def _check_read_your_writes_position(paths: list[str]) -> list[CheckMessage]:
     position = find_middleware(paths, ReadYourWritesMiddleware)
     if position is None:
         return []
-    may_use_database = MAY_USE_DATABASE
+    may_use_database = DATABASE_MIDDLEWARE
     if django_settings.CSRF_USE_SESSIONS:
-        may_use_database = MAY_USE_DATABASE | {CSRF_MIDDLEWARE}
+        may_use_database = DATABASE_MIDDLEWARE | {CSRF_MIDDLEWARE}
     earlier_paths = [path for path in paths[:position] if path in may_use_database]
     if not earlier_paths:
         return []

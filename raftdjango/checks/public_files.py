@@ -12,7 +12,11 @@ from django.core.exceptions import ImproperlyConfigured
 from raftdjango.checks.messages import error, warning
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.middleware import PublicFilesMiddleware
-from raftdjango.storage.public import OPTION, PublicPrefixes, aliases_with_public_prefixes
+from raftdjango.storage.public import (
+    PUBLIC_PREFIXES_OPTION,
+    PublicPrefixes,
+    aliases_with_public_prefixes,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,8 +37,8 @@ def check_public_files(**kwargs: Any) -> list[CheckMessage]:
         messages.append(
             warning(
                 "W071",
-                f"STORAGES[{aliases[0]!r}] sets {OPTION}, but PublicFilesMiddleware is not "
-                "installed to serve the public files.",
+                f"STORAGES[{aliases[0]!r}] sets {PUBLIC_PREFIXES_OPTION}, but "
+                "PublicFilesMiddleware is not installed to serve the public files.",
                 f"Add {MIDDLEWARE!r} to MIDDLEWARE.",
             )
         )
@@ -42,8 +46,10 @@ def check_public_files(**kwargs: Any) -> list[CheckMessage]:
         messages.append(
             warning(
                 "W072",
-                f"PublicFilesMiddleware has no files to serve because no storage sets {OPTION}.",
-                f"List the public directories in a ReplicatedStorage's OPTIONS[{OPTION!r}].",
+                "PublicFilesMiddleware has no files to serve because no storage sets "
+                f"{PUBLIC_PREFIXES_OPTION}.",
+                "List the public directories in a ReplicatedStorage's "
+                f"OPTIONS[{PUBLIC_PREFIXES_OPTION!r}].",
             )
         )
     return messages
@@ -53,7 +59,7 @@ def _check_storage(alias: str) -> Iterator[CheckMessage]:
     config: Any = settings.STORAGES[alias]
     options = config["OPTIONS"]
     try:
-        prefixes = PublicPrefixes(options[OPTION])
+        prefixes = PublicPrefixes(options[PUBLIC_PREFIXES_OPTION])
     except ImproperlyConfigured as exc:
         yield error(
             "E071",

@@ -13,7 +13,7 @@ from django.core.checks import CheckMessage, Error, Tags, Warning, register  # n
 from django.db import DEFAULT_DB_ALIAS, router
 from django.db.models import DO_NOTHING, AutoField, ForeignKey, UUIDField
 
-from raftdjango.checks.lenient_settings import database_file
+from raftdjango.checks.lenient_settings import database_name_setting
 from raftdjango.checks.messages import error, warning
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import is_shard, replicated_aliases
@@ -99,7 +99,7 @@ def _table_names(alias: str) -> Collection[str]:
     """
     with (
         suppress(sqlite3.Error),
-        closing(connect_read_only(Path(database_file(alias)))) as connection,
+        closing(connect_read_only(Path(database_name_setting(alias)))) as connection,
     ):
         return project_tables_and_views(connection)
     return ()

@@ -17,8 +17,8 @@ from raftdjango.system_tables.events import last_changed
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-POLL_S = 0.02
-IDLE_S = 1.0
+POLL_INTERVAL_S = 0.02
+IDLE_TIMEOUT_S = 1.0
 """The polling thread exits after this long without any waiting watchers."""
 
 
@@ -32,7 +32,7 @@ class Poller:
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: dict[Future[None], tuple[str, str, int]] = {}
+        self._waiters: dict[Future[None], tuple[str, str, int]] = {}
         self._is_running = False
 
     @contextmanager
@@ -43,23 +43,23 @@ class Poller:
             if not self._is_running:
                 threading.Thread(target=self._run, name="raftdjango-watch", daemon=True).start()
                 self._is_running = True
-            self._waiting[future] = alias, table, index
+            self._waiters[future] = alias, table, index
         try:
             yield future
         finally:
             with self._lock:
-                self._waiting.pop(future, None)
+                self._waiters.pop(future, None)
 
     def _run(self) -> None:
         last_used_at = time.monotonic()
         try:
             while True:
-                time.sleep(POLL_S)
+                time.sleep(POLL_INTERVAL_S)
                 with self._lock:
-                    waiting = self._waiting.copy()
+                    waiting = self._waiters.copy()
                     if waiting:
                         last_used_at = time.monotonic()
-                    elif time.monotonic() - last_used_at > IDLE_S:
+                    elif time.monotonic() - last_used_at > IDLE_TIMEOUT_S:
                         self._is_running = False
                         return
                 self._poll(waiting)
@@ -72,7 +72,7 @@ class Poller:
         for future, (alias, table, index) in waiting.items():
             if last_indexes[alias, table] >= index:
                 with self._lock:
-                    self._waiting.pop(future, None)
+                    self._waiters.pop(future, None)
                 if future.set_running_or_notify_cancel():
                     future.set_result(None)
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     ActionName = Literal["insert", "update", "delete", "reset"]
 
-RENEW_MS = 3_600_000
+RENEWAL_INTERVAL_MS = 3_600_000
 """Interval between renewals of a subscription."""
 
 
@@ -66,7 +66,7 @@ def local_database(alias: str) -> Iterator[sqlite3.Connection]:
 
 
 @dataclass(frozen=True)
-class Source:
+class ChangeSource:
     """A source of changes: a model's table in a particular database."""
 
     model: type[Model]
@@ -155,8 +155,8 @@ class Source:
             return find_subscription(database, self.table, reader)
 
     def needs_renewal(self, subscription: Subscription) -> bool:
-        """Return whether the subscription was last renewed more than `RENEW_MS` ago."""
-        return subscription.until_ms - self.state().time_ms < LEASE_MS - RENEW_MS
+        """Return whether the subscription was last renewed more than `RENEWAL_INTERVAL_MS` ago."""
+        return subscription.until_ms - self.state().time_ms < LEASE_MS - RENEWAL_INTERVAL_MS
 
     def subscribe(
         self, reader: str, sent: tuple[int, int] = (0, 0), timeout_s: float | None = None

@@ -20,7 +20,7 @@ from django.db.transaction import TransactionManagementError
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.events.poller import poller
-from raftdjango.events.sources import Change, Source
+from raftdjango.events.sources import Change, ChangeSource
 from raftdjango.exceptions import ChangesLost, ClusterUnavailable
 from raftdjango.system_tables.events import RETENTION_MS, WATCHERS, Position
 
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 
     from django.db.models import Model
 
-BATCH = 500
+BATCH_SIZE = 500
 CHECK_INTERVAL_S = 1.0
 """Interval at which an idle watcher checks its subscription."""
 RENEWAL_TIMEOUT_S = 1.0
 """Timeout for subscription renewals, kept short because reads must work without a majority."""
-RENEWAL_PAUSE_S = 60.0
+RENEWAL_RETRY_DELAY_S = 60.0
 """Minimum interval between attempts to renew a subscription."""
-_next_renewal_at: dict[Source, float] = {}
+_next_renewal_at: dict[ChangeSource, float] = {}
 
 
 def watch(
@@ -61,7 +61,7 @@ def watch(
         )
     # Resolve the database now, because the router may choose a different one later, for example
     # when a streaming response is consumed outside its shard.
-    source = Source(model, Source(model, using).alias)
+    source = ChangeSource(model, ChangeSource(model, using).alias)
     return Watch(source, after, math.inf if timeout is None else timeout)
 
 
@@ -79,7 +79,7 @@ async def awatch(
 class Watch:
     """Iterates over a model's changes with `for` or `async for`. No cleanup is required."""
 
-    def __init__(self, source: Source, after: int | None, timeout_s: float) -> None:
+    def __init__(self, source: ChangeSource, after: int | None, timeout_s: float) -> None:
         self._source = source
         self._alias = source.alias
         self._timeout_s = timeout_s
@@ -160,7 +160,7 @@ class Watch:
         self._ensure_subscribed()
         source = self._source
         applied_index = source.state().applied_index
-        changes = source.read(start, BATCH)
+        changes = source.read(start, BATCH_SIZE)
         # Read the subscription last, to detect changes that were pruned before they could be read.
         subscription = source.subscription(WATCHERS)
         if source.log_identity() != self._log_identity:
@@ -193,7 +193,7 @@ class Watch:
             return
         may_renew = time.monotonic() >= _next_renewal_at.get(source, 0.0)
         if may_renew and source.needs_renewal(subscription):
-            _next_renewal_at[source] = time.monotonic() + RENEWAL_PAUSE_S
+            _next_renewal_at[source] = time.monotonic() + RENEWAL_RETRY_DELAY_S
             with suppress(OperationalError):
                 source.subscribe(WATCHERS, timeout_s=RENEWAL_TIMEOUT_S)
 

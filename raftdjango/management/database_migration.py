@@ -73,8 +73,8 @@ class DatabaseMigration:
     applies the migrations.
     """
 
-    _commits_at_start: int
-    """The connection's commit count at the start of the current migration, or -1 before that."""
+    _commits_at_start: int | None
+    """The connection's commit count at the start of the current migration, or None before that."""
     _migration_stack: ExitStack
     """The context managers of the current migration, such as its transaction and progress line."""
     _tracker: StatementTracker
@@ -128,7 +128,7 @@ class DatabaseMigration:
         _use_raftnode_temp_directory()
         self._tracker = StatementTracker(replication)
         for attempt in range(1, ATTEMPTS_MAX + 1):
-            self._commits_at_start = -1
+            self._commits_at_start = None
             try:
                 with (
                     transaction_mode("IMMEDIATE", self.alias, timeout=math.inf),
@@ -143,7 +143,7 @@ class DatabaseMigration:
                     raise
                 self._command.stderr.write(RETRY_MESSAGE.format(error=error))
             except KeyboardInterrupt:
-                if self._commits_at_start >= 0:
+                if self._commits_at_start is not None:
                     self._command.stderr.write(f"\nInterrupted. {UNCERTAIN_HINT}")
                 raise
         raise AssertionError("unreachable")  # pragma: no cover

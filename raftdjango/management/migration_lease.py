@@ -45,7 +45,9 @@ A migration can occupy the applier for minutes, during which no results are prod
 still be appended to the log in the meantime, because the log order determines who holds the lock.
 """
 POLL_INTERVAL_S = 0.5
-SECRET_BYTES = 16
+HOLDER_NONCE_BYTES = 16
+"""Length of the random prefix of a holder's id. The rest of the id is the process's name."""
+NO_HOLDER = b""
 
 _held_locks: dict[bytes, MigrationLease] = {}
 """The locks held by this process, keyed by fencing token."""
@@ -63,7 +65,7 @@ class MigrationLease:
     def __init__(self, replication: Replication) -> None:
         self.replication = replication
         name = f"{get_settings().node_id} (process {os.getpid()})"
-        self.holder = os.urandom(SECRET_BYTES) + name.encode()
+        self.holder = os.urandom(HOLDER_NONCE_BYTES) + name.encode()
         self.is_lost = False
         """Whether another command has taken over the lock. A lost lease cannot be renewed."""
 
@@ -134,15 +136,15 @@ def _wait_for_lock(lock: MigrationLease, on_wait: Callable[[str], None]) -> None
     """Block until the lock has been acquired."""
     # A request that timed out may still have been granted, so treat the lock as available if this
     # command is already its holder.
-    available = {b"", lock.holder}
-    holder = b""
-    reported_holder = b""
+    available = {NO_HOLDER, lock.holder}
+    holder = NO_HOLDER
+    reported_holder = NO_HOLDER
     while not _try_acquire(lock, wait_while_applying=holder == lock.holder):
         holder = current_holder(lock.replication)
         while True:
             if holder != reported_holder and holder not in available:
                 reported_holder = holder
-                on_wait(holder[SECRET_BYTES:].decode(errors="replace") or "Another process")
+                on_wait(holder[HOLDER_NONCE_BYTES:].decode(errors="replace") or "Another process")
             time.sleep(POLL_INTERVAL_S)
             holder = current_holder(lock.replication)
             if holder in available:
@@ -169,13 +171,13 @@ def long_entry(replication: Replication) -> LongEntryStatus | None:
 
 
 def current_holder(replication: Replication) -> bytes:
-    """Return the id of the lock's holder, or b"" if the lock appears to be free.
+    """Return the id of the lock's holder, or `NO_HOLDER` if the lock appears to be free.
 
     This reads the local database so that waiting commands do not fill the log with lock requests.
     """
     lock = Lock.objects.using(replication.django.alias).filter(pk="migration").first()
     if lock is None or lock.until_ms < replication.client.cluster_time_ms():
-        return b""
+        return NO_HOLDER
     return bytes(lock.holder)
 
 

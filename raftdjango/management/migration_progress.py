@@ -23,16 +23,16 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.replication import Replication
 
-QUIET_S = 3.0
+DISPLAY_DELAY_S = 3.0
 """Delay before progress is shown. Steps that finish sooner produce only Django's usual output."""
 REFRESH_INTERVAL_S = 0.5
 LOG_INTERVAL_S = 10.0
 """Interval between progress lines in redirected output while the phase stays the same."""
-WORDS_MAX = 4
+STATEMENT_WORDS_MAX = 4
 
-WAITING = "waiting for the write lock"
-RUNNING = "running on this machine"
-APPLYING = "waiting for the nodes to apply it"
+PHASE_WAITING = "waiting for the write lock"
+PHASE_RUNNING = "running on this machine"
+PHASE_APPLYING = "waiting for the nodes to apply it"
 
 
 @contextmanager
@@ -77,7 +77,7 @@ class _ProgressDisplay:
         self._started_at = time.monotonic()
 
     def run(self) -> None:
-        if self.finished.wait(QUIET_S):
+        if self.finished.wait(DISPLAY_DELAY_S):
             return
         if self._out.isatty():
             self._update_in_place()
@@ -101,7 +101,7 @@ class _ProgressDisplay:
         last_written_at = 0.0
         while not self.finished.is_set():
             phase, detail = self._describe()
-            interval_s = LOG_INTERVAL_S if phase == last_phase else QUIET_S
+            interval_s = LOG_INTERVAL_S if phase == last_phase else DISPLAY_DELAY_S
             if last_phase is None or time.monotonic() - last_written_at >= interval_s:
                 self._write(f"    {self._format_status(phase, detail)}\n")
                 last_phase = phase
@@ -136,16 +136,16 @@ class StatementTracker:
         """Return the phase and the first words of the current statement. This is thread-safe."""
         replication = self._replication
         if replication.proposer.is_proposing:
-            return APPLYING, ""
+            return PHASE_APPLYING, ""
         if self._sql and not replication.has_write_lock and replication.transaction.is_open:
-            return WAITING, ""
-        return RUNNING, _statement_prefix(self._sql)
+            return PHASE_WAITING, ""
+        return PHASE_RUNNING, _statement_prefix(self._sql)
 
 
 def _statement_prefix(sql: str) -> str:
     """Return the first words of a statement, up to the first quoted name and without any values."""
     words = []
-    for token in islice(tokenize(sql), WORDS_MAX):
+    for token in islice(tokenize(sql), STATEMENT_WORDS_MAX):
         if token.is_identifier:
             words.append(token.text)
         if token.kind is not TokenKind.WORD:

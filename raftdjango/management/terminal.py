@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import Progress
 
 UPDATE_INTERVAL_S = 0.2
-ESTIMATE_AFTER_S = 1.0
+ESTIMATE_DELAY_S = 1.0
 
 
 class _Step(NamedTuple):
@@ -36,7 +36,7 @@ class _Step(NamedTuple):
         if self.fraction >= 1:  # Any remaining work does not report its progress.
             return f"{self.label}: {_format_minutes(elapsed_s)} so far"
         text = f"{self.label}: {int(100 * self.fraction)} %"
-        if elapsed_s < ESTIMATE_AFTER_S or self.fraction <= self.initial_fraction:
+        if elapsed_s < ESTIMATE_DELAY_S or self.fraction <= self.initial_fraction:
             return text
         remaining_s = elapsed_s * (1 - self.fraction) / (self.fraction - self.initial_fraction)
         return f"{text}, {_format_minutes(remaining_s)} left"
@@ -54,17 +54,17 @@ class Terminal(Dialog):
     redraws the progress line, so the time keeps updating between progress reports.
     """
 
-    def __init__(self, command: BaseCommand, *, wants_json: bool, has_agreed: bool) -> None:
+    def __init__(self, command: BaseCommand, *, wants_json: bool, assume_yes: bool) -> None:
         self.style = command.style
         self._stdout = command.stdout
         self._stderr = command.stderr
         self._wants_json = wants_json
-        self._has_agreed = has_agreed
+        self._assume_yes = assume_yes
         self._shows_progress = self._stderr.isatty() and not wants_json
         self._lock = threading.Lock()
         self._step: _Step | None = None
         self._is_drawing = False
-        self._width = 0
+        self._line_width = 0
 
     def say(self, text: str) -> None:
         self.end_progress()
@@ -84,7 +84,7 @@ class Terminal(Dialog):
 
     def confirm(self, question: str) -> None:
         self.end_progress()
-        if self._has_agreed:
+        if self._assume_yes:
             return
         if not sys.stdin.isatty():
             raise OperationAborted(
@@ -108,7 +108,7 @@ class Terminal(Dialog):
         """Clear the progress line before other output is written."""
         with self._lock:
             self._step = None
-            if self._width:
+            if self._line_width:
                 self._draw("", ending="\r")
 
     def _record_progress(self, label: str, done: int, total: int) -> None:
@@ -134,6 +134,6 @@ class Terminal(Dialog):
                 self._draw(self._step.describe(time.monotonic()))
 
     def _draw(self, text: str, ending: str = "") -> None:
-        self._stderr.write(f"\r{text.ljust(self._width)}{ending}", style_func=str, ending="")
+        self._stderr.write(f"\r{text.ljust(self._line_width)}{ending}", style_func=str, ending="")
         self._stderr.flush()
-        self._width = len(text)
+        self._line_width = len(text)

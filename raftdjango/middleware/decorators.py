@@ -9,7 +9,7 @@ from django.views.generic import View
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-CHOICE_ATTRIBUTE = "retry_on_conflict"
+RETRY_OVERRIDE_ATTRIBUTE = "retry_on_conflict"
 
 V = TypeVar("V", bound="Callable[..., Any]")
 
@@ -20,16 +20,16 @@ def retry_on_conflict(view: V) -> V:
     The view must be safe to run more than once. You can decorate a view function, a class-based
     view (including an APIView or ViewSet), or a method of such a class.
     """
-    return _mark_view(view, choice=True)
+    return _mark_view(view, may_retry=True)
 
 
 def never_retry(view: V) -> V:
     """Prevent `RetryMiddleware` from retrying a view function, view class or view method."""
-    return _mark_view(view, choice=False)
+    return _mark_view(view, may_retry=False)
 
 
-def _mark_view(view: V, *, choice: bool) -> V:
-    name = "retry_on_conflict" if choice else "never_retry"
+def _mark_view(view: V, *, may_retry: bool) -> V:
+    name = "retry_on_conflict" if may_retry else "never_retry"
     usage = (
         f"@{name} can only decorate a view function, a class-based view (View, APIView or "
         "ViewSet), or a method of such a class."
@@ -38,25 +38,25 @@ def _mark_view(view: V, *, choice: bool) -> V:
         raise TypeError(f"{view!r} is not a view. {usage}")
     try:
         # Attributes cannot be set on a bound method, so mark the underlying function instead.
-        setattr(getattr(view, "__func__", view), CHOICE_ATTRIBUTE, choice)
+        setattr(getattr(view, "__func__", view), RETRY_OVERRIDE_ATTRIBUTE, may_retry)
     except AttributeError as error:
         raise TypeError(f"{view!r} does not support setting attributes. {usage}") from error
     return view
 
 
-def retry_choice(view: Callable[..., Any], method: str | None) -> bool | None:
+def retry_override(view: Callable[..., Any], method: str | None) -> bool | None:
     """Return True for `@retry_on_conflict`, False for `@never_retry`, or None if neither is used.
 
     For a function returned by `as_view()`, a decorator on the function takes precedence, followed
     by a decorator on the handler method, and finally a decorator on the class.
     """
-    choice: bool | None = getattr(view, CHOICE_ATTRIBUTE, None)
+    may_retry: bool | None = getattr(view, RETRY_OVERRIDE_ATTRIBUTE, None)
     view_class = getattr(view, "cls", None) or getattr(view, "view_class", None)
-    if choice is not None or view_class is None:
-        return choice
+    if may_retry is not None or view_class is None:
+        return may_retry
     handler = _find_handler(view, view_class, (method or "").lower())
-    choice = getattr(handler, CHOICE_ATTRIBUTE, None)
-    return getattr(view_class, CHOICE_ATTRIBUTE, None) if choice is None else choice
+    may_retry = getattr(handler, RETRY_OVERRIDE_ATTRIBUTE, None)
+    return getattr(view_class, RETRY_OVERRIDE_ATTRIBUTE, None) if may_retry is None else may_retry
 
 
 def _find_handler(view: Any, view_class: type, method: str) -> Any:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.requests")
 
-RECORD_ATTRIBUTE = "_raftdjango_written"
+WRITE_RECORD_ATTRIBUTE = "_raftdjango_written"
 TRANSIENT_ERRORS = (ClusterUnavailable, TransactionConflict, LockLost, LockNotAcquired)
 """Errors that may be resolved by retrying. The failed transaction has not written anything."""
 
@@ -47,12 +47,12 @@ class ClusterErrorMiddleware(Middleware):
         if self._async:
             return self._call_async(request)
         with recording() as writes:
-            setattr(request, RECORD_ATTRIBUTE, writes)
+            setattr(request, WRITE_RECORD_ATTRIBUTE, writes)
             return self.get_response(request)
 
     async def _call_async(self, request: HttpRequest) -> HttpResponseBase:
         with recording() as writes:
-            setattr(request, RECORD_ATTRIBUTE, writes)
+            setattr(request, WRITE_RECORD_ATTRIBUTE, writes)
             response: HttpResponseBase = await self.get_response(request)
         return response
 
@@ -76,7 +76,7 @@ class ClusterErrorMiddleware(Middleware):
 
     def unavailable(self, request: HttpRequest, error: ReplicationError) -> HttpResponse:
         """Return the 503 response for a transient error. Override this method to customize it."""
-        writes: Record = getattr(request, RECORD_ATTRIBUTE)
+        writes: Record = getattr(request, WRITE_RECORD_ATTRIBUTE)
         if writes.may_have_written:
             detail = gettext(
                 "Only some of your changes were saved. Check what was saved before trying again."

@@ -41,7 +41,7 @@ SHARD_ID_BYTES = 3
 
 The id is truncated because proxies may limit the total size of the headers to 4 KiB.
 """
-CLUSTER_PAGE_WAIT_S = 0.25
+CLUSTER_PAGE_TIMEOUT_S = 0.25
 STATE_SQL = "SELECT cluster_id, applied_index FROM main.raftdjango_state"
 
 
@@ -147,7 +147,7 @@ class ReadYourWritesMiddleware(Middleware):
         if is_for_cluster_page(request):
             # The cluster page must load even on a lagging machine, to help diagnose the lag.
             with suppress(ReplicationError):
-                consistency.wait_for_level(at_least_level(index, CLUSTER_PAGE_WAIT_S))
+                consistency.wait_for_level(at_least_level(index, CLUSTER_PAGE_TIMEOUT_S))
         else:
             consistency.wait_for_level(at_least_level(index, self.wait_s_max))
 

@@ -22,7 +22,7 @@ from raftdjango.client.own_writes import Record, recording
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.base import Middleware
-from raftdjango.middleware.decorators import retry_choice
+from raftdjango.middleware.decorators import retry_override
 from raftdjango.middleware.saved_request import SavedRequest
 from raftdjango.transaction.retry import immediate_mode, wait_before_retry
 
@@ -92,8 +92,8 @@ class RetryMiddleware(Middleware):
         state: RetryState | None = getattr(request, STATE_ATTRIBUTE, None)
         if state is None:
             return
-        choice = retry_choice(view, request.method)
-        state.may_retry = request.method in self.methods if choice is None else choice
+        override = retry_override(view, request.method)
+        state.may_retry = request.method in self.methods if override is None else override
         if state.may_retry:
             _buffer_body(request)
             if not hasattr(request, "_body"):

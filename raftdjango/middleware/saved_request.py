@@ -27,7 +27,7 @@ BODY_ATTRIBUTES = frozenset(
 )
 """Request attributes that cache the body and are preserved across attempts."""
 FORM_ATTRIBUTES = frozenset({"_post", "_files"})
-ALWAYS_SAVED = frozenset({"session", "_messages"})
+ALWAYS_SAVED_ATTRIBUTES = frozenset({"session", "_messages"})
 """Request attributes whose state is saved regardless of their type."""
 SERVER_ATTRIBUTES = frozenset({"environ", "META", "scope"})
 """Dictionaries provided by the web server. Only `META` is restored, from a shallow copy."""
@@ -46,7 +46,7 @@ class SavedRequest:
             if name not in SERVER_ATTRIBUTES | BODY_ATTRIBUTES and _is_container(value)
         }
         self._meta = dict(request.META)
-        self._unevaluated: list[Any] = []
+        self._unevaluated_lazy_objects: list[Any] = []
         self._object_states = [
             (instance, _copy_containers(vars(instance))) for instance in self._scan_attributes()
         ]
@@ -61,10 +61,10 @@ class SavedRequest:
         for name, value in self._attributes.items():
             is_lazy = _has_type(value, LazyObject)
             if is_lazy and value._wrapped is functional.empty:
-                self._unevaluated.append(value)
+                self._unevaluated_lazy_objects.append(value)
             else:
                 instance = value._wrapped if is_lazy else value
-                _collect_objects(instance, objects, any_type=name in ALWAYS_SAVED)
+                _collect_objects(instance, objects, any_type=name in ALWAYS_SAVED_ATTRIBUTES)
         return list(objects.values())
 
     @property
@@ -106,7 +106,7 @@ class SavedRequest:
             attributes[name] = _copy_containers(contents)
         self._request.META.clear()
         self._request.META.update(self._meta)
-        for lazy_object in self._unevaluated:
+        for lazy_object in self._unevaluated_lazy_objects:
             lazy_object._wrapped = functional.empty
         for instance, contents in self._object_states:
             vars(instance).clear()

@@ -30,7 +30,7 @@ from raftdjango.conf import replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ReplicationError
-from raftdjango.middleware.errors import RECORD_ATTRIBUTE, underlying_replication_error
+from raftdjango.middleware.errors import WRITE_RECORD_ATTRIBUTE, underlying_replication_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -119,7 +119,7 @@ def _is_session_unchanged(middleware: SessionMiddleware, request: HttpRequest) -
 
 def _session_not_saved_response(request: HttpRequest) -> HttpResponse:
     """Return a 503 response. Suggest a retry unless the view is known to have committed a write."""
-    write_record = getattr(request, RECORD_ATTRIBUTE, None)
+    write_record = getattr(request, WRITE_RECORD_ATTRIBUTE, None)
     if write_record is not None and write_record.committed:
         text = "Only some of your changes were saved. Check what was saved before trying again."
         headers = {}

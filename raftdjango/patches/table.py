@@ -53,23 +53,23 @@ class Feature:
     """Internal names that the feature reads, sets, calls or overrides."""
     patches: Mapping[str, Callable[[Any], Any]] = field(default_factory=dict)
     """Maps each function that is patched process-wide to the decorator that wraps it."""
-    wraps_on_objects: tuple[str, ...] = ()
+    instance_patches: tuple[str, ...] = ()
     """Methods that the feature wraps on individual instances rather than on their class."""
-    when: Callable[[], bool] = lambda: True
+    condition: Callable[[], bool] = lambda: True
     """A function that returns whether a project with a replicated database needs the feature."""
-    guards_data: bool = False
+    protects_data: bool = False
     """Whether the project could read or store incorrect data without this feature."""
 
     @property
     def names(self) -> tuple[str, ...]:
         """All internal names that the feature depends on."""
-        return (*self.uses, *self.patches, *self.wraps_on_objects)
+        return (*self.uses, *self.patches, *self.instance_patches)
 
     def is_needed(self) -> bool:
         """Return whether the project's current settings require this feature."""
-        return bool(replicated_aliases()) and self.when()
+        return bool(replicated_aliases()) and self.condition()
 
-    def missing(self) -> list[str]:
+    def missing_names(self) -> list[str]:
         """Return the required names that the installed version does not provide."""
         return [name for name in self.names if not _exists(name, self.prefix)]
 
@@ -98,24 +98,24 @@ def _retries_requests() -> bool:
     return False
 
 
-def _of(owner: str, *names: str) -> tuple[str, ...]:
-    """Return the names with `owner` prepended to each."""
-    return tuple(owner + name for name in names)
+def _prefixed(prefix: str, *names: str) -> tuple[str, ...]:
+    """Return the names with `prefix` prepended to each."""
+    return tuple(prefix + name for name in names)
 
 
-BUILT_ON = (
+IMPORTED_INTERNALS = (
     "db.backends.base.base:BaseDatabaseWrapper",
     "db.backends.signals:connection_created",
-    *_of("db.backends.sqlite3.base:", "DatabaseWrapper", "SQLiteCursorWrapper"),
+    *_prefixed("db.backends.sqlite3.base:", "DatabaseWrapper", "SQLiteCursorWrapper"),
     "db.backends.sqlite3.client:DatabaseClient",
     "db.backends.sqlite3.creation:DatabaseCreation",
     "db.backends.sqlite3.features:DatabaseFeatures",
     "db.backends.sqlite3.operations:DatabaseOperations",
     "db.backends.sqlite3.schema:DatabaseSchemaEditor",
     "db.models.deletion:Collector",
-    *_of("db.models.sql.compiler:SQL", "Compiler", "AggregateCompiler", "DeleteCompiler"),
-    *_of("db.models.sql.compiler:SQL", "InsertCompiler", "UpdateCompiler"),
-    *_of("db.models.sql.constants:", "CURSOR", "MULTI", "SINGLE"),
+    *_prefixed("db.models.sql.compiler:SQL", "Compiler", "AggregateCompiler", "DeleteCompiler"),
+    *_prefixed("db.models.sql.compiler:SQL", "InsertCompiler", "UpdateCompiler"),
+    *_prefixed("db.models.sql.constants:", "CURSOR", "MULTI", "SINGLE"),
     "db.models.sql.query:Query",
     "db.utils:DatabaseErrorWrapper",
 )
@@ -129,7 +129,7 @@ FEATURES = (
     Feature(
         "replicate transactions",
         uses=(
-            *_of(
+            *_prefixed(
                 "db.backends.base.base:BaseDatabaseWrapper.",
                 "_close",
                 "_commit",
@@ -146,49 +146,55 @@ FEATURES = (
                 "set_rollback",
                 "wrap_database_errors",
             ),
-            *_of("db.backends.base.base#", "close_at", "closed_in_transaction", "errors_occurred"),
-            *_of("db.backends.base.base#", "in_atomic_block", "run_on_commit"),
+            *_prefixed(
+                "db.backends.base.base#", "close_at", "closed_in_transaction", "errors_occurred"
+            ),
+            *_prefixed("db.backends.base.base#", "in_atomic_block", "run_on_commit"),
             "db.backends.sqlite3.base:SQLiteCursorWrapper.convert_query",
-            *_of(
+            *_prefixed(
                 "db.backends.base.operations:BaseDatabaseOperations.",
                 "bulk_batch_size",
                 "compiler_module",
                 "execute_sql_flush",
             ),
-            *_of("db.backends.base.base#", "atomic_blocks", "commit_on_exit", "needs_rollback"),
-            *_of("db.backends.sqlite3.base#", "init_commands", "transaction_mode"),
-            *_of("db.backends.utils:", "debug_transaction", "strip_quotes"),
+            *_prefixed(
+                "db.backends.base.base#", "atomic_blocks", "commit_on_exit", "needs_rollback"
+            ),
+            *_prefixed("db.backends.sqlite3.base#", "init_commands", "transaction_mode"),
+            *_prefixed("db.backends.utils:", "debug_transaction", "strip_quotes"),
             "db.backends.sqlite3.base:FORMAT_QMARK_REGEX",
         ),
-        guards_data=True,
+        protects_data=True,
     ),
     Feature(
         "apply writes to tables whose schema uses Django's SQL functions",
         uses=("db.backends.sqlite3.base:register_functions",),
-        guards_data=True,
+        protects_data=True,
     ),
     Feature(
         "preserve auto-increment primary keys and `Now()` values when replaying a transaction",
         uses=(
-            *_of("db.models.sql.compiler:SQLInsertCompiler.", "assemble_as_sql", "pre_save_val"),
-            *_of("db.models.sql.compiler:SQLCompiler.", "as_sql", "compile", "execute_sql"),
+            *_prefixed(
+                "db.models.sql.compiler:SQLInsertCompiler.", "assemble_as_sql", "pre_save_val"
+            ),
+            *_prefixed("db.models.sql.compiler:SQLCompiler.", "as_sql", "compile", "execute_sql"),
             "db.models.sql.compiler#returning_fields",
             "db.models.sql.subqueries#on_conflict",
             "db.models.expressions:DatabaseDefault",
         ),
-        guards_data=True,
+        protects_data=True,
     ),
     Feature(
         "lock the rows selected by `select_for_update()`",
         uses=(
             "db.backends.base.operations:BaseDatabaseOperations.for_update_sql",
-            *_of(
+            *_prefixed(
                 "db.models.sql.compiler:SQLCompiler.",
                 "get_extra_select",
                 "get_select_for_update_of_arguments",
             ),
-            *_of("db.models.sql.compiler#", "having", "qualify"),
-            *_of(
+            *_prefixed("db.models.sql.compiler#", "having", "qualify"),
+            *_prefixed(
                 "db.models.sql.query#",
                 "add_q",
                 "clear_limits",
@@ -204,53 +210,53 @@ FEATURES = (
                 "select_for_update_skip_locked",
             ),
         ),
-        guards_data=True,
+        protects_data=True,
     ),
     Feature(
         "open the database in read-only mode in `dbshell`",
-        uses=_of(
+        uses=_prefixed(
             "db.backends.base.client:BaseDatabaseClient.", "runshell", "settings_to_cmd_args_env"
         ),
-        guards_data=True,
+        protects_data=True,
     ),
     Feature(
         "set a consistency level on a queryset",
         uses=(
-            *_of(
+            *_prefixed(
                 "db.models.query:QuerySet.", "_chain", "_clone", "_combinator_query", "_fetch_all"
             ),
             "db.models.query#_result_cache",
         ),
-        guards_data=True,
+        protects_data=True,
     ),
     Feature(
         "save and delete its own rows without sending model signals",
         uses=(
-            *_of("db.models.base:", "ModelState", "Model._save_table", "Model.save_base"),
+            *_prefixed("db.models.base:", "ModelState", "Model._save_table", "Model.save_base"),
             "db.models.deletion:Collector._has_signal_listeners",
-            *_of("db.models.query#", "_db", "_result_cache"),
+            *_prefixed("db.models.query#", "_db", "_result_cache"),
             "db.transaction:mark_for_rollback_on_error",
         ),
-        guards_data=True,
+        protects_data=True,
     ),
     # Migrations
     Feature(
         "rebuild a table in a single transaction during concurrent writes",
         uses=(
-            *_of(
+            *_prefixed(
                 "db.backends.sqlite3.schema:DatabaseSchemaEditor.",
                 "_alter_many_to_many",
                 "_remake_table",
             ),
-            *_of("db.backends.base.schema#", "atomic_migration", "collect_sql"),
+            *_prefixed("db.backends.base.schema#", "atomic_migration", "collect_sql"),
         ),
-        guards_data=True,
+        protects_data=True,
     ),
     Feature(
         "apply and record a migration in the same transaction",
         uses=("core.management.commands.migrate:Command.migration_progress_callback",),
-        wraps_on_objects=_of("db.migrations.migration:Migration.", "apply", "unapply"),
-        guards_data=True,
+        instance_patches=_prefixed("db.migrations.migration:Migration.", "apply", "unapply"),
+        protects_data=True,
     ),
     # Compatibility with other apps
     Feature(
@@ -260,7 +266,7 @@ FEATURES = (
             "core.management:load_command_class": commands.prefer_app_command,
             "core.management.base:BaseCommand.__init__": commands.mix_in_extensions,
         },
-        guards_data=True,
+        protects_data=True,
     ),
     Feature(
         "run the raftnode and operator commands when another app fails to load",
@@ -269,8 +275,8 @@ FEATURES = (
             "core.checks.registry:CheckRegistry.get_checks",
             "db.backends.signals:connection_created",
         ),
-        wraps_on_objects=(
-            *_of("apps.config:AppConfig.", "import_models", "ready"),
+        instance_patches=(
+            *_prefixed("apps.config:AppConfig.", "import_models", "ready"),
             "dispatch.dispatcher:Signal.send",
         ),
     ),
@@ -278,16 +284,16 @@ FEATURES = (
     Feature(
         "restore the original request before retrying a view",
         uses=(
-            *_of("http.request#", "_body", "_files", "_post", "_read_started", "_stream"),
-            *_of("http.request#", "_upload_handlers", "_mutable"),
+            *_prefixed("http.request#", "_body", "_files", "_post", "_read_started", "_stream"),
+            *_prefixed("http.request#", "_upload_handlers", "_mutable"),
             "contrib.messages.middleware#_messages",
             "db.models.base:ModelState",
             "utils.functional:empty",
             "utils.functional#_wrapped",
         ),
-        wraps_on_objects=("http.request:HttpRequest._load_post_and_files",),
-        when=_retries_requests,
-        guards_data=True,
+        instance_patches=("http.request:HttpRequest._load_post_and_files",),
+        condition=_retries_requests,
+        protects_data=True,
     ),
     Feature(
         "send large messages between raftnodes",
@@ -304,7 +310,7 @@ FEATURES = (
                 requests.handle_session_errors_in_subclasses
             ),
         },
-        when=_has_sessions,
+        condition=_has_sessions,
     ),
     # This patch is applied even if `ATOMIC_REQUESTS` is off. Django reads the option on every
     # request, and tests can enable it without sending `setting_changed`.
@@ -323,7 +329,7 @@ FEATURES = (
             ),
             "core.cache.backends.db:DatabaseCache._base_set": database_cache.best_effort,
         },
-        when=database_cache.is_replicated,
+        condition=database_cache.is_replicated,
     ),
     # Admin site
     Feature(
@@ -344,7 +350,7 @@ FEATURES = (
                 requests.serve_cluster_page_locally
             ),
         },
-        when=_installed("django.contrib.admin"),
+        condition=_installed("django.contrib.admin"),
     ),
     # Sharding
     Feature(
@@ -353,8 +359,8 @@ FEATURES = (
             "db.models.manager:BaseManager.db_manager": shards.db_manager,
             "db.models.sql.compiler:select_related_descend": shards.select_related_descend,
         },
-        when=_installed("raftdjango.shards"),
-        guards_data=True,
+        condition=_installed("raftdjango.shards"),
+        protects_data=True,
     ),
     Feature(
         "share a single content types table between all shards",
@@ -369,34 +375,34 @@ FEATURES = (
                 shards.rename_content_type
             ),
         },
-        when=_installed("raftdjango.shards", "django.contrib.contenttypes"),
-        guards_data=True,
+        condition=_installed("raftdjango.shards", "django.contrib.contenttypes"),
+        protects_data=True,
     ),
     Feature(
         "reject objects and keys from other shards in filters and fixtures",
         uses=(
-            *_of("db.models.fields.related_lookups:", "RelatedExact", "RelatedIn"),
+            *_prefixed("db.models.fields.related_lookups:", "RelatedExact", "RelatedIn"),
             "core.management.commands.loaddata:Command.save_obj",
         ),
-        when=_installed("raftdjango.shards"),
-        guards_data=True,
+        condition=_installed("raftdjango.shards"),
+        protects_data=True,
     ),
     Feature(
         "assign each shard its own range of auto-increment primary keys",
         uses=("db.backends.base.operations:BaseDatabaseOperations.sequence_reset_by_name_sql",),
-        when=_installed("raftdjango.shards"),
-        guards_data=True,
+        condition=_installed("raftdjango.shards"),
+        protects_data=True,
     ),
     Feature(
         "check the admin's options for joins between a shard and another database",
         uses=("contrib.admin.sites:all_sites", "contrib.admin.sites#_registry"),
-        when=_installed("raftdjango.shards", "django.contrib.admin"),
+        condition=_installed("raftdjango.shards", "django.contrib.admin"),
     ),
     # Test support
     Feature(
         "run the project's tests without a raftnode",
         uses=(
-            *_of(
+            *_prefixed(
                 "db.backends.base.creation:BaseDatabaseCreation.",
                 "_clone_test_db",
                 "_create_test_db",
@@ -424,7 +430,7 @@ def patch_django() -> None:
     """Apply any patches that the project needs and that have not been applied yet."""
     for feature in FEATURES:
         is_pending = feature.patches and feature not in patched and feature.is_needed()
-        if is_pending and not feature.missing():
+        if is_pending and not feature.missing_names():
             patched.add(feature)
             feature.apply_patches()
 

@@ -32,7 +32,7 @@ class NoShardChosen(RuntimeError):
     """Raised when an operation requires a current shard but no shard has been chosen."""
 
 
-def chosen_shard() -> str | None:
+def current_shard_or_none() -> str | None:
     """Return the alias of the current shard, or None if no shard has been chosen."""
     selections = _selections.get()
     return selections[-1].alias if selections else None
@@ -48,7 +48,7 @@ def require_shard(required_by: str) -> str:
 
     `required_by` is the name of the function or model that the error message refers to.
     """
-    alias = chosen_shard()
+    alias = current_shard_or_none()
     if alias is None:
         raise NoShardChosen(
             f"{required_by} requires a shard, but no shard is chosen. Wrap the code in "

@@ -40,7 +40,7 @@ class ShardRouter:
         # write to the current shard, where the order's primary key does not refer to that order.
         # Django calls this method when the order is assigned to the foreign key.
         if alias and is_shard(alias):
-            current_alias = current.chosen_shard()
+            current_alias = current.current_shard_or_none()
             if current_alias not in {None, alias}:
                 raise ValueError(
                     f"This {hints['instance']._meta.label} belongs to {alias!r}, but the current "
@@ -51,10 +51,11 @@ class ShardRouter:
 
     def allow_relation(self, obj1: Model, obj2: Model, **hints: Any) -> bool | None:
         """Allow relations within one shard and between sharded and unsharded models."""
-        sharded = [is_sharded(obj._meta.model) for obj in (obj1, obj2)]
-        if all(sharded):
+        is_first_sharded = is_sharded(obj1._meta.model)
+        is_second_sharded = is_sharded(obj2._meta.model)
+        if is_first_sharded and is_second_sharded:
             return obj1._state.db == obj2._state.db
-        return True if any(sharded) else None
+        return True if is_first_sharded or is_second_sharded else None
 
     def allow_migrate(
         self, db: str, app_label: str, model_name: str | None = None, **hints: Any

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 256 * 1024
 TRANSACTION_BYTES = 4 * 1024 * 1024
 """Maximum amount of file data per transaction, further limited by `TRANSACTION_BYTES_MAX`."""
-NAME_MAX = 1024
+NAME_LENGTH_MAX = 1024
 
 
 class Bucket:
@@ -187,10 +187,10 @@ def normalize_name(name: str | os.PathLike[str]) -> str:
     path = posixpath.normpath(raw_name)
     if path.startswith(("/", "../")) or path == "..":
         raise SuspiciousFileOperation(f"The path {raw_name!r} is located outside of the storage.")
-    if len(path) > NAME_MAX or path.encode(errors="ignore").decode() != path or "\0" in path:
+    if len(path) > NAME_LENGTH_MAX or path.encode(errors="ignore").decode() != path or "\0" in path:
         raise SuspiciousFileOperation(
-            f"{raw_name[:NAME_MAX]!r} is not a valid file name. A name must be valid Unicode, "
-            f"contain no null characters and be at most {NAME_MAX} characters long."
+            f"{raw_name[:NAME_LENGTH_MAX]!r} is not a valid file name. A name must be valid "
+            f"Unicode, contain no null characters and be at most {NAME_LENGTH_MAX} characters long."
         )
     return "" if path == "." else path
 

@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
 
 from raftdjango.storage.bucket import normalize_name
 
-OPTION = "public_prefixes"
+PUBLIC_PREFIXES_OPTION = "public_prefixes"
 WHOLE_STORAGE = "/"
 
 
@@ -21,7 +21,8 @@ class PublicPrefixes:
         # whole storage public.
         if not isinstance(prefixes, list | tuple):
             raise ImproperlyConfigured(
-                f'{OPTION} must be a list of directories, such as ["avatars/"], not {prefixes!r}.'
+                f'{PUBLIC_PREFIXES_OPTION} must be a list of directories, such as ["avatars/"], '
+                f"not {prefixes!r}."
             )
         self.is_whole_storage = WHOLE_STORAGE in prefixes
         self._directories = tuple(
@@ -42,7 +43,9 @@ def aliases_with_public_prefixes() -> list[str]:
     """Return the `STORAGES` aliases that have public prefixes, without loading any storage."""
     storages: dict[str, Any] = settings.STORAGES
     return [
-        alias for alias, config in storages.items() if (config.get("OPTIONS") or {}).get(OPTION)
+        alias
+        for alias, config in storages.items()
+        if (config.get("OPTIONS") or {}).get(PUBLIC_PREFIXES_OPTION)
     ]
 
 
@@ -50,8 +53,8 @@ def _clean_prefix(prefix: object) -> str:
     """Validate a prefix and add a trailing slash, so that "pub" doesn't match "public-keys/a"."""
     if not isinstance(prefix, str) or not _is_canonical(prefix.removesuffix("/")):
         raise ImproperlyConfigured(
-            f"{OPTION} contains the invalid entry {prefix!r}. Each entry must be a directory "
-            'relative to the root of the storage, such as "avatars/".'
+            f"{PUBLIC_PREFIXES_OPTION} contains the invalid entry {prefix!r}. Each entry must "
+            'be a directory relative to the root of the storage, such as "avatars/".'
         )
     return prefix.removesuffix("/") + "/"
 

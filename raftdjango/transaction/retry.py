@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-ATTEMPTS = 10
-EXCLUSIVE_AFTER = 5
+DEFAULT_ATTEMPTS = 10
+DEFAULT_EXCLUSIVE_AFTER = 5
 """Default number of conflicts after which the transaction switches to IMMEDIATE mode."""
 BACKOFF_S_MIN = 0.01
 """Upper bound of the random delay before the first retry. The bound doubles with each retry."""
 BACKOFF_S_MAX = 1.0
 """Maximum random delay before a retry."""
-WINNER_WAIT_S_MAX = 5.0
+CATCH_UP_TIMEOUT_S = 5.0
 """Maximum time that a retry waits for the conflicting write to be applied on this machine."""
 
 
@@ -47,16 +47,16 @@ def atomic_retry(using: Callable[P, R], /) -> Callable[P, R]: ...
 def atomic_retry(
     using: str | None = None,
     *,
-    attempts: int = ATTEMPTS,
-    exclusive_after: int | None = EXCLUSIVE_AFTER,
+    attempts: int = DEFAULT_ATTEMPTS,
+    exclusive_after: int | None = DEFAULT_EXCLUSIVE_AFTER,
     durable: bool = True,
     serializable: bool = False,
 ) -> Retry: ...
 def atomic_retry(
     using: Callable[..., Any] | str | None = None,
     *,
-    attempts: int = ATTEMPTS,
-    exclusive_after: int | None = EXCLUSIVE_AFTER,
+    attempts: int = DEFAULT_ATTEMPTS,
+    exclusive_after: int | None = DEFAULT_EXCLUSIVE_AFTER,
     durable: bool = True,
     serializable: bool = False,
 ) -> Any:
@@ -74,7 +74,9 @@ def atomic_retry(
     only a complete transaction can be retried.
     """
     if callable(using):
-        return Retry(None, ATTEMPTS, exclusive_after=EXCLUSIVE_AFTER, durable=True)(using)
+        return Retry(None, DEFAULT_ATTEMPTS, exclusive_after=DEFAULT_EXCLUSIVE_AFTER, durable=True)(
+            using
+        )
     return Retry(
         using, attempts, exclusive_after=exclusive_after, durable=durable, serializable=serializable
     )
@@ -222,7 +224,7 @@ def wait_before_retry(
     time.sleep(random.uniform(0, delay_s_max))  # noqa: S311 - jitter is not security-sensitive
     if connection is None:
         return
-    wait_applied(connection, conflict.log_index, WINNER_WAIT_S_MAX)
+    wait_applied(connection, conflict.log_index, CATCH_UP_TIMEOUT_S)
 
 
 def _qualified_name(function: Callable[..., Any]) -> str:

@@ -18,7 +18,7 @@ from raftdjango.models import (
     Lock,
     Member,
     Outcome,
-    ReadOnly,
+    ReadOnlyModelError,
     ReplicatedModel,
     State,
     SystemTableModel,
@@ -44,7 +44,7 @@ def test_system_models_are_read_only(model: type[SystemTableModel]) -> None:
         lambda: model.objects.get_or_create(),
     ]
     for write in writes:
-        with pytest.raises(ReadOnly, match=model._meta.db_table):
+        with pytest.raises(ReadOnlyModelError, match=model._meta.db_table):
             write()
 
 

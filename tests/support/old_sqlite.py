@@ -73,9 +73,11 @@ LEFT_OUT = {
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    from raftdjango.checks.databases import SQLITE_MIN
+    from raftdjango.checks.databases import SQLITE_VERSION_MIN
 
-    assert sqlite3.sqlite_version_info[:2] == SQLITE_MIN, f"this is {sqlite3.sqlite_version}"
+    assert sqlite3.sqlite_version_info[:2] == SQLITE_VERSION_MIN, (
+        f"this is {sqlite3.sqlite_version}"
+    )
     names = [name for some in LEFT_OUT.values() for name in some]
     left_out = [item for item in items if any(name in item.nodeid for name in names)]
     config.hook.pytest_deselected(items=left_out)

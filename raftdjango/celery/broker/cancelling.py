@@ -49,6 +49,8 @@ BATCH_SIZE = 100
 """Maximum number of tasks cancelled per transaction, to avoid blocking other writers for long."""
 BATCH_BYTES = 1_000_000
 """Soft limit on the total payload size of the tasks cancelled in one transaction."""
+CANVAS_OPTIONS_INDEX = 2
+"""Position of `embed` in the body of a task message, which is `(args, kwargs, embed)`."""
 
 
 def cancellable(rows: QuerySet[QueuedTask]) -> QuerySet[QueuedTask]:
@@ -56,10 +58,10 @@ def cancellable(rows: QuerySet[QueuedTask]) -> QuerySet[QueuedTask]:
     return rows.exclude(state__in=STARTED_STATES)
 
 
-def cancel(app: Celery, rows: QuerySet[QueuedTask], *, until: float = math.inf) -> int:
+def cancel(app: Celery, rows: QuerySet[QueuedTask], *, deadline: float = math.inf) -> int:
     """Cancel the tasks in `rows` that have not started, and return how many were cancelled.
 
-    `until` is a `time.monotonic()` deadline, which is checked after each batch.
+    `deadline` is a `time.monotonic()` value, which is checked after each batch.
     """
     keys = list(cancellable(rows).order_by().values_list("pk", flat=True))
     cancelled_count = 0
@@ -71,7 +73,7 @@ def cancel(app: Celery, rows: QuerySet[QueuedTask], *, until: float = math.inf) 
                 break
             cancelled_count += len(deleted_keys)
             batch -= deleted_keys
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             break
     return cancelled_count
 
@@ -92,7 +94,8 @@ def _cancel_batch(app: Celery, using: str, keys: set[int]) -> set[int]:
         payloads = rows.values_list("payload", flat=True)
         requests = [_build_request(app, payload) for payload in payloads]
         rows.delete()
-        transaction.on_commit(partial(_report_revoked, app, list(filter(None, requests))), using)
+        task_requests = [request for request in requests if request]
+        transaction.on_commit(partial(_report_revoked, app, task_requests), using)
     return selected_keys
 
 
@@ -132,7 +135,7 @@ def _revoke_by_id(app: Celery, using: str, task_ids: Sequence[str]) -> None:
         batch = task_ids[start : start + BATCH_SIZE]
         # Check the outboxes before the queues. In the opposite order, a task that moved from an
         # outbox to a queue between the two checks would be missed.
-        outbox_aliases = {router.db_for_write(Message), current.chosen_shard()}
+        outbox_aliases = {router.db_for_write(Message), current.current_shard_or_none()}
         for alias in outbox_aliases & set(replicated_aliases()):
             _cancel_in_outbox(app, str(alias), batch)
         _catch_up(using)
@@ -206,7 +209,8 @@ def _build_request(app: Celery, payload: str) -> Context | None:
         return None
     if request.group:
         try:
-            request.update(chord=_decode_body(app, message)[2].get("chord"))
+            canvas_options = _decode_body(app, message)[CANVAS_OPTIONS_INDEX]
+            request.update(chord=canvas_options.get("chord"))
         except Exception as error:  # A message that cannot be decoded must still be cancellable.
             logger.warning("Could not decode the message body of task %s: %r", request.id, error)
     return request

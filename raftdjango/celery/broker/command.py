@@ -80,9 +80,9 @@ def _print_counts(rows: QuerySet[QueuedTask], extra_queues: list[str]) -> None:
     from raftdjango.ops.health.queues import count_tasks, format_age
     from raftdjango.ops.text.escaping import escape_unprintable
 
-    by_queue = count_tasks(rows)
-    for name in sorted({*by_queue, *extra_queues}):
-        tasks = by_queue.get(name, [])
+    tasks_by_queue = count_tasks(rows)
+    for name in sorted({*tasks_by_queue, *extra_queues}):
+        tasks = tasks_by_queue.get(name, [])
         click.echo(
             f"{escape_unprintable(name)}: {sum(task.depth + task.scheduled for task in tasks)}"
         )

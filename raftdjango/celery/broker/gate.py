@@ -30,13 +30,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
-SUSPECT_DEATHS = 2
+SUSPECT_DEATHS_MIN = 2
 """Number of worker crashes after which a task is suspected of causing them.
 
 Suspected tasks run one at a time, so that the faulty task doesn't cause the others to be
 dead-lettered as well.
 """
-DROPPED_S = 1.0
+ACK_TIMEOUT_S = 1.0
 """Once the channel is closed, how long to wait for Celery to acknowledge a task that has ended.
 
 If no acknowledgment arrives in this time, Celery is assumed to have dropped the task.
@@ -54,14 +54,14 @@ class Gate:
         self,
         holder: Holder,
         pool: Any,
-        run: Callable[[Any], None],
+        submit: Callable[[Any], None],
         has_crashed: Callable[[], bool] = lambda: False,
     ) -> None:
         self._has_crashed = has_crashed
         """A callable that returns whether the worker is exiting because of an error."""
         self._holder = holder
         self._pool = pool
-        self._run = run
+        self._submit = submit
         self._waiting: dict[HeldMessage, Any] = {}
         """Celery requests that have not been submitted to the pool yet."""
         self._submitted: dict[HeldMessage, Any] = {}
@@ -83,14 +83,14 @@ class Gate:
 
         def record_failure(info: Any, *args: Any, **kwargs: Any) -> Any:
             error = getattr(info.exception, "exc", info.exception)
-            held.reason = repr(error)
+            held.error_text = repr(error)
             held.raised_reject = isinstance(error, Reject)
             return on_failure(info, *args, **kwargs)
 
         def reject_on_error(future: Future[None]) -> None:
             # If the thread pool fails to store a result, the error is only visible on the future.
             if not future.cancelled() and (error := future.exception()):
-                held.reason = held.reason or repr(error)
+                held.error_text = held.error_text or repr(error)
                 state.task_ready(request)
                 self._holder.settle(held, Disposition.REJECTED)
 
@@ -142,7 +142,7 @@ class Gate:
             raise
 
     def _record_crash(self, held: HeldMessage, request: Any, error: BaseException) -> None:
-        held.reason = held.reason or repr(error)
+        held.error_text = held.error_text or repr(error)
         state.task_ready(request)
         self._holder.settle(held, Disposition.RETURNED if _is_terminating() else Disposition.DIED)
 
@@ -205,20 +205,20 @@ class Gate:
                 self._left_pool_at.pop(held, None)
             elif self._holder.is_closed:
                 now = time.monotonic()
-                if now - self._left_pool_at.setdefault(held, now) > DROPPED_S:
+                if now - self._left_pool_at.setdefault(held, now) > ACK_TIMEOUT_S:
                     self._settle_dropped(held)
         return running
 
     def _settle_dropped(self, held: HeldMessage) -> None:
         """Settle a task that an exiting worker has neither acknowledged nor rejected."""
-        has_failed = bool(held.reason) and not held.raised_reject
+        has_failed = bool(held.error_text) and not held.raised_reject
         if _is_terminating() or not (has_failed or self._has_crashed()):
             # The task is not at fault. For example, Celery cancels tasks during a cold shutdown.
             held.disposition = Disposition.RETURNED
         else:
             # The task may have caused the exit. Record a crash so that the task cannot keep
             # bringing down one worker after another.
-            held.reason = held.reason or "The worker exited with an error."
+            held.error_text = held.error_text or "The worker exited with an error."
             held.disposition = Disposition.DIED
 
     def dispatch(self) -> None:
@@ -231,7 +231,7 @@ class Gate:
                 if may_run or held.disposition is not None:
                     del self._waiting[held]
             if may_run:
-                self._run(request)
+                self._submit(request)
             elif held not in self._waiting:
                 _forget_request(request)
 
@@ -244,7 +244,7 @@ def _forget_request(request: Any) -> None:
 
 
 def _is_suspect(held: HeldMessage) -> bool:
-    return held.deaths >= SUSPECT_DEATHS
+    return held.deaths >= SUSPECT_DEATHS_MIN
 
 
 def _is_stopping() -> bool:

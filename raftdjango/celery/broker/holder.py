@@ -27,7 +27,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import notices, poison_check, queues
 from raftdjango.celery.broker.leases import Leases
 from raftdjango.celery.broker.poison_check import PoisonCheck
-from raftdjango.events.poller import POLL_S
+from raftdjango.events.poller import POLL_INTERVAL_S
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.transaction import transaction_mode
 
@@ -40,17 +40,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
-QUICK_POLL_S = 0.001
+POLL_INTERVAL_S_MIN = 0.001
 """Polling interval right after a transaction, when a task may be about to finish.
 
-The interval backs off to `POLL_S` while there is nothing to write.
+The interval backs off to `POLL_INTERVAL_S` while there is nothing to write.
 """
-ERROR_PAUSE_S = 0.5
-REVOKED_POLL_S = 10.0
+RETRY_DELAY_S = 0.5
+REVOKED_POLL_INTERVAL_S = 10.0
 """Interval between checks for scheduled tasks that are in the worker's set of revoked tasks."""
-HELD_MAX = 1000
+HELD_MESSAGES_MAX = 1000
 """Default prefetch limit. This also limits the number of messages settled per transaction."""
-REASON_MAX = 1000
+REASON_LENGTH_MAX = 1000
 """Maximum length of a stored error message.
 
 An exception can contain any amount of data, and an oversized transaction would never commit.
@@ -101,7 +101,7 @@ class HeldMessage:
     is_lost: bool = False
     """Whether the row no longer belongs to this holder."""
     disposition: Disposition | None = None
-    reason: str = ""
+    error_text: str = ""
     """A description of the error that the task failed with, if any."""
     raised_reject: bool = False
     """Whether the task failed by raising Celery's `Reject` exception."""
@@ -127,7 +127,7 @@ class Holder:
         self.name = f"{socket.gethostname()} (process {os.getpid()}, {os.urandom(4).hex()})"
         self.queues: list[str] = []
         self.prefetch_limit = 0
-        """Maximum number of unacknowledged messages. If 0, `HELD_MAX` is used."""
+        """Maximum number of unacknowledged messages. If 0, `HELD_MESSAGES_MAX` is used."""
         self.gate: Gate | None = None
         self.held: dict[MessageKey, HeldMessage] = {}
         self.undelivered: deque[HeldMessage] = deque()
@@ -137,8 +137,8 @@ class Holder:
         self._leases = Leases(using, self.name, clock)
         self._revoked_keys: list[MessageKey] = []
         """Revoked scheduled messages to prefetch early so that Celery can discard them."""
-        self._revoked_poll_at = 0.0
-        self._written_at = -POLL_S
+        self._next_revoked_poll_at = 0.0
+        self._last_write_at = -POLL_INTERVAL_S
         self._rotation = 0
         """Round-robin counter that determines which queue is read first."""
         self._is_commit_uncertain = False
@@ -189,10 +189,10 @@ class Holder:
         return list(self.held.copy().values())
 
     def _run(self) -> None:
-        pause_s = QUICK_POLL_S
+        poll_interval_s = POLL_INTERVAL_S_MIN
         has_warned = False
         while self._should_keep_running():
-            self._work_available.wait(pause_s)
+            self._work_available.wait(poll_interval_s)
             self._work_available.clear()
             try:
                 with _fork_lock:
@@ -210,7 +210,9 @@ class Holder:
             if has_written and has_warned:
                 has_warned = False
                 logger.warning("This worker can write to its broker again.")
-            pause_s = QUICK_POLL_S if has_written else min(1.5 * pause_s, POLL_S)
+            poll_interval_s = (
+                POLL_INTERVAL_S_MIN if has_written else min(1.5 * poll_interval_s, POLL_INTERVAL_S)
+            )
         self._close_connection()
 
     def _should_keep_running(self) -> bool:
@@ -221,7 +223,7 @@ class Holder:
             # Drop the pending notices so that an oversized reply cannot block tasks forever.
             self.notices.clear()
         self._close_connection()
-        time.sleep(ERROR_PAUSE_S)
+        time.sleep(RETRY_DELAY_S)
 
     def _close_connection(self) -> None:
         with _fork_lock:
@@ -232,7 +234,7 @@ class Holder:
         if self.gate is not None:
             self.gate.select_tasks()
             self._find_revoked(self.gate)
-        self._release_unwanted()
+        self._release_unconsumed()
         if not self._is_write_due():
             return False
         self._is_commit_uncertain = True
@@ -243,12 +245,12 @@ class Holder:
                 self.gate.select_tasks()
             settled = self._write_dispositions()
             passed, to_decode = self._write_poison_checks()
-            row_states, new_messages = self._write_holdings(settled)
+            row_states, new_messages = self._write_held_messages(settled)
             posted_notices = list(self.notices.copy())[: notices.BATCH_SIZE]
             if posted_notices:
                 notices.post(self.using, posted_notices)
         self._is_commit_uncertain = False
-        self._written_at = self._clock()
+        self._last_write_at = self._clock()
         for _ in posted_notices:
             self.notices.popleft()
         self._revoked_keys = []
@@ -263,11 +265,11 @@ class Holder:
         `revoke()` could not delete these tasks, and the workers may forget the revocation before
         the tasks are due. Prefetching them now lets Celery discard them, as it does with Redis.
         """
-        if self._clock() >= self._revoked_poll_at:
-            self._revoked_poll_at = self._clock() + REVOKED_POLL_S
+        if self._clock() >= self._next_revoked_poll_at:
+            self._next_revoked_poll_at = self._clock() + REVOKED_POLL_INTERVAL_S
             self._revoked_keys = queues.find_scheduled(self.using, self.queues, gate.revoked_ids())
 
-    def _release_unwanted(self) -> None:
+    def _release_unconsumed(self) -> None:
         """Mark prefetched messages for requeueing if their queue is no longer consumed."""
         for held in self.messages():
             if held.queue not in self.queues and held.state == queues.State.TAKEN:
@@ -277,14 +279,15 @@ class Holder:
         """Return whether to run a transaction now.
 
         Task starts are written immediately. While prefetched tasks are waiting, routine writes
-        are delayed by up to `POLL_S` so that they can share a transaction with the next start.
+        are delayed by up to `POLL_INTERVAL_S` so that they can share a transaction with the
+        next start.
         """
         if self._revoked_keys or self._has_poison_check_writes():
             return True
         unstarted = self._unstarted_messages()
         if self._is_commit_uncertain or any(held.state != queues.State.TAKEN for held in unstarted):
             return True
-        if unstarted and self._clock() - self._written_at < POLL_S:
+        if unstarted and self._clock() - self._last_write_at < POLL_INTERVAL_S:
             return False
         return self._has_routine_writes()
 
@@ -311,20 +314,26 @@ class Holder:
         """Return how many more messages may be prefetched."""
         if not self.queues:
             return 0
-        limit = self.prefetch_limit or HELD_MAX
+        limit = self.prefetch_limit or HELD_MESSAGES_MAX
         return limit - sum(held.disposition is None for held in self.messages())
 
     def _write_dispositions(self) -> list[HeldMessage]:
         """Delete, requeue or dead-letter the settled messages, and return them."""
-        settled = [held for held in self.messages() if held.disposition is not None][:HELD_MAX]
+        settled = [held for held in self.messages() if held.disposition is not None][
+            :HELD_MESSAGES_MAX
+        ]
         keys_by_outcome = defaultdict(list)
         for held in settled:
             died_decoding = (
                 held.poison_check is PoisonCheck.DECODING and held.disposition is Disposition.DIED
             )
             if held.poison_check is not None and not died_decoding:
-                poison_check.withdraw_death(self.using, self.name, held)
-            reason = "" if held.disposition is Disposition.FINISHED else held.reason[:REASON_MAX]
+                poison_check.restore_crash_count(self.using, self.name, held)
+            reason = (
+                ""
+                if held.disposition is Disposition.FINISHED
+                else held.error_text[:REASON_LENGTH_MAX]
+            )
             keys_by_outcome[held.disposition, reason].append(held.key)
         for (disposition, reason), keys in keys_by_outcome.items():
             self._write_disposition(disposition, reason, keys)
@@ -360,10 +369,10 @@ class Holder:
         """
         to_decode = poison_check.next_to_decode(self.messages())
         if to_decode is not None:
-            poison_check.count_death(self.using, self.name, to_decode)
+            poison_check.increment_crash_count(self.using, self.name, to_decode)
         passed = self._passed_poison_check()
         for held in passed:
-            poison_check.withdraw_death(self.using, self.name, held)
+            poison_check.restore_crash_count(self.using, self.name, held)
         return passed, to_decode
 
     def _advance_poison_checks(
@@ -375,7 +384,7 @@ class Holder:
             to_decode.poison_check = PoisonCheck.DECODING
             self.undelivered.append(to_decode)
 
-    def _write_holdings(
+    def _write_held_messages(
         self, settled: list[HeldMessage]
     ) -> tuple[dict[MessageKey, int], list[HeldMessage]]:
         """Mark the selected tasks as started, prefetch more messages and update the lease.

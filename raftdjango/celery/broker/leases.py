@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
-RENEW_S = 2.0
+RENEWAL_INTERVAL_S = 2.0
 """Interval between lease renewals."""
-MISSED_S = 4.0
+RENEWAL_TIMEOUT_S = 4.0
 """A renewal counts as missed if the lease has not changed for this long."""
-MISSED_MAX = 5
+MISSED_RENEWALS_MAX = 5
 """Number of consecutive missed renewals (20 seconds) after which a worker is considered dead."""
 
 
@@ -94,13 +94,13 @@ class Leases:
 
     def _due_after_s(self, lease: LeaseRow) -> float:
         if lease.holder != self._holder:
-            return MISSED_S
+            return RENEWAL_TIMEOUT_S
         if lease.missed:
             return 0  # Another worker has already recorded a miss, so renew immediately.
-        return RENEW_S
+        return RENEWAL_INTERVAL_S
 
     def _record_miss(self, holder: str, missed: int) -> None:
-        if missed < MISSED_MAX:
+        if missed < MISSED_RENEWALS_MAX:
             self._rows.filter(pk=holder).update(missed=missed)
             return
         logger.warning(

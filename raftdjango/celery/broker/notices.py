@@ -21,7 +21,7 @@ from raftdjango.exceptions import CommitUncertain
 TABLE = Notice._meta.db_table
 RETENTION_S = 300
 """How long a notice remains available to slow listeners, like Celery's `control_queue_ttl`."""
-OVERDUE_MS = 60_000
+PURGE_DELAY_MS = 60_000
 """Expired rows are purged once any row is this far past its expiry time.
 
 Purging in batches means that most messages don't incur a second write.
@@ -54,7 +54,7 @@ def purge_and_get_expiry(using: str, retention_s: float) -> int:
     now_ms = replication_of(connections[using]).client.cluster_time_ms()
     for model in (Notice, QueuedTask):
         rows = model.objects.using(using)
-        if rows.filter(expires_ms__lt=now_ms - OVERDUE_MS).exists():
+        if rows.filter(expires_ms__lt=now_ms - PURGE_DELAY_MS).exists():
             # If `CommitUncertain` propagated, the caller would assume that its own message might
             # have been committed.
             with suppress(CommitUncertain):

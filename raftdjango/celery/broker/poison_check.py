@@ -55,12 +55,12 @@ def next_to_decode(messages: Iterable[HeldMessage]) -> HeldMessage | None:
     return next((held for held in unsettled if held.poison_check is PoisonCheck.WAITING), None)
 
 
-def count_death(using: str, holder: str, held: HeldMessage) -> None:
+def increment_crash_count(using: str, holder: str, held: HeldMessage) -> None:
     """Increment the crash count of a message that is about to be decoded."""
     queues.still_held_by(using, holder, [held.key]).update(deaths=held.deaths + 1)
 
 
-def withdraw_death(using: str, holder: str, held: HeldMessage) -> None:
-    """Undo `count_death()`. A message that was not decoded still has to be checked later."""
+def restore_crash_count(using: str, holder: str, held: HeldMessage) -> None:
+    """Undo `increment_crash_count()`. An undecoded message must still be checked later."""
     error = "" if held.poison_check is PoisonCheck.PASSED else queues.PREFETCHED_AT_DEATH
     queues.still_held_by(using, holder, [held.key]).update(deaths=held.deaths, error=error)

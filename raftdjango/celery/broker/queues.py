@@ -183,8 +183,10 @@ def _next_ready(using: str, queue_names: Sequence[str], count: int) -> list[int]
     if due_keys := list(due.values_list("pk", flat=True)[:BATCH_SIZE]):
         _rows(using).filter(pk__in=due_keys).update(state=State.READY)
     ready = _rows(using).filter(state=State.READY).order_by("-priority", "pk")
-    heads = [ready.filter(queue=name).values_list("pk", flat=True)[:count] for name in queue_names]
-    interleaved_keys = (key for keys in zip_longest(*heads) for key in keys if key)
+    keys_per_queue = [
+        ready.filter(queue=name).values_list("pk", flat=True)[:count] for name in queue_names
+    ]
+    interleaved_keys = (key for keys in zip_longest(*keys_per_queue) for key in keys if key)
     return list(islice(interleaved_keys, count))
 
 

@@ -23,7 +23,7 @@ from django.db import Error, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import broker_alias, queues
-from raftdjango.celery.broker.worker import ThisProcess
+from raftdjango.celery.broker.worker import WorkerProcessState
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.transaction import atomic_retry
@@ -35,10 +35,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
-ERROR_PAUSE_S = 0.5
+RETRY_DELAY_S = 0.5
 RESOLVE_TIMEOUT_S = 3600.0
 """Timeout for determining the outcome of an uncertain commit."""
-BLOCKED_S = 1.0
+STREAMING_THRESHOLD_S = 1.0
 """If a generator takes this long to produce a task, the group's tasks are sent one at a time."""
 ROW_OVERHEAD_BYTES = 1000
 """A generous estimate of the size that a row adds to a transaction, excluding its payload."""
@@ -49,7 +49,7 @@ def write_with_retry(using: str, write: Callable[[], None]) -> None:
 
     This is necessary because Celery drops a retry or the rest of a chain if it cannot be sent.
     """
-    if not ThisProcess.is_worker or connections[using].in_atomic_block:
+    if not WorkerProcessState.is_worker or connections[using].in_atomic_block:
         write()
         return
     while True:
@@ -61,7 +61,7 @@ def write_with_retry(using: str, write: Callable[[], None]) -> None:
             )
             if isinstance(error, CommitUncertain) and _was_committed(using, error):
                 return
-            time.sleep(ERROR_PAUSE_S)
+            time.sleep(RETRY_DELAY_S)
         else:
             return
 
@@ -81,7 +81,7 @@ def _was_committed(using: str, error: CommitUncertain) -> bool:
                 # raises an error and the loop tries again.
                 replication_of(connections[using]).refresh()
             return bool(outcome)
-        time.sleep(ERROR_PAUSE_S)
+        time.sleep(RETRY_DELAY_S)
 
 
 class PendingRow(NamedTuple):
@@ -89,7 +89,7 @@ class PendingRow(NamedTuple):
 
     write: Callable[[], None]
     """A callable that writes this row individually."""
-    size: int
+    size_bytes: int
     task: QueuedTask | None = None
     """The model instance, if the row can be bulk-inserted with the other tasks."""
 
@@ -126,7 +126,7 @@ class Batch:
     @outside_event_loop
     def flush(self) -> None:
         """Write the collected rows, and then run the `after_commit` callbacks."""
-        transactions = self._split()
+        transactions = self._split_into_transactions()
         callbacks = self.after_commit
         self._rows = []
         self.after_commit = []
@@ -136,20 +136,20 @@ class Batch:
         for callback in callbacks:
             callback()
 
-    def _split(self) -> list[list[PendingRow]]:
+    def _split_into_transactions(self) -> list[list[PendingRow]]:
         """Split the rows into as few transactions as the size limit allows."""
         limit = replication_of(connections[self.using]).client.transaction_bytes_max
-        if any(row.size - ROW_OVERHEAD_BYTES > limit for row in self._rows):
+        if any(row.size_bytes - ROW_OVERHEAD_BYTES > limit for row in self._rows):
             # An oversized row can never be written. Use one transaction so that all rows fail.
             return [self._rows]
         transactions: list[list[PendingRow]] = []
         free_bytes = 0
         for row in self._rows:
-            if row.size > free_bytes:
+            if row.size_bytes > free_bytes:
                 transactions.append([])
                 free_bytes = limit
             transactions[-1].append(row)
-            free_bytes -= row.size
+            free_bytes -= row.size_bytes
         return transactions
 
     def _write_rows(self, rows: list[PendingRow]) -> None:
@@ -252,7 +252,7 @@ class WatchedTasks:
                 task = next(remaining, None)
             if task is None:
                 return
-            if time.monotonic() - started_at >= BLOCKED_S:
+            if time.monotonic() - started_at >= STREAMING_THRESHOLD_S:
                 self._batch.is_streaming = True
                 self._batch.flush()
             yield task
@@ -270,7 +270,9 @@ def _canvas_batch(canvas: Any) -> Iterator[Batch | None]:
     # Celery reads the first tasks of a generator in advance, so `WatchedTasks` can't detect a delay
     # in producing them. Call bool() to trigger that read here, and measure how long it takes.
     started_at = time.monotonic()
-    has_blocked = _is_lazy(tasks) and bool(tasks) and time.monotonic() - started_at >= BLOCKED_S
+    has_blocked = (
+        _is_lazy(tasks) and bool(tasks) and time.monotonic() - started_at >= STREAMING_THRESHOLD_S
+    )
     with batched(_broker_alias_for(canvas)) as batch:
         if batch is not None and has_blocked:
             batch.is_streaming = True

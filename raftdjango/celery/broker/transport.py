@@ -43,17 +43,21 @@ from raftdjango.celery.broker import (
 from raftdjango.celery.broker.cancelling import parse_revocation
 from raftdjango.celery.broker.holder import Disposition, HeldMessage, Holder
 from raftdjango.celery.broker.sending import batched, current_batch, write_with_retry
-from raftdjango.celery.broker.worker import SHUTDOWN_TIMEOUT_S, ThisProcess, defer_until_task_ends
+from raftdjango.celery.broker.worker import (
+    SHUTDOWN_TIMEOUT_S,
+    WorkerProcessState,
+    defer_until_task_ends,
+)
 from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.conf import replicated_aliases
-from raftdjango.events.poller import POLL_S
+from raftdjango.events.poller import POLL_INTERVAL_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 RESULT_RETENTION_S = 86_400
 """How long an unread `rpc://` result is kept. This matches Celery's default `result_expires`."""
-NOTICE_POLL_S = 0.05
+NOTICE_POLL_INTERVAL_S = 0.05
 """Interval at which a worker polls for notices."""
 
 
@@ -79,7 +83,7 @@ class Channel(virtual.Channel):
         super().__init__(connection, **kwargs)
         self.using = connection.using
         self._pid = os.getpid()
-        self._receivers: dict[str, Callable[[Any], None]] = {}
+        self._receivers_by_queue: dict[str, Callable[[Any], None]] = {}
         self._no_ack_queues: set[str] = set()
         """Shared queues that are consumed without acknowledgments, and so need no holder."""
 
@@ -115,8 +119,8 @@ class Channel(virtual.Channel):
         queue = queue or f"amq.gen-{os.urandom(16).hex()}"
         if passive:
             return queue_declare_ok_t(queue, self._size(queue), 0)
-        expires = "x-expires" in (kwargs.get("arguments") or {})
-        if expires or kwargs.get("auto_delete") or kwargs.get("exclusive"):
+        has_expiry = "x-expires" in (kwargs.get("arguments") or {})
+        if has_expiry or kwargs.get("auto_delete") or kwargs.get("exclusive"):
             self.connection.private_queues.add(queue)
         return queue_declare_ok_t(queue, 0, 0)
 
@@ -160,7 +164,9 @@ class Channel(virtual.Channel):
     def _publish_notice(self, message: Any, exchange: str, routing_key: str) -> None:
         notice = notices.build(exchange, routing_key, message)
         post = partial(notices.post, self.using, [notice])
-        if ThisProcess.step is not None and ThisProcess.step.intercept_notice(notice, post):
+        if WorkerProcessState.step is not None and WorkerProcessState.step.intercept_notice(
+            notice, post
+        ):
             return
         write = partial(self._write, post)
         batch = current_batch(self.using)
@@ -226,7 +232,7 @@ class Channel(virtual.Channel):
     ) -> None:
         """Start delivering a queue's messages."""
         super().basic_consume(queue, True, callback, consumer_tag, **kwargs)  # noqa: FBT003
-        self._receivers[queue] = self.connection._callbacks[queue]
+        self._receivers_by_queue[queue] = self.connection._callbacks[queue]
         if not no_ack:
             self.holder.queues = [*self.holder.queues, queue]
         elif queue not in self.connection.inboxes:
@@ -236,7 +242,7 @@ class Channel(virtual.Channel):
         """Stop delivering a queue's messages."""
         queue = self._tag_to_queue.get(consumer_tag, "")
         super().basic_cancel(consumer_tag)
-        self._receivers.pop(queue, None)
+        self._receivers_by_queue.pop(queue, None)
         self._no_ack_queues.discard(queue)
         if self._started_holder is not None:
             self._started_holder.cancel(queue)
@@ -286,7 +292,7 @@ class Channel(virtual.Channel):
             holder.gate.dispatch()
         while holder.undelivered:
             held = holder.undelivered.popleft()
-            receive = self._receivers.get(held.queue)
+            receive = self._receivers_by_queue.get(held.queue)
             if receive is None:
                 holder.settle(held, Disposition.RETURNED)
             elif held.disposition is None:
@@ -305,7 +311,7 @@ class Channel(virtual.Channel):
         except BaseException as error:
             if holder.gate is None:
                 raise
-            held.reason = repr(error)
+            held.error_text = repr(error)
             if not isinstance(error, Exception):
                 holder.settle(held, Disposition.DIED)
                 raise
@@ -314,7 +320,7 @@ class Channel(virtual.Channel):
 
     def poll(self) -> bool:
         """Deliver one notice or no-ack message. Return whether anything was delivered."""
-        for queue, receive in list(self._receivers.items()):
+        for queue, receive in list(self._receivers_by_queue.items()):
             try:
                 if queue in self._no_ack_queues:
                     message = self._get(queue)
@@ -442,7 +448,7 @@ class Transport(virtual.Transport):
             remaining_s = deadline - time.monotonic()
             if remaining_s <= 0:
                 raise TimeoutError
-            self._wait_for_wakeup(min(remaining_s, POLL_S))
+            self._wait_for_wakeup(min(remaining_s, POLL_INTERVAL_S))
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Register callbacks that deliver messages from the worker's event loop."""
@@ -468,6 +474,6 @@ class Transport(virtual.Transport):
 
         wake = self.create_waker()
         reader, _ = self._wakeup_sockets()
-        timer = loop.call_repeatedly(NOTICE_POLL_S, poll)
+        timer = loop.call_repeatedly(NOTICE_POLL_INTERVAL_S, poll)
         loop.add_reader(reader, deliver)
         self._unregister = unregister

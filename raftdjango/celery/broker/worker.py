@@ -31,15 +31,15 @@ After this timeout, other workers requeue the messages once the lease is no long
 PRESENCE_EVENTS = frozenset({"worker.online", "worker.heartbeat", "worker.offline"})
 
 
-class ThisProcess:
+class WorkerProcessState:
     """Process-wide state that the transport depends on."""
 
     is_worker = False
     """Whether this is a worker or pool process. If so, failed writes are retried indefinitely."""
-    step: Step | None = None
+    step: GateStep | None = None
 
 
-class Step(bootsteps.StartStopStep):  # type: ignore[misc]
+class GateStep(bootsteps.StartStopStep):  # type: ignore[misc]
     """A consumer bootstep that routes task requests through the gate.
 
     Celery starts this step only once, because a worker never reconnects to this broker.
@@ -52,16 +52,16 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
         self._consumer = consumer
         self._pid = os.getpid()
         self._holder: Holder | None = None
-        self._run = consumer.on_task_request
+        self._submit = consumer.on_task_request
         consumer.on_task_request = self._on_request
         # Celery's default handler would acknowledge an undecodable message and thereby lose it.
         consumer.on_decode_error = _raise_decode_error
-        ThisProcess.step = self
+        WorkerProcessState.step = self
 
     def start(self, consumer: Any) -> None:
         """Attach a gate to the task consumer's channel."""
         from raftdjango.celery.broker.gate import Gate
-        from raftdjango.celery.broker.leases import MISSED_MAX, MISSED_S
+        from raftdjango.celery.broker.leases import MISSED_RENEWALS_MAX, RENEWAL_TIMEOUT_S
 
         if consumer.pool.is_green:
             logger.warning(
@@ -69,11 +69,11 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
                 "blocks the process, for example in a C library or a long computation. If the "
                 "process is blocked for %g seconds, other workers take over its tasks, which may "
                 "then run twice. Use --pool=prefork for tasks that block.",
-                MISSED_S * MISSED_MAX,
+                RENEWAL_TIMEOUT_S * MISSED_RENEWALS_MAX,
             )
         holder = consumer.task_consumer.channel.holder
         self._holder = holder
-        holder.gate = Gate(holder, consumer.pool, self._run, self._has_crashed)
+        holder.gate = Gate(holder, consumer.pool, self._submit, self._has_crashed)
         # Don't flush the pool at shutdown, because flushing would discard any task that a pool
         # process has received but not yet confirmed.
         consumer.pool.flush = None
@@ -86,7 +86,7 @@ class Step(bootsteps.StartStopStep):  # type: ignore[misc]
     def _on_request(self, request: Any) -> None:
         message = request.message
         if message.held is None:  # Broadcast tasks have no queue row, so they bypass the gate.
-            self._run(request)
+            self._submit(request)
         else:
             message.channel.holder.gate.add(message.held, request)
 
@@ -171,11 +171,11 @@ def put_deferred(task: Any, **kwargs: Any) -> None:
 def prepare_worker(sender: Any, **kwargs: Any) -> None:
     """Install the bootstep if the worker uses this broker."""
     if broker_alias(sender.app.conf.broker_read_url) is not None:
-        ThisProcess.is_worker = True
-        sender.app.steps["consumer"].add(Step)
+        WorkerProcessState.is_worker = True
+        sender.app.steps["consumer"].add(GateStep)
 
 
 @worker_process_init.connect
 def prepare_pool_process(**kwargs: Any) -> None:
     """Mark a pool process as a worker. Spawned processes don't inherit the flag from the parent."""
-    ThisProcess.is_worker = True
+    WorkerProcessState.is_worker = True

@@ -93,7 +93,7 @@ class Command(OperatorCommand):
     def handle(self, *, verb: str, **options: Any) -> None:
         """Run the selected operation, and map its exceptions to exit statuses."""
         operation = SUBCOMMANDS[verb]
-        terminal = Terminal(self, wants_json=options["json"], has_agreed=bool(options.get("yes")))
+        terminal = Terminal(self, wants_json=options["json"], assume_yes=bool(options.get("yes")))
         try:
             alias = _resolve_alias(options["database"])
             check_node_can_run(operation)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from django.conf import ENVIRONMENT_VARIABLE, settings
 
-from raftdjango.checks.lenient_settings import LenientSettings, database_file
+from raftdjango.checks.lenient_settings import LenientSettings, database_name_setting
 from raftdjango.checks.validators import NAME_PATTERN
 from raftdjango.conf import NODE_ID_VARIABLE, database_path, replicated_aliases
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_location
@@ -122,7 +122,7 @@ def _data_directories(raft_settings: LenientSettings) -> list[Path]:
     creates it.
     """
     data_dir = raft_settings.data_dir()
-    if data_dir is None or not all(map(database_file, replicated_aliases())):
+    if data_dir is None or not all(map(database_name_setting, replicated_aliases())):
         raise OperationAborted(
             "DATA_DIR or the NAME of a database is invalid. Run 'manage.py check' for details."
         )
@@ -161,7 +161,7 @@ def _auxiliary_files() -> list[str | Path | None]:
     files = [handler.get("filename") for handler in handlers.values()]
     for alias, database in settings.DATABASES.items():
         if database["ENGINE"] == "django.db.backends.sqlite3":
-            files.append(database_file(alias))
+            files.append(database_name_setting(alias))
     return files
 
 

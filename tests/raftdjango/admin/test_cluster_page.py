@@ -23,7 +23,7 @@ from django.template.loader import render_to_string
 from django.test import RequestFactory, TestCase, TransactionTestCase, override_settings
 from django.urls import path, re_path
 
-from raftdjango.admin import log, picture
+from raftdjango.admin import diagram, log
 from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
@@ -328,7 +328,7 @@ class LogTests(TransactionTestCase):
 
         with (
             mock.patch.object(LogEntry.objects, "get_or_create", attempt),
-            mock.patch.multiple(log, RETRY_INTERVAL_S=0, WRITE_WAIT_S=180),
+            mock.patch.multiple(log, RETRY_INTERVAL_S=0, WRITE_TIMEOUT_S=180),
         ):
             assert log.log_action(user, "resync", "default", "n2", "Done.", has_failed=False)
         assert attempts == [False, True, False]
@@ -363,9 +363,9 @@ class ExemptionTests(TestCase):
 
 @pytest.mark.parametrize("count", range(16))
 def test_no_members_overlap_in_the_picture(count: int) -> None:
-    drawn = picture.draw([{"leads": place == 0} for place in range(count)])
+    drawn = diagram.draw_diagram([{"leads": place == 0} for place in range(count)])
     assert len(drawn["boxes"]) == count
     assert len(drawn["lines"]) == max(count - 1, 0)
     for one, other in itertools.combinations(drawn["boxes"], 2):
         apart_x, apart_y = abs(one["x"] - other["x"]), abs(one["y"] - other["y"])
-        assert apart_x > picture.BOX_WIDTH or apart_y > picture.BOX_HEIGHT + picture.MARGIN
+        assert apart_x > diagram.BOX_WIDTH or apart_y > diagram.BOX_HEIGHT + diagram.MARGIN

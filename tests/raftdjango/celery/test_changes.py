@@ -20,7 +20,7 @@ from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import Delivery, deliver
 from raftdjango.celery.subscribing import SubscriptionMaintainer, subscribe_after_migrate
 from raftdjango.consistency import last_write
-from raftdjango.events.sources import Source
+from raftdjango.events.sources import ChangeSource
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.system_tables.schema import AppliedState
 from raftdjango.testing.cluster import InProcessClient
@@ -87,7 +87,7 @@ class TestOnChange(Listening, TransactionTestCase):
         assert self.keys == ["after"]
 
     def test_the_models_of_a_task_come_in_log_order_and_in_batches(self) -> None:
-        self.enterContext(patch("raftdjango.celery.outbox.BATCH", 2))
+        self.enterContext(patch("raftdjango.celery.outbox.BATCH_SIZE", 2))
         self.listen(Account, Tag, Tag)
         Tag.objects.bulk_create(map(Tag, "abc"))
         Account.objects.create(pk=1)
@@ -126,7 +126,10 @@ class TestOnChange(Listening, TransactionTestCase):
     def test_later_changes_wait_for_a_change_that_the_broker_rejected(self) -> None:
         self.listen(Tag)
         Tag.objects.bulk_create(map(Tag, "abc"))
-        delivery, take = Delivery("default", current_app, changes_of=["default"]), self.sent.before
+        delivery, take = (
+            Delivery("default", current_app, change_aliases=["default"]),
+            self.sent.before,
+        )
 
         def reject_b(message: Any) -> None:
             if message.body[1]["pk"] == "b":
@@ -138,7 +141,7 @@ class TestOnChange(Listening, TransactionTestCase):
             delivery.publish(delivery.next_batch())
         assert "backend.Tag 'b' could not be sent" in logs.output[0]
         assert (delivery.record(), self.keys, delivery.next_batch()) == (1, ["a"], [])
-        with patch("raftdjango.celery.outbox.POSTPONED_S", 0), self.assertLogs(LOGGER):
+        with patch("raftdjango.celery.outbox.RETRY_DELAY_S", 0), self.assertLogs(LOGGER):
             assert deliver("default") == 0  # The pause ends in the middle of the batch.
         self.sent.before = take
         deliver("default")
@@ -191,7 +194,7 @@ class TestOnChange(Listening, TransactionTestCase):
         )
         with (
             patch.object(Message, "save", side_effect=ClusterUnavailable("No majority.")),
-            patch("raftdjango.celery.subscribing.RETURN_PAUSE_S", 0),
+            patch("raftdjango.celery.subscribing.REQUEUE_DELAY_S", 0),
             self.assertLogs(LOGGER),
         ):
             task_unknown.send(None, message=message, name=changed.name, id=self.sent.ids[0])
@@ -211,10 +214,10 @@ class TestOnChange(Listening, TransactionTestCase):
     def test_schedulers_renew_old_subscriptions_only(self) -> None:
         with patch("raftdjango.applier.subscriptions.LEASE_MS", 60_000):
             self.listen(Tag)
-        indexes = [Source(Tag).state().applied_index]
+        indexes = [ChangeSource(Tag).state().applied_index]
         for _ in range(2):
             assert SubscriptionMaintainer("default").run()
-            indexes.append(Source(Tag).state().applied_index)
+            indexes.append(ChangeSource(Tag).state().applied_index)
         assert indexes[0] < indexes[1] == indexes[2]
 
     def test_failed_subscription_is_logged_once(self) -> None:
@@ -223,7 +226,7 @@ class TestOnChange(Listening, TransactionTestCase):
         on_change(Tag)(changed)
         maintainer = SubscriptionMaintainer("default")
         with (
-            patch.object(Source, "state", return_value=AppliedState(format_version=8)),
+            patch.object(ChangeSource, "state", return_value=AppliedState(format_version=8)),
             self.assertLogs(LOGGER) as logs,
         ):
             assert not maintainer.run()
@@ -231,7 +234,7 @@ class TestOnChange(Listening, TransactionTestCase):
         plain, early = logs.output
         assert "'plain' is not replicated" in plain
         assert "until all nodes run this release" in early
-        assert Source(Tag).subscription(changed.name) is None
+        assert ChangeSource(Tag).subscription(changed.name) is None
 
 
 def test_on_change_rejects_invalid_arguments() -> None:

@@ -54,7 +54,7 @@ class Sent:
         case.addCleanup(patching.stop)
         case.enterContext(patch.object(Delivery, "_check_broker"))
         # A tick waits for its batch, however slow the machine is.
-        case.enterContext(patch("raftdjango.celery.scheduler.BROKER_WAIT_S", 60))
+        case.enterContext(patch("raftdjango.celery.scheduler.BROKER_TIMEOUT_S", 60))
 
     def _send(self, producer: Any, name: str, message: Any, **options: Any) -> None:
         if self.away:
@@ -108,8 +108,8 @@ class TestOutbox(TransactionTestCase):
         self.sent.before = full_queue
 
     def test_rejected_task_is_retried_and_does_not_block_others(self) -> None:
-        self.enterContext(patch("raftdjango.celery.outbox.BATCH", 2))
-        self.enterContext(patch("raftdjango.celery.outbox.POSTPONED_S", 0))
+        self.enterContext(patch("raftdjango.celery.outbox.BATCH_SIZE", 2))
+        self.enterContext(patch("raftdjango.celery.outbox.RETRY_DELAY_S", 0))
         *rejected, other = (send(greet.s(name)).id for name in ("ada", "ada", "ada", "bob"))
         delivery = Delivery("default", current_app)
 
@@ -180,7 +180,7 @@ class TestScheduler(SchedulerCase):
                 scheduler.close()
                 raise SystemExit
 
-        with patch.object(scheduler, "_write_due", interrupted), pytest.raises(SystemExit):
+        with patch.object(scheduler, "_write_due_tasks", interrupted), pytest.raises(SystemExit):
             scheduler.tick()
         assert not LockPlace.objects.exists()
 
@@ -381,9 +381,9 @@ class TestScheduler(SchedulerCase):
 
 class TestBrokerTrouble(SchedulerCase):
     def test_due_times_wait_in_the_outbox_while_the_broker_blocks(self) -> None:
-        self.enterContext(patch("raftdjango.celery.scheduler.BROKER_WAIT_S", 0))
-        self.enterContext(patch("raftdjango.celery.scheduler.RENEW_S", 0.05))
-        self.enterContext(patch("raftdjango.celery.sender.BLOCKED_S", 0))
+        self.enterContext(patch("raftdjango.celery.scheduler.BROKER_TIMEOUT_S", 0))
+        self.enterContext(patch("raftdjango.celery.scheduler.RENEWAL_INTERVAL_S", 0.05))
+        self.enterContext(patch("raftdjango.celery.sender.BLOCKED_THRESHOLD_S", 0))
         log = self.enterContext(self.assertLogs("raftdjango.celery", "WARNING"))
         blocked, unblocked = threading.Event(), threading.Event()
         self.addCleanup(unblocked.set)
@@ -408,7 +408,7 @@ class TestBrokerTrouble(SchedulerCase):
         assert len(self.sent.ids) == len(set(self.sent.ids) - {cancelled}) == 3
 
     def test_scheduler_that_cannot_reach_the_broker_hands_over(self) -> None:
-        self.enterContext(patch("raftdjango.celery.scheduler.HAND_OVER_S", 1e-9))
+        self.enterContext(patch("raftdjango.celery.scheduler.STEP_DOWN_TIMEOUT_S", 1e-9))
         cut_off, other = self.scheduler(), self.scheduler()
         cut_off.tick()
         result = send(greet.s("ada"))

@@ -63,7 +63,7 @@ def assigned_attributes(tree: ast.Module) -> Iterator[str]:
 def test_the_table_has_exactly_the_attributes_that_the_code_replaces() -> None:
     assigned = {name for tree in modules().values() for name in assigned_attributes(tree)}
     assigned -= {"current_app"}  # The admin sets it on Django's request.
-    assert assigned == {last_part(name) for each in FEATURES for name in each.wraps_on_objects}
+    assert assigned == {last_part(name) for each in FEATURES for name in each.instance_patches}
 
 
 def test_the_table_has_every_private_name_that_the_code_uses() -> None:
@@ -93,7 +93,7 @@ def test_every_patch_found_in_celery_is_in_the_table() -> None:
                 code = value.__code__ if type(value) is FunctionType else None
                 if code and ROOT / "raftdjango" in Path(code.co_filename).parents:
                     found.add(name)
-    made = [feature for feature in patches.patched if not feature.in_workers]
+    made = [feature for feature in patches.patched if not feature.workers_only]
     assert found == {last_part(name) for feature in made for name in feature.patches}
 
 
@@ -101,7 +101,7 @@ def test_the_manual_lists_the_patches() -> None:
     page = (ROOT / "docs/ref/celery.md").read_text()
     assert re.findall(r"^\| (`.*?) \| (.*?) \|", page, re.MULTILINE) == [
         (", ".join(f"`{re.split('[:#]', name)[1]}`" for name in names), feature.title)
-        for kind in ("patches", "wraps_on_objects")
+        for kind in ("patches", "instance_patches")
         for feature in FEATURES
         if (names := getattr(feature, kind))
     ]

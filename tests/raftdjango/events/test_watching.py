@@ -198,7 +198,7 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
 
         for _ in range(3):
             threading.Thread(target=wait, daemon=True).start()
-        wait_until(lambda: len(poller._waiting) == 3, "three watchers")
+        wait_until(lambda: len(poller._waiters) == 3, "three watchers")
         Tag.objects.create(slug="a")
         wait_until(lambda: got == ["a"] * 3, "the change")
 
@@ -217,8 +217,8 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
     def test_a_subscription_is_renewed_and_needs_no_majority_for_reading(self) -> None:
         tags = watch(Tag, timeout=0)
         Tag.objects.create(slug="a")
-        self.enterContext(patch("raftdjango.events.sources.RENEW_MS", -1))
-        self.enterContext(patch("raftdjango.events.watching.RENEWAL_PAUSE_S", 0))
+        self.enterContext(patch("raftdjango.events.sources.RENEWAL_INTERVAL_MS", -1))
+        self.enterContext(patch("raftdjango.events.watching.RENEWAL_RETRY_DELAY_S", 0))
         with patch.object(InProcessClient, "propose", side_effect=ClusterUnavailable):
             assert summarize(tags) == [("insert", "a")]
         assert watch(Tag).index == last_write("default") + 1

@@ -32,12 +32,16 @@ def show(output: io.StringIO, *phases: tuple[str, str]) -> str:
 
 @pytest.fixture
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, seconds in (("QUIET_S", 0), ("REFRESH_INTERVAL_S", 0.001), ("LOG_INTERVAL_S", 3600)):
+    for name, seconds in (
+        ("DISPLAY_DELAY_S", 0),
+        ("REFRESH_INTERVAL_S", 0.001),
+        ("LOG_INTERVAL_S", 3600),
+    ):
         monkeypatch.setattr(migration_progress, name, seconds)
 
 
 def test_a_short_step_shows_nothing(monkeypatch):
-    monkeypatch.setattr(migration_progress, "QUIET_S", 3600)
+    monkeypatch.setattr(migration_progress, "DISPLAY_DELAY_S", 3600)
     assert show(Terminal(), ("", "")) == f"{HEADING} OK"
 
 

@@ -17,7 +17,7 @@ from tests.support.waiting import wait_until
 def make_terminal(*, is_tty: bool = True, wants_json: bool = False):
     (stderr := io.StringIO()).isatty = lambda: is_tty
     command = BaseCommand(stdout=io.StringIO(), stderr=stderr, no_color=True)
-    return module.Terminal(command, wants_json=wants_json, has_agreed=True), stderr
+    return module.Terminal(command, wants_json=wants_json, assume_yes=True), stderr
 
 
 def test_progress_line_shows_remaining_time_and_updates_between_reports(monkeypatch):

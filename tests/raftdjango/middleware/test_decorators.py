@@ -23,7 +23,7 @@ from rest_framework.viewsets import ViewSet
 
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware import never_retry, retry_on_conflict
-from raftdjango.middleware.decorators import retry_choice
+from raftdjango.middleware.decorators import retry_override
 from raftdjango.testing.faults import conflict, inject
 from raftdjango.transaction import retry as retry_module
 from tests.support.backend.models import Account
@@ -209,7 +209,7 @@ class Other:
 def test_bound_method_can_be_decorated() -> None:
     """A view may be a bound method, such as `admin.site.login`."""
     retry_on_conflict(Other().method)
-    assert retry_choice(Other().method, "POST")
+    assert retry_override(Other().method, "POST")
 
 
 @pytest.mark.parametrize(

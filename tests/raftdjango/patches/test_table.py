@@ -23,7 +23,7 @@ from django.test import override_settings
 
 from raftdjango.checks import check_django
 from raftdjango.patches import table
-from raftdjango.patches.table import BUILT_ON, FEATURES, NEWEST_TESTED
+from raftdjango.patches.table import FEATURES, IMPORTED_INTERNALS, NEWEST_TESTED
 from tests import ROOT
 
 PRODUCT = ROOT / "raftdjango"
@@ -171,8 +171,8 @@ def test_the_table_has_every_name_used_from_undocumented_packages() -> None:
         for node in ast.walk(tree):
             if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") in modules:
                 used.add(node.attr)
-    assert used - KNOWN <= set(map(last_part, BUILT_ON))
-    assert all(map(table._exists, BUILT_ON))
+    assert used - KNOWN <= set(map(last_part, IMPORTED_INTERNALS))
+    assert all(map(table._exists, IMPORTED_INTERNALS))
 
 
 def test_the_table_has_every_undocumented_method_that_the_code_overrides() -> None:
@@ -218,7 +218,7 @@ def text_of(file: str) -> str:
 def test_the_table_has_every_method_that_mypy_sees_replaced() -> None:
     lines = [line for file in sources() for line in text_of(file).splitlines()]
     replaced = {last_part(line.split()[0]) for line in lines if "method-assign" in line}
-    assert replaced <= {last_part(name) for each in FEATURES for name in each.wraps_on_objects}
+    assert replaced <= {last_part(name) for each in FEATURES for name in each.instance_patches}
 
 
 def test_every_patch_found_in_django_is_in_the_table() -> None:
@@ -244,7 +244,7 @@ def test_the_manual_lists_the_patches() -> None:
     rows = re.findall(r"^\| (`.*?) \| (.*?) \|", page, re.MULTILINE)
     assert rows == [
         (", ".join(f"`{name.partition(':')[2]}`" for name in names), feature.title)
-        for kind in ("patches", "wraps_on_objects")
+        for kind in ("patches", "instance_patches")
         for feature in FEATURES
         if (names := getattr(feature, kind))
     ]
@@ -304,7 +304,7 @@ def test_a_project_without_a_replicated_database_needs_nothing(settings: Any) ->
 
 
 def test_this_django_has_all_names_and_is_tested() -> None:
-    assert not [name for feature in FEATURES for name in feature.missing()]
+    assert not [name for feature in FEATURES for name in feature.missing_names()]
     assert not check_django()
 
 
@@ -325,7 +325,7 @@ def assert_reported(names: list[str]) -> None:
     assert done.returncode == 0, done.stderr
     lost = [each for each in FEATURES if set(names) & set(map(last_part, each.names))]
     for feature, (number, text) in zip(lost, json.loads(done.stdout), strict=True):
-        assert number == ("raftdjango.E091" if feature.guards_data else "raftdjango.W091")
+        assert number == ("raftdjango.E091" if feature.protects_data else "raftdjango.W091")
         assert feature.title in text
         assert all(name in text for name in set(names) & set(map(last_part, feature.names)))
 

@@ -74,7 +74,8 @@ def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None
 
     def is_quiet() -> bool:
         before = site.status("n1")["commit_index"]
-        time.sleep(leases.RENEW_S + 0.5)  # That is also longer than the pause between heartbeats.
+        # That is also longer than the pause between heartbeats.
+        time.sleep(leases.RENEWAL_INTERVAL_S + 0.5)
         return site.status("n1")["commit_index"] == before
 
     wait_until(is_quiet, "a log that stands still")

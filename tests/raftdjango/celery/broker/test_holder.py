@@ -24,7 +24,7 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, Replicati
 pytestmark = pytest.mark.django_db(transaction=True)
 
 State = QueuedTask.State
-LEASE_S = leases.MISSED_S * leases.MISSED_MAX
+LEASE_S = leases.RENEWAL_TIMEOUT_S * leases.MISSED_RENEWALS_MAX
 
 
 def put(name: str, queue: str = "a", priority: int = 0, *, late: bool = True) -> None:
@@ -354,8 +354,8 @@ def test_task_dropped_by_an_exiting_worker_is_requeued(
     worker.step()
     worker.step()
     (request,) = worker.running
-    request.held.reason = reason
-    monkeypatch.setattr("raftdjango.celery.broker.gate.DROPPED_S", -1)
+    request.held.error_text = reason
+    monkeypatch.setattr("raftdjango.celery.broker.gate.ACK_TIMEOUT_S", -1)
     monkeypatch.setattr(state, "should_terminate", cold_exit_code)
     state.reserved_requests.discard(request)
     worker.holder.close()

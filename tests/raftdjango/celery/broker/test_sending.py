@@ -16,7 +16,7 @@ from kombu import Exchange, Queue
 from kombu.exceptions import EncodeError
 
 from raftdjango.celery.broker import sending
-from raftdjango.celery.broker.worker import ThisProcess
+from raftdjango.celery.broker.worker import WorkerProcessState
 from raftdjango.celery.models import Notice, QueuedTask
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
 from tests.raftdjango.celery.broker.test_transport import app, echo, queued
@@ -39,7 +39,7 @@ CANVASES = {
 @pytest.fixture(autouse=True)
 def results(app: Celery, monkeypatch) -> None:
     app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
-    monkeypatch.setattr(sending, "BLOCKED_S", float("inf"))
+    monkeypatch.setattr(sending, "STREAMING_THRESHOLD_S", float("inf"))
 
 
 def third_write_fails():
@@ -87,8 +87,8 @@ def test_a_task_that_cannot_be_serialized_fails_its_whole_group(app: Celery) -> 
 
 def test_a_worker_queues_each_task_once_when_the_cluster_is_back(app: Celery) -> None:
     with (
-        patch.object(ThisProcess, "is_worker", new=True),
-        patch.object(sending, "ERROR_PAUSE_S", 0),
+        patch.object(WorkerProcessState, "is_worker", new=True),
+        patch.object(sending, "RETRY_DELAY_S", 0),
         third_write_fails(),
     ):
         CANVASES["chord"](app).delay()
@@ -138,7 +138,7 @@ def test_the_first_tasks_of_a_generator_that_blocks_are_queued_meanwhile(app: Ce
             yield echo(app, name)
         assert "a" in queued()
 
-    with patch.object(sending, "BLOCKED_S", 0):
+    with patch.object(sending, "STREAMING_THRESHOLD_S", 0):
         group(tasks()).delay()
     assert queued() == ["a", "b", "c"]
 

@@ -26,7 +26,7 @@ from kombu.common import Broadcast
 
 from raftdjango.celery import results, send
 from raftdjango.celery.broker import command, notices, queues, sending
-from raftdjango.celery.broker.worker import ThisProcess
+from raftdjango.celery.broker.worker import WorkerProcessState
 from raftdjango.celery.checks import check_broker
 from raftdjango.celery.models import Message, Notice, QueuedTask
 from raftdjango.celery.outbox import Delivery, build_message, deliver
@@ -182,8 +182,8 @@ def test_the_outbox_sends_a_chord_once_the_broker_is_back(app: Celery) -> None:
 def test_a_worker_begins_a_chord_once_the_cluster_is_back(app: Celery) -> None:
     app.conf.result_backend = "raftdjango.celery.results.ResultBackend"
     with (
-        patch.object(ThisProcess, "is_worker", new=True),
-        patch.object(results, "PAUSE_S", 0),
+        patch.object(WorkerProcessState, "is_worker", new=True),
+        patch.object(results, "RETRY_DELAY_S", 0),
         patch.object(ChordCounter, "save", side_effect=[ClusterUnavailable("away"), None]),
     ):
         chord([echo(app, "part")], echo(app, "callback")).delay()
@@ -229,8 +229,8 @@ def test_a_worker_sends_a_task_once_the_cluster_is_back(app: Celery, was_written
     if was_written is not None:
         error = CommitUncertain("unknown", resolver=lambda timeout_s: was_written)
     with (
-        patch.object(ThisProcess, "is_worker", new=True),
-        patch.object(sending, "ERROR_PAUSE_S", 0),
+        patch.object(WorkerProcessState, "is_worker", new=True),
+        patch.object(sending, "RETRY_DELAY_S", 0),
         fails_once(error, after_writing=bool(was_written)),
     ):
         echo(app, "next").delay()
@@ -373,7 +373,7 @@ def test_old_notices_and_unread_results_are_deleted(app: Celery) -> None:
     app.backend.result_consumer.stop()
     app.control.revoke("old")
     for model in (Notice, QueuedTask):
-        assert model.objects.exclude(expires_ms=None).update(expires_ms=-notices.OVERDUE_MS - 1)
+        assert model.objects.exclude(expires_ms=None).update(expires_ms=-notices.PURGE_DELAY_MS - 1)
     app.control.revoke("new")
     assert (Notice.objects.count(), QueuedTask.objects.count()) == (1, 1)
 

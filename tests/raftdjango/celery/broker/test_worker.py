@@ -18,7 +18,7 @@ from celery.worker import state
 from celery.worker.consumer import Consumer
 
 from raftdjango.celery.broker.queues import DEATHS_MAX
-from raftdjango.celery.broker.worker import Step, ThisProcess
+from raftdjango.celery.broker.worker import GateStep, WorkerProcessState
 from raftdjango.celery.models import QueuedTask
 from tests.raftdjango.celery.broker.test_transport import app, echo, queued
 from tests.support.waiting import wait_until
@@ -47,8 +47,8 @@ def work(
         timer=SimpleNamespace(call_at=None),
         controller=SimpleNamespace(state=state, use_eventloop=False, exitcode=None),
     )
-    with patch.object(ThisProcess, "step"), app.connection() as connection:
-        step = Step(consumer)
+    with patch.object(WorkerProcessState, "step"), app.connection() as connection:
+        step = GateStep(consumer)
         consumer.update_strategies()
         consumer.task_consumer = app.amqp.TaskConsumer(
             connection,
@@ -71,7 +71,7 @@ def acks_late(app: Celery):
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
     with (
         patch("celery._state.default_app", app),  # New threads use the default app.
-        patch.object(ThisProcess, "is_worker", new=False),  # The solo pool sets it.
+        patch.object(WorkerProcessState, "is_worker", new=False),  # The solo pool sets it.
     ):
         yield
     state.reset_state()

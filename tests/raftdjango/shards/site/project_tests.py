@@ -29,7 +29,7 @@ from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import deliver
 from raftdjango.middleware import ReadYourWritesMiddleware, read_your_writes
 from raftdjango.shards import NoShardChosen, UnknownShardKey, all_shards, current_shard, shard
-from raftdjango.shards.current import chosen_shard
+from raftdjango.shards.current import current_shard_or_none
 from raftdjango.shards.models import ShardKey
 from tests.raftdjango.shards.site.shop.models import Currency, Line, Order
 from tests.support.waiting import wait_until
@@ -41,13 +41,13 @@ ran: list[tuple[str, str | None]] = []
 
 @app.task
 def note(name: str) -> None:
-    ran.append((name, chosen_shard()))
+    ran.append((name, current_shard_or_none()))
 
 
 @on_change(Line)
 @app.task
 def changed(**change: object) -> None:
-    ran.append(("changed", chosen_shard()))
+    ran.append(("changed", current_shard_or_none()))
 
 
 def counts() -> list[int]:
@@ -303,7 +303,7 @@ class Tasks(TransactionTestCase):
     def test_a_task_on_commit_waits_for_its_shard_and_for_default(self) -> None:
         sent: list[str | None] = []
         task = DjangoTask()
-        task.apply_async = lambda *args, **options: sent.append(chosen_shard())
+        task.apply_async = lambda *args, **options: sent.append(current_shard_or_none())
         for call, order, undone in product(
             (task.delay_on_commit, task.apply_async_on_commit),
             ([], ["shard_0"], ["default"], ["shard_0", "default"], ["default", "shard_0"]),

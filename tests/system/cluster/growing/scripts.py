@@ -28,7 +28,7 @@ def migrate(target: str, lease_ms: int = migration_lease.LEASE_MS) -> str:
     }
     with (
         mock.patch.multiple(migration_lease, **lease),
-        mock.patch.object(migration_progress, "QUIET_S", 0.5),
+        mock.patch.object(migration_progress, "DISPLAY_DELAY_S", 0.5),
     ):
         call_command("migrate", "growing", target, stdout=output, stderr=output)
     return output.getvalue()

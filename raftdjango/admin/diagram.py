@@ -22,7 +22,7 @@ RADIUS_X_PER_MEMBER = 31
 RADIUS_Y_PER_MEMBER = 20
 
 
-def draw(members: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def draw_diagram(members: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Return the SVG view box, a box for each member, and lines from the leader to the others."""
     centers = _ring_positions(len(members))
     boxes: list[dict[str, Any]] = [

@@ -87,12 +87,12 @@ def _seconds(milliseconds: float | None) -> float | None:
     return None if milliseconds is None else milliseconds / 1000
 
 
-def _one_of(states: Iterable[str], current: str) -> list[Sample]:
+def _state_samples(states: Iterable[str], current: str) -> list[Sample]:
     """Return a sample for each state, so that the set of series stays the same over time."""
     return [("", {"state": state}, state == current) for state in states]
 
 
-def _problems(health: HealthStatus) -> Iterator[Sample]:
+def _problem_samples(health: HealthStatus) -> Iterator[Sample]:
     """Count the active problems by code and member. A member may report a code more than once."""
     problems = map(Problem.from_health_json, health["problems"])
     counts = Counter((problem.code, problem.severity, problem.machine) for problem in problems)
@@ -100,7 +100,7 @@ def _problems(health: HealthStatus) -> Iterator[Sample]:
         yield "", {"code": code, "severity": severity.name.lower(), "member": machine or ""}, count
 
 
-def _by_cause(counts: CountsStatus, prefix: str) -> list[Sample]:
+def _samples_by_cause(counts: CountsStatus, prefix: str) -> list[Sample]:
     return [
         ("", {"cause": event.removeprefix(prefix)}, count)
         for event, count in counts["events"].items()
@@ -108,7 +108,7 @@ def _by_cause(counts: CountsStatus, prefix: str) -> list[Sample]:
     ]
 
 
-def _histogram(histogram: Histogram) -> Iterator[Sample]:
+def _histogram_samples(histogram: Histogram) -> Iterator[Sample]:
     bounds = [*(str(float(bound)) for bound in histogram["bounds"]), "+Inf"]
     for bound, count in zip(bounds, accumulate(histogram["counts"]), strict=True):
         yield "_bucket", {"le": bound}, count
@@ -116,7 +116,7 @@ def _histogram(histogram: Histogram) -> Iterator[Sample]:
     yield "_count", {}, sum(histogram["counts"])
 
 
-def _versions(member: MemberStatus) -> Iterator[Sample]:
+def _version_samples(member: MemberStatus) -> Iterator[Sample]:
     if versions := member["versions"]:
         names = "raftdjango", "Django", "Python", "SQLite"
         yield "", {name.lower(): versions.get(name, "") for name in names}, 1
@@ -151,12 +151,12 @@ METRICS = (
     # Metrics for the cluster as a whole.
     Metric(
         "health",
-        _health.samples(lambda health: _one_of(Health, health["state"])),
+        _health.samples(lambda health: _state_samples(Health, health["state"])),
         "Health of the cluster: 1 for the current state, 0 for all other states.",
     ),
     Metric(
         "problems",
-        _health.samples(_problems),
+        _health.samples(_problem_samples),
         "Number of active problems by code, severity and member.",
     ),
     Metric(
@@ -198,12 +198,14 @@ METRICS = (
     # Metrics for each member.
     Metric(
         "member_state",
-        _member.samples(lambda member: _one_of(MemberState, member["state"])),
+        _member.samples(lambda member: _state_samples(MemberState, member["state"])),
         "State of the member: 1 for the current state, 0 for all other states.",
     ),
     Metric("member_voter", _member(lambda member: member["voter"]), "1 if the member is a voter."),
     Metric(
-        "member_info", _member.samples(_versions), "Software versions that the member is running."
+        "member_info",
+        _member.samples(_version_samples),
+        "Software versions that the member is running.",
     ),
     Metric(
         "member_lag",
@@ -346,13 +348,13 @@ METRICS = (
     # Metrics for writes by this machine's application processes.
     Metric(
         "commit_duration_seconds",
-        _counts.samples(lambda counts: _histogram(counts["commit_s"])),
+        _counts.samples(lambda counts: _histogram_samples(counts["commit_s"])),
         "Time from when an application process proposes a write until this machine applies it.",
         kind="histogram",
     ),
     Metric(
         "lock_wait_seconds",
-        _counts.samples(lambda counts: _histogram(counts["lock_wait_s"])),
+        _counts.samples(lambda counts: _histogram_samples(counts["lock_wait_s"])),
         "Time that transactions on this machine spent waiting for the write lock.",
         kind="histogram",
     ),
@@ -364,13 +366,13 @@ METRICS = (
     ),
     Metric(
         "locks_lost_total",
-        _counts.samples(lambda counts: _by_cause(counts, "lost_")),
+        _counts.samples(lambda counts: _samples_by_cause(counts, "lost_")),
         "Number of times a transaction on this machine yielded or lost the write lock.",
         kind="counter",
     ),
     Metric(
         "conflicts_total",
-        _counts.samples(lambda counts: _by_cause(counts, "conflict_")),
+        _counts.samples(lambda counts: _samples_by_cause(counts, "conflict_")),
         "Number of transactions on this machine that failed with a TransactionConflict.",
         kind="counter",
     ),

@@ -31,7 +31,7 @@ from raftdjango.api.renderers import BatchRenderer, PlainJSONRenderer, TextRende
 from raftdjango.consistency import local
 from raftdjango.entries import member_name
 from raftdjango.node.link.client import CONTENT_TYPE, NO_STREAM, PROCESS_HEADER, PROTOCOL
-from raftdjango.node.link.http.server import REQUEST_KEY, Switching
+from raftdjango.node.link.http.server import REQUEST_KEY, UpgradeResponse
 from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.link.signing import RESPONSE_HEADER, SCHEME, StaleBoot
 from raftdjango.ops.health.queues import queues_by_group
@@ -174,7 +174,7 @@ class StreamView(SignedView):
         envelope, batch = self.verified_batch(request, transport)
         self.server.on_loop(lambda: transport.admit_stream(envelope.sender, batch, envelope.boot))
         _check_upgrade(request)
-        response = Switching(PROTOCOL, lambda writer: transport.open(envelope, lane, writer))
+        response = UpgradeResponse(PROTOCOL, lambda writer: transport.open(envelope, lane, writer))
         _sign(response, transport, envelope, request._request.path)
         return response
 
@@ -191,7 +191,9 @@ class EntriesView(SignedView):
             verified = self.server.on_loop(lambda: verify(http_request, source))
             envelope = verified
             _check_upgrade(request)
-            response: Response = Switching(PROTOCOL, lambda writer: source.accept(verified, writer))
+            response: Response = UpgradeResponse(
+                PROTOCOL, lambda writer: source.accept(verified, writer)
+            )
         except StaleBoot as error:
             envelope = error.envelope
             response = self.handle_exception(error)

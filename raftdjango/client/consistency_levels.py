@@ -38,7 +38,7 @@ class Level:
         return f"bounded by {self.staleness_s:g} s" if self.staleness_s else "linearizable"
 
 
-def checked_timeout(timeout_s: float | None) -> float | None:
+def validate_timeout(timeout_s: float | None) -> float | None:
     """Validate and return a read timeout."""
     if timeout_s is not None and not isinstance(timeout_s, int | float):
         raise TypeError(f"timeout_s must be a number of seconds, not {timeout_s!r}.")
@@ -61,7 +61,7 @@ def bounded_level(seconds: float, timeout_s: float | None = None) -> Level:
             f"The number of seconds for bounded() must be greater than 0 and at most "
             f"{SECONDS_MAX:g}, not {seconds!r}. Use linearizable() if reads must never be stale."
         )
-    return Level(float(seconds), timeout_s=checked_timeout(timeout_s))
+    return Level(float(seconds), timeout_s=validate_timeout(timeout_s))
 
 
 def at_least_level(index: int, timeout_s: float | None = None) -> Level:
@@ -73,12 +73,12 @@ def at_least_level(index: int, timeout_s: float | None = None) -> Level:
         )
     if isinstance(index, bool) or not isinstance(index, int) or index < 0:
         raise ValueError(f"at_least() requires a non-negative integer log index, not {index!r}.")
-    return Level(index=index, timeout_s=checked_timeout(timeout_s))
+    return Level(index=index, timeout_s=validate_timeout(timeout_s))
 
 
 def linearizable_level(timeout_s: float | None = None) -> Level:
     """Return the level for reads that must see every previously acknowledged write."""
-    return Level(0.0, timeout_s=checked_timeout(timeout_s))
+    return Level(0.0, timeout_s=validate_timeout(timeout_s))
 
 
 @lru_cache(maxsize=16)

@@ -37,12 +37,12 @@ class Scope:
         self.outer = outer
 
 
-_innermost: ContextVar[Scope | None] = ContextVar("raftdjango_consistency", default=None)
+_innermost_scope: ContextVar[Scope | None] = ContextVar("raftdjango_consistency", default=None)
 
 
 def active_scope(alias: str) -> Scope | None:
     """Return the scope that applies to reads of a database, or None for local reads."""
-    scope = _innermost.get()
+    scope = _innermost_scope.get()
     while scope is not None and scope.alias is not None and scope.alias != alias:
         scope = scope.outer
     if scope is None:
@@ -63,15 +63,15 @@ def _default_scope(text: str) -> Scope:
 
 def enter(level: Level, alias: str | None, owner: object) -> None:
     """Activate a level until `leave(owner)` is called. An alias of None means all databases."""
-    _innermost.set(Scope(level, alias, time.monotonic(), _innermost.get(), owner))
+    _innermost_scope.set(Scope(level, alias, time.monotonic(), _innermost_scope.get(), owner))
 
 
 def leave(owner: object) -> None:
     """Exit the innermost scope that `owner` has entered."""
-    _innermost.set(_without(_innermost.get(), owner))
+    _innermost_scope.set(_remove_scope(_innermost_scope.get(), owner))
 
 
-def _without(scope: Scope | None, owner: object) -> Scope | None:
+def _remove_scope(scope: Scope | None, owner: object) -> Scope | None:
     """Return the chain of scopes with the innermost scope of `owner` removed.
 
     The removed scope may be in the middle of the chain, because a generator can exit its scope
@@ -82,5 +82,5 @@ def _without(scope: Scope | None, owner: object) -> Scope | None:
     if scope.owner is owner:
         return scope.outer
     return Scope(
-        scope.level, scope.alias, scope.entered_at, _without(scope.outer, owner), scope.owner
+        scope.level, scope.alias, scope.entered_at, _remove_scope(scope.outer, owner), scope.owner
     )

@@ -11,13 +11,13 @@ from django.conf import settings
 
 from raftdjango.conf import get_settings
 
-MACHINE = slice(8, 12)
+MACHINE_HASH_SLICE = slice(8, 12)
 """The bytes of a proposal id that identify the machine."""
-PROCESS = slice(8, 24)
+PROCESS_ID_SLICE = slice(8, 24)
 """The bytes of a proposal id that identify the process."""
 
 
-def machine_mark(name: str) -> bytes:
+def machine_hash(name: str) -> bytes:
     """Return the hash that identifies the named machine in its proposal ids."""
     return zlib.crc32(name.encode()).to_bytes(4, "big")
 
@@ -40,8 +40,8 @@ class ProposalIds:
         """Return a new 24-byte id."""
         with self._lock:
             if self._pid != os.getpid():
-                mark = machine_mark(get_settings().node_id if settings.configured else "")
-                self._suffix = mark + os.urandom(12)
+                machine_id = machine_hash(get_settings().node_id if settings.configured else "")
+                self._suffix = machine_id + os.urandom(12)
                 self._pid = os.getpid()
                 self._counter = 0
             self._counter = max(self._counter + 1, time.time_ns())

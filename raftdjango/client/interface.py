@@ -113,7 +113,7 @@ class NodeClient(Protocol):
     def refresh(self, *, timeout_s: float) -> int:
         """Wait until this node has applied all committed entries, and return its applied index."""
 
-    def lock(self, take: LockRequest, *, timeout_s: float) -> LockState:
+    def lock(self, request: LockRequest, *, timeout_s: float) -> LockState:
         """Request row locks or the write lock, as described in `wire/application.proto`.
 
         Raise `ClusterUnavailable` if the raftnode does not respond in time or is rejecting writes.

@@ -1,8 +1,8 @@
 """Decides whether a client that cannot reach its raftnode should keep waiting.
 
 * A raftnode that is restarting comes back within seconds. The client waits, so that no write fails.
-* If the raftnode was never started, the client gives up after `GRACE_S`, so that the user does not
-  have to wait for the full timeout.
+* If the raftnode was never started, the client gives up after `ABSENCE_TIMEOUT_S`, so that the
+  user does not have to wait for the full timeout.
 * The client gives up immediately if waiting cannot help: the raftnode belongs to another user, the
   client is running in the thread that is about to start the raftnode, or the platform is Windows.
 """
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.client")
 
-GRACE_S = 5.0
+ABSENCE_TIMEOUT_S = 5.0
 """How long a client waits for a missing raftnode. This covers a supervisor's restart delay."""
-RESTART_S = 60.0
+RESTART_TIMEOUT_S = 60.0
 """Time after a raftnode's exit during which clients assume that it is restarting.
 
 The value is generous because importing a large project can be slow on a busy machine.
 """
-WARNING_S = 1.0
+WARNING_DELAY_S = 1.0
 """The client logs a warning after it has waited this long for a missing raftnode."""
 
-OWN_PROCESS = (
+IN_RAFTNODE_MESSAGE = (
     "This code is running in the raftnode's own process, which cannot handle writes or consistent "
     "reads until it has finished starting."
 )
@@ -65,7 +65,7 @@ def permanent_problem(socket: Path, database: Path) -> str | None:
     if not IS_UNIX:
         return UNIX_REQUIRED
     if is_raftnode_main_thread():
-        return OWN_PROCESS
+        return IN_RAFTNODE_MESSAGE
     return permission_problem(socket, database)
 
 
@@ -87,9 +87,9 @@ class NodeAbsence:
     """Tracks how long the raftnode has been missing during one request."""
 
     def __init__(self, socket: Path, lock: Path, *, should_warn: bool) -> None:
-        self._socket = socket
-        self._lock = lock
-        self._since: float | None = None
+        self._socket_path = socket
+        self._lock_path = lock
+        self._missing_since: float | None = None
         self._should_warn = should_warn
 
     def should_give_up(self, reason: str) -> bool:
@@ -97,26 +97,26 @@ class NodeAbsence:
 
         `reason` describes the latest failure, and is included in the warning.
         """
-        if not IS_UNIX or is_raftnode_main_thread() or first_inaccessible(self._socket):
+        if not IS_UNIX or is_raftnode_main_thread() or first_inaccessible(self._socket_path):
             return True
         if self._may_be_running():
-            self._since = None
+            self._missing_since = None
             return False
         now = time.monotonic()
-        if self._since is None:
-            self._since = now
-        if self._should_warn and now - self._since >= WARNING_S:
+        if self._missing_since is None:
+            self._missing_since = now
+        if self._should_warn and now - self._missing_since >= WARNING_DELAY_S:
             self._should_warn = False
             logger.warning("Waiting for the raftnode. %s", reason)
-        return now - self._since >= GRACE_S and not self._exited_recently()
+        return now - self._missing_since >= ABSENCE_TIMEOUT_S and not self._exited_recently()
 
     def _may_be_running(self) -> bool:
         try:
             # Even a stale socket counts, because a killed raftnode is expected to be restarted.
-            if self._socket.exists():
+            if self._socket_path.exists():
                 return True
             # Only read the lock file. Acquiring the lock could prevent a raftnode from starting.
-            holder = self._lock.read_text(encoding="ascii", errors="replace").strip()
+            holder = self._lock_path.read_text(encoding="ascii", errors="replace").strip()
         except FileNotFoundError:
             return False
         except OSError:
@@ -127,6 +127,6 @@ class NodeAbsence:
         try:
             # File timestamps use the wall clock. A clock jump is harmless here: it only changes
             # how long a write waits.
-            return time.time() - self._lock.stat().st_mtime < RESTART_S  # noqa: TID251
+            return time.time() - self._lock_path.stat().st_mtime < RESTART_TIMEOUT_S  # noqa: TID251
         except OSError:
             return False

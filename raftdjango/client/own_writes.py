@@ -34,7 +34,7 @@ class Record(dict[str, int]):
         return self.committed or bool(self.undecided)
 
 
-_record: ContextVar[Record | None] = ContextVar("raftdjango_record", default=None)
+_current_record: ContextVar[Record | None] = ContextVar("raftdjango_record", default=None)
 _last_writes: ContextVar[Mapping[str, int]] = ContextVar(
     "raftdjango_last_writes",
     default={},  # noqa: B039 - never mutated
@@ -48,26 +48,26 @@ asgiref propagates changes made in an awaited thread back to the caller.
 @contextmanager
 def recording() -> Iterator[Record]:
     """Record all writes made in the block, including those in any threads and tasks it starts."""
-    record = Record(_record.get())
-    token = _record.set(record)
+    record = Record(_current_record.get())
+    token = _current_record.set(record)
     try:
         yield record
     finally:
-        _record.reset(token)
+        _current_record.reset(token)
 
 
 @contextmanager
 def unrecorded() -> Iterator[None]:
     """Suspend recording within the block. Use this for writes that don't change project data."""
-    token = _record.set(None)
+    token = _current_record.set(None)
     try:
         yield
     finally:
-        _record.reset(token)
+        _current_record.reset(token)
 
 
-def _records() -> Iterator[Record]:
-    record = _record.get()
+def _active_records() -> Iterator[Record]:
+    record = _current_record.get()
     while record is not None:
         yield record
         record = record.outer
@@ -76,7 +76,7 @@ def _records() -> Iterator[Record]:
 @contextmanager
 def proposing(proposal_id: bytes) -> Iterator[None]:
     """Mark a proposal as undecided until the block has determined its outcome."""
-    records = list(_records())
+    records = list(_active_records())
     for record in records:
         record.undecided.add(proposal_id)
     try:
@@ -95,18 +95,18 @@ def _mark_decided(records: list[Record], proposal_id: bytes) -> None:
 
 def record_commit() -> None:
     """Record that a transaction was applied."""
-    for record in _records():
+    for record in _active_records():
         record.committed = True
 
 
 def record_write(alias: str, log_index: int) -> None:
     """Record the log index of a write-set that a connection has proposed."""
-    for record in _records():
+    for record in _active_records():
         record[alias] = max(log_index, record.get(alias, 0))
     _last_writes.set({**_last_writes.get(), alias: log_index})
 
 
 def last_write_index(alias: str) -> int:
     """Return the log index of this task's or thread's last write, or 0 if there is none."""
-    record = _record.get()
+    record = _current_record.get()
     return max(_last_writes.get().get(alias, 0), record.get(alias, 0) if record is not None else 0)

@@ -59,7 +59,7 @@ def take(key: Hashable) -> IdleConnection | None:
         except LookupError:
             return None
         is_recent = time.monotonic() - idle.cluster_time_at < IDLE_S_MAX
-        if is_recent and idle.stream.is_ours and idle.stream.is_open:
+        if is_recent and idle.stream.belongs_to_this_process and idle.stream.is_open:
             return idle
         idle.stream.close()
 

@@ -32,7 +32,7 @@ from raftdjango.client.interface import (
 )
 from raftdjango.client.local_database import local_outcome, local_state
 from raftdjango.client.node_down import (
-    GRACE_S,
+    ABSENCE_TIMEOUT_S,
     NodeAbsence,
     permanent_problem,
     permission_problem,
@@ -51,7 +51,7 @@ from raftdjango.exceptions import (
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
 from raftdjango.wire import application_pb2
 from raftdjango.wire.commit_token import CommitToken
-from raftdjango.wire.releases import LAST_UNANNOUNCED, is_supported, too_old
+from raftdjango.wire.releases import LAST_UNANNOUNCED, describe_old_release, is_supported
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -61,19 +61,20 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import Status
 
 PROTOCOL_VERSION = 1
-RECONNECT_S_MIN = 0.01
-RECONNECT_S_MAX = 0.5
+RECONNECT_DELAY_S_MIN = 0.01
+RECONNECT_DELAY_S_MAX = 0.5
 RESPONSE_GRACE_S = 1.0
 """Extra time to wait for a response, because the node may not send it until the deadline."""
-UNLOCK_S = 0.001
+UNLOCK_TIMEOUT_S = 0.001
 """Timeout for releasing locks. It is very short because a stopped raftnode holds no locks."""
 STARTS_MAX = 3
 """Maximum number of raftnode starts per request, in case the request itself crashes the node."""
 QUEUED_EVENTS_MAX = 16
 
-NEEDS_NO_START = frozenset({"get_status", "keep_lock", "unlock"})
+REQUESTS_WITHOUT_AUTOSTART = frozenset({"get_status", "keep_lock", "unlock"})
+"""The request types for which the client never starts a raftnode on demand."""
 
-Reason = application_pb2.ErrorResponse
+ErrorResponse = application_pb2.ErrorResponse
 
 
 class UnknownOutcome(Exception):
@@ -99,10 +100,10 @@ class _RetryState:
     timeout_s: float
     deadline: float
     absence: NodeAbsence | None = None
-    pause_s: float = RECONNECT_S_MIN
+    delay_s: float = RECONNECT_DELAY_S_MIN
     maybe_accepted: bool = False
     """Whether a raftnode may have accepted the request in an earlier attempt."""
-    starts: int = 0
+    start_count: int = 0
 
 
 class SocketClient:
@@ -127,41 +128,41 @@ class SocketClient:
         self._alias = alias
         self._starter = starter
         self._group = group_of(alias)
-        self._path = settings.socket_path(self._group)
-        self._directory = str(self._path.parent)
+        self._socket_path = settings.socket_path(self._group)
+        self._directory = str(self._socket_path.parent)
         self._lock_path = settings.data_dir / layout.LOCK
         self._database = database or database_path(alias)
         self._connect_timeout_s = settings.commit_timeout_s
         self._stream: Stream | None = None
         self._pool_key = (self._directory, self._group, str(self._database)) if pooled else None
-        self._tokens: set[bytes] = set()
+        self._locking_tokens: set[bytes] = set()
         """The transactions that may hold locks. `close` releases their locks by disconnecting."""
-        self._events: deque[application_pb2.LockEvent] = deque(maxlen=QUEUED_EVENTS_MAX)
+        self._queued_lock_events: deque[application_pb2.LockEvent] = deque(maxlen=QUEUED_EVENTS_MAX)
         self._lock = threading.RLock()
         self._is_busy = False
         self._was_interrupted = False
         self._cluster_time_ms = 0
-        self._cluster_time_at = 0.0
+        self._cluster_time_received_at = 0.0
         self._time_may_lag = False
         self._format_version = 1
         self.transaction_bytes_max = settings.transaction_bytes_max
-        if reason := permission_problem(self._path, self._database):
+        if reason := permission_problem(self._socket_path, self._database):
             raise unavailable_error(reason, has_remedy=True)
 
     def cluster_time_ms(self) -> int:
         """Return the cluster time from the node's last response plus the time elapsed since."""
-        if not self._cluster_time_at:
+        if not self._cluster_time_received_at:
             self._read_only_request(None, self._connect_timeout_s)
         if self._time_may_lag:
             # A deadline or lease based on an outdated cluster time could expire immediately. A
             # refresh makes the node fetch the current time from the leader.
             self.refresh(timeout_s=self._connect_timeout_s)
-        elapsed_ms = int((time.monotonic() - self._cluster_time_at) * 1000)
+        elapsed_ms = int((time.monotonic() - self._cluster_time_received_at) * 1000)
         return self._cluster_time_ms + elapsed_ms
 
     def format_version(self) -> int:
         """See `NodeClient.format_version`."""
-        if not self._cluster_time_at:
+        if not self._cluster_time_received_at:
             self._read_only_request(None, self._connect_timeout_s)
         return self._format_version
 
@@ -191,7 +192,7 @@ class SocketClient:
             response = self._request(request, timeout_s)
         except UnknownOutcome as error:
             raise self._uncertain_error(proposal_id, command, error) from error
-        self._tokens.discard(proposal_id)
+        self._locking_tokens.discard(proposal_id)
         outcome = response.outcome
         result = decode_apply_result(outcome.apply_result)
         if result.kind is ApplyResultKind.EXPIRED:
@@ -215,11 +216,11 @@ class SocketClient:
         return self._read_only_request(request, timeout_s).refreshed.applied_index
 
     def lock(
-        self, take: application_pb2.LockRequest, *, timeout_s: float
+        self, request: application_pb2.LockRequest, *, timeout_s: float
     ) -> application_pb2.LockState:
         """See `NodeClient.lock`."""
-        self._tokens.add(take.proposal_id)
-        return self._read_only_request(application_pb2.Request(lock=take), timeout_s).lock_state
+        self._locking_tokens.add(request.proposal_id)
+        return self._read_only_request(application_pb2.Request(lock=request), timeout_s).lock_state
 
     def keep_alive(self, token: bytes) -> application_pb2.LockState:
         """See `NodeClient.keep_alive`."""
@@ -235,13 +236,13 @@ class SocketClient:
         # If the connection is closed, the node has already released the locks.
         if self._stream is not None:
             with suppress(OperationalError):
-                self._read_only_request(request, UNLOCK_S)
+                self._read_only_request(request, UNLOCK_TIMEOUT_S)
         if not keep_rows:
-            self._tokens.discard(token)
+            self._locking_tokens.discard(token)
 
     def queue_lock_event(self, event: application_pb2.LockEvent) -> None:
         """See `NodeClient.queue_lock_event`."""
-        self._events.append(event)
+        self._queued_lock_events.append(event)
 
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """See `NodeClient.status`."""
@@ -259,8 +260,8 @@ class SocketClient:
         """See `NodeClient.close`."""
         with self._lock:
             stream = self._stream
-            if stream is None or self._pool_key is None or self._tokens or self._is_busy:
-                self._tokens.clear()
+            if stream is None or self._pool_key is None or self._locking_tokens or self._is_busy:
+                self._locking_tokens.clear()
                 self._disconnect()
                 return
             self._stream = None
@@ -269,7 +270,7 @@ class SocketClient:
                 transaction_bytes_max=self.transaction_bytes_max,
                 format_version=self._format_version,
                 cluster_time_ms=self._cluster_time_ms,
-                cluster_time_at=self._cluster_time_at,
+                cluster_time_at=self._cluster_time_received_at,
                 time_may_lag=self._time_may_lag,
             )
             pool.put(self._pool_key, connection)
@@ -284,7 +285,7 @@ class SocketClient:
             self.transaction_bytes_max = connection.transaction_bytes_max
             self._format_version = connection.format_version
             self._cluster_time_ms = connection.cluster_time_ms
-            self._cluster_time_at = connection.cluster_time_at
+            self._cluster_time_received_at = connection.cluster_time_at
             self._time_may_lag = connection.time_may_lag
 
     def _read_only_request(
@@ -312,8 +313,8 @@ class SocketClient:
                 raise OperationalError(INTERRUPTED)
             try:
                 self._is_busy = True
-                while self._events and request is not None:
-                    request.lock_events.append(self._events.popleft())
+                while self._queued_lock_events and request is not None:
+                    request.lock_events.append(self._queued_lock_events.popleft())
                 response = self._request_with_retries(request, timeout_s)
             finally:
                 self._is_busy = False
@@ -381,22 +382,22 @@ class SocketClient:
 
         Return False if the client should give up instead.
         """
-        if retry.starts < STARTS_MAX:
+        if retry.start_count < STARTS_MAX:
             startup_s = self._start_raftnode(request, retry)
             if startup_s:
-                retry.starts += 1
+                retry.start_count += 1
                 retry.deadline += startup_s
         remaining_s = retry.deadline - time.monotonic()
         if retry.absence is None:
             retry.absence = NodeAbsence(
-                self._path, self._lock_path, should_warn=retry.timeout_s > GRACE_S
+                self._socket_path, self._lock_path, should_warn=retry.timeout_s > ABSENCE_TIMEOUT_S
             )
         is_missing = retry.absence.should_give_up(reason)
         if remaining_s <= 0 or (is_missing and not retry.maybe_accepted):
             return False
         jitter = 0.5 + random.random()  # noqa: S311
-        time.sleep(min(remaining_s, retry.pause_s * jitter))
-        retry.pause_s = min(retry.pause_s * 2, RECONNECT_S_MAX)
+        time.sleep(min(remaining_s, retry.delay_s * jitter))
+        retry.delay_s = min(retry.delay_s * 2, RECONNECT_DELAY_S_MAX)
         return True
 
     def _start_raftnode(self, request: application_pb2.Request | None, retry: _RetryState) -> float:
@@ -404,11 +405,11 @@ class SocketClient:
         if (
             self._starter is None
             or retry.timeout_s <= 0
-            or permanent_problem(self._path, self._database)
+            or permanent_problem(self._socket_path, self._database)
         ):
             return 0.0
         # A new node has no locks to renew or release, and a status query must not start a node.
-        if request is not None and request.WhichOneof("body") in NEEDS_NO_START:
+        if request is not None and request.WhichOneof("body") in REQUESTS_WITHOUT_AUTOSTART:
             if self._starter.is_idle():
                 raise unavailable_error(self._no_raftnode_message, has_remedy=True, kind=NotRunning)
             return 0.0
@@ -427,11 +428,11 @@ class SocketClient:
         self._reuse_pooled()
         stream = self._stream
         if stream is not None:
-            if stream.is_ours and stream.is_open:
+            if stream.belongs_to_this_process and stream.is_open:
                 return stream
             self._disconnect()
         try:
-            stream = Stream(self._path, deadline)
+            stream = Stream(self._socket_path, deadline)
         except ConnectionLost as error:
             raise NoRaftnode(self._describe_connect_failure(error)) from error
         self._stream = stream
@@ -439,9 +440,9 @@ class SocketClient:
         return stream
 
     def _describe_connect_failure(self, error: ConnectionLost) -> str:
-        if problem := permanent_problem(self._path, self._database):
+        if problem := permanent_problem(self._socket_path, self._database):
             return problem
-        if problem := unserved_database_problem(self._path, self._alias):
+        if problem := unserved_database_problem(self._socket_path, self._alias):
             return problem
         # The message of a FileNotFoundError would add no information.
         if isinstance(error.__cause__, FileNotFoundError):
@@ -467,7 +468,7 @@ class SocketClient:
             status = send(application_pb2.Request(get_status=application_pb2.GetStatus())).status
             release = LAST_UNANNOUNCED if "copied_bytes" in json.loads(status.json) else ""
         if not is_supported(release):
-            message = too_old("This machine's raftnode", release)
+            message = describe_old_release("This machine's raftnode", release)
             raise _failure(message, has_remedy=True, maybe_accepted=maybe_accepted)
 
     def _handshake_request(
@@ -497,7 +498,7 @@ class SocketClient:
         if time_ms := response.cluster_time_ms:
             self._cluster_time_ms = time_ms
             self._time_may_lag = response.time_may_lag
-            self._cluster_time_at = time.monotonic()
+            self._cluster_time_received_at = time.monotonic()
             self._format_version = max(1, response.format_version)
 
     def _handle_rejection(
@@ -509,20 +510,20 @@ class SocketClient:
         """
         reason = rejection.reason
         message = rejection.message
-        if reason == Reason.BUSY:
+        if reason == ErrorResponse.BUSY:
             return f"The raftnode is busy. {as_sentence(message)}"
-        if reason == Reason.LOCKED:
+        if reason == ErrorResponse.LOCKED:
             if not maybe_accepted:
                 raise LockedOut
             return as_sentence(message)
-        if reason == Reason.STOPPING:
+        if reason == ErrorResponse.STOPPING:
             self._disconnect()
             return as_sentence(message)
-        if reason == Reason.TOO_LARGE and not maybe_accepted:
+        if reason == ErrorResponse.TOO_LARGE and not maybe_accepted:
             raise TransactionTooLarge(message)
-        if reason == Reason.NOT_POSSIBLE:
+        if reason == ErrorResponse.NOT_POSSIBLE:
             raise OperationalError(message)
-        if reason == Reason.UNCERTAIN or maybe_accepted:
+        if reason == ErrorResponse.UNCERTAIN or maybe_accepted:
             # "Nothing was written" applies only to this attempt, not to earlier attempts.
             raise UnknownOutcome(as_sentence(message.removeprefix(NOTHING_WRITTEN)))
         raise ClusterUnavailable(message)
@@ -531,11 +532,13 @@ class SocketClient:
     def _no_raftnode_message(self) -> str:
         if self._starter is not None:
             return (
-                f"No raftnode is listening at {self._path}. A raftnode starts automatically when "
-                f"a write needs it, and logs to {self._starter.log}. To keep the raftnode running "
-                "permanently, run 'manage.py raftnode'."
+                f"No raftnode is listening at {self._socket_path}. A raftnode starts "
+                f"automatically when a write needs it, and logs to {self._starter.log}. To keep "
+                "the raftnode running permanently, run 'manage.py raftnode'."
             )
-        return f"No raftnode is listening at {self._path}. Start it with 'manage.py raftnode'."
+        return (
+            f"No raftnode is listening at {self._socket_path}. Start it with 'manage.py raftnode'."
+        )
 
     def _disconnect(self) -> None:
         if self._stream is not None:

@@ -56,10 +56,10 @@ CONFIG_VARIABLE = "RAFTDJANGO_ON_DEMAND"
 
 Command-line arguments are not used for this because other users can read them.
 """
-PROGRAM = (
+LAUNCH_SCRIPT = (
     "import os, pkgutil; os.fork() or pkgutil.resolve_name('raftdjango.node.on_demand:main')()"
 )
-START_S = 120.0
+START_TIMEOUT_S = 120.0
 """Maximum time to wait for a new raftnode process to become ready."""
 LOG_BYTES_MAX = 1024 * 1024
 """The log file is truncated at startup if it is larger than this."""
@@ -125,10 +125,10 @@ class Starter:
                 self.start()
 
     def _start(self) -> bool:
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         has_waited = False
         has_seen_start = False
-        has_replaced = False
+        has_restarted_node = False
         while not is_locked(self._directory / layout.CLAIM):
             is_running = is_locked(self._directory / layout.ON_DEMAND)
             report = read_report(self._directory)
@@ -139,16 +139,17 @@ class Starter:
                 has_seen_start = self._spawn()
             elif report.phase != "serving":
                 has_seen_start = has_seen_start or report.phase == "starting"
-            elif self._group in report.groups or has_replaced:
+            elif self._group in report.groups or has_restarted_node:
                 break
             else:
                 # A database was added to the project after the running node was started.
-                has_replaced = True
+                has_restarted_node = True
                 has_seen_start = False
                 self._stop_running_node()
             if time.monotonic() > deadline:
                 raise _start_error(
-                    f"The raftnode was not ready after {START_S:g} s. See {self.log} for details."
+                    f"The raftnode was not ready after {START_TIMEOUT_S:g} s. "
+                    f"See {self.log} for details."
                 )
             has_waited = True
             time.sleep(POLL_S)
@@ -198,7 +199,7 @@ class Starter:
                 # shields the node from Ctrl-C. The standard streams are redirected so that the
                 # node doesn't keep this process's pipes open.
                 subprocess.run(  # noqa: S603
-                    [python, "-P", "-c", PROGRAM, self._directory],
+                    [python, "-P", "-c", LAUNCH_SCRIPT, self._directory],
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
@@ -223,7 +224,8 @@ class Starter:
                 problem = database_directory_problem(alias, path) or adoption_instructions(path)
                 if problem:
                     raise _start_error(problem)
-        if self._directory.exists() and self._directory.stat().st_uid != os.geteuid() == 0:
+        is_root = os.geteuid() == 0
+        if self._directory.exists() and self._directory.stat().st_uid != 0 and is_root:
             raise _start_error(
                 f"This process runs as {current_user_name()}, so it would create files in "
                 f"{self._directory} that the directory's owner, {owner_of(self._directory)}, "

@@ -55,7 +55,7 @@ class Stream:
             self._poll.register(self._socket, select.POLLIN)
 
     @property
-    def is_ours(self) -> bool:
+    def belongs_to_this_process(self) -> bool:
         """Whether this process opened the connection. A forked child must not reuse it."""
         return self._pid == os.getpid()
 

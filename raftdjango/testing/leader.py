@@ -71,7 +71,7 @@ class InProcessLeader:
                         self.locks.sweep()
                     proposal.is_appended = None
                     self._held[proposal_id] = proposal
-                    self.retry_held(proposal_id)
+                    self.retry_held_back(proposal_id)
                     self._wait_until(lambda: proposal.is_appended is not None)
                 self._wait_until(lambda: self._log[0] is proposal)
             return self._apply(command)
@@ -88,7 +88,7 @@ class InProcessLeader:
         """Request a lock and wait for the response."""
         responses: list[LockState] = []
         with self._changed:
-            self.locks.acquire(request, deadline=self.now() + timeout_s, answered=responses.append)
+            self.locks.acquire(request, deadline=self.now() + timeout_s, reply=responses.append)
             self._wait_until(lambda: responses)
         return responses[0]
 
@@ -123,14 +123,14 @@ class InProcessLeader:
     def send_lock_message(self, to: str, message: LockMessage) -> None:
         """Do nothing, since there are no other nodes."""
 
-    def retry_held(self, proposal_id: bytes) -> None:
+    def retry_held_back(self, proposal_id: bytes) -> None:
         """Append a waiting proposal unless it is still blocked by a lock."""
         proposal = self._held.get(proposal_id)
         if proposal is None:
             return
         reason = self.locks.manager.admit(proposal_id, proposal.command)
         if reason is NotAppended.LOCKED:
-            self.send_back(proposal_id)
+            self.reject_held_back(proposal_id)
         elif reason is None:
             del self._held[proposal_id]
             proposal.is_appended = True
@@ -138,7 +138,7 @@ class InProcessLeader:
             self.last_index += 1
             self.locks.manager.appended(proposal_id, self.last_index, proposal.command)
 
-    def send_back(self, proposal_id: bytes) -> None:
+    def reject_held_back(self, proposal_id: bytes) -> None:
         """Mark a waiting proposal as rejected, so that its thread can retry or fail."""
         proposal = self._held.pop(proposal_id, None)
         if proposal is not None:

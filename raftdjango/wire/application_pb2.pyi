@@ -108,30 +108,30 @@ class GetStatus(_message.Message):
     def __init__(self, activity: bool = ..., of_member: bool = ...) -> None: ...
 
 class LockRequest(_message.Message):
-    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wanted", "at_once", "stall_timeout_ms", "optional", "silence_ms", "holder", "caller", "holds_another")
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
-    WANTED_FIELD_NUMBER: _ClassVar[int]
-    AT_ONCE_FIELD_NUMBER: _ClassVar[int]
+    WAIT_POLICY_FIELD_NUMBER: _ClassVar[int]
+    SKIP_APPLY_WAIT_FIELD_NUMBER: _ClassVar[int]
     STALL_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     OPTIONAL_FIELD_NUMBER: _ClassVar[int]
-    SILENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_ALIVE_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
-    HOLDS_ANOTHER_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_OTHER_WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     hold_limit_ms: int
     rows: bytes
-    wanted: int
-    at_once: bool
+    wait_policy: int
+    skip_apply_wait: bool
     stall_timeout_ms: int
     optional: bool
-    silence_ms: int
+    keep_alive_timeout_ms: int
     holder: str
     caller: str
-    holds_another: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wanted: _Optional[int] = ..., at_once: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., silence_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_another: bool = ...) -> None: ...
+    holds_other_write_lock: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ...) -> None: ...
 
 class Unlock(_message.Message):
     __slots__ = ("proposal_id", "keep_rows")
@@ -212,26 +212,26 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class LockState(_message.Message):
-    __slots__ = ("granted", "index", "taken", "waiting", "wanted", "reason", "stopping", "locked_tables", "waiter_holds_another")
+    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock")
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
-    TAKEN_FIELD_NUMBER: _ClassVar[int]
+    UNAVAILABLE_POSITIONS_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
-    WANTED_FIELD_NUMBER: _ClassVar[int]
+    SHOULD_YIELD_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     STOPPING_FIELD_NUMBER: _ClassVar[int]
     LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
-    WAITER_HOLDS_ANOTHER_FIELD_NUMBER: _ClassVar[int]
+    WAITER_HOLDS_OTHER_WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
     granted: bool
     index: int
-    taken: _containers.RepeatedScalarFieldContainer[int]
+    unavailable_positions: _containers.RepeatedScalarFieldContainer[int]
     waiting: bool
-    wanted: bool
+    should_yield: bool
     reason: str
     stopping: bool
     locked_tables: _containers.RepeatedScalarFieldContainer[str]
-    waiter_holds_another: bool
-    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., taken: _Optional[_Iterable[int]] = ..., waiting: bool = ..., wanted: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_another: bool = ...) -> None: ...
+    waiter_holds_other_write_lock: bool
+    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ...) -> None: ...
 
 class ErrorResponse(_message.Message):
     __slots__ = ("reason", "message")

@@ -233,7 +233,7 @@ class ForwardResponse(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., result: _Optional[_Union[ForwardResponse.Result, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ...) -> None: ...
 
 class LockMessage(_message.Message):
-    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request", "wanted", "taken", "unlocked", "holder", "held_ms", "rows_are_free", "locked_tables", "holds_another")
+    __slots__ = ("token", "kind", "index", "hold_limit_ms", "rows", "request_number", "wait_policy", "unavailable_positions", "released_up_to", "holder", "held_ms", "may_lock_rows_locally", "locked_tables", "holds_other_write_lock")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNSPECIFIED: _ClassVar[LockMessage.Kind]
@@ -244,7 +244,7 @@ class LockMessage(_message.Message):
         WAITING: _ClassVar[LockMessage.Kind]
         DENIED: _ClassVar[LockMessage.Kind]
         GIVE_UP: _ClassVar[LockMessage.Kind]
-        KEEP: _ClassVar[LockMessage.Kind]
+        RECLAIM: _ClassVar[LockMessage.Kind]
         LOST: _ClassVar[LockMessage.Kind]
         WANTED: _ClassVar[LockMessage.Kind]
         READY: _ClassVar[LockMessage.Kind]
@@ -257,48 +257,48 @@ class LockMessage(_message.Message):
     WAITING: LockMessage.Kind
     DENIED: LockMessage.Kind
     GIVE_UP: LockMessage.Kind
-    KEEP: LockMessage.Kind
+    RECLAIM: LockMessage.Kind
     LOST: LockMessage.Kind
     WANTED: LockMessage.Kind
     READY: LockMessage.Kind
     WELCOME: LockMessage.Kind
-    class Wanted(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    class WaitPolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
-        WAIT: _ClassVar[LockMessage.Wanted]
-        NOWAIT: _ClassVar[LockMessage.Wanted]
-        SKIP: _ClassVar[LockMessage.Wanted]
-    WAIT: LockMessage.Wanted
-    NOWAIT: LockMessage.Wanted
-    SKIP: LockMessage.Wanted
+        WAIT: _ClassVar[LockMessage.WaitPolicy]
+        NOWAIT: _ClassVar[LockMessage.WaitPolicy]
+        SKIP: _ClassVar[LockMessage.WaitPolicy]
+    WAIT: LockMessage.WaitPolicy
+    NOWAIT: LockMessage.WaitPolicy
+    SKIP: LockMessage.WaitPolicy
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
-    REQUEST_FIELD_NUMBER: _ClassVar[int]
-    WANTED_FIELD_NUMBER: _ClassVar[int]
-    TAKEN_FIELD_NUMBER: _ClassVar[int]
-    UNLOCKED_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    WAIT_POLICY_FIELD_NUMBER: _ClassVar[int]
+    UNAVAILABLE_POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_UP_TO_FIELD_NUMBER: _ClassVar[int]
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     HELD_MS_FIELD_NUMBER: _ClassVar[int]
-    ROWS_ARE_FREE_FIELD_NUMBER: _ClassVar[int]
+    MAY_LOCK_ROWS_LOCALLY_FIELD_NUMBER: _ClassVar[int]
     LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
-    HOLDS_ANOTHER_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_OTHER_WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     kind: LockMessage.Kind
     index: int
     hold_limit_ms: int
     rows: bytes
-    request: int
-    wanted: LockMessage.Wanted
-    taken: _containers.RepeatedScalarFieldContainer[int]
-    unlocked: int
+    request_number: int
+    wait_policy: LockMessage.WaitPolicy
+    unavailable_positions: _containers.RepeatedScalarFieldContainer[int]
+    released_up_to: int
     holder: str
     held_ms: int
-    rows_are_free: bool
+    may_lock_rows_locally: bool
     locked_tables: _containers.RepeatedScalarFieldContainer[str]
-    holds_another: bool
-    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request: _Optional[int] = ..., wanted: _Optional[_Union[LockMessage.Wanted, str]] = ..., taken: _Optional[_Iterable[int]] = ..., unlocked: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., rows_are_free: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_another: bool = ...) -> None: ...
+    holds_other_write_lock: bool
+    def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request_number: _Optional[int] = ..., wait_policy: _Optional[_Union[LockMessage.WaitPolicy, str]] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., released_up_to: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., may_lock_rows_locally: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_other_write_lock: bool = ...) -> None: ...
 
 class CallEnvelope(_message.Message):
     __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "error", "until_ms", "compared", "resync", "reject", "history")

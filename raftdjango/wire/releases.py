@@ -38,7 +38,7 @@ def is_supported(release: str) -> bool:
     return _major_minor(release) >= _major_minor(OLDEST_SUPPORTED)
 
 
-def too_old(subject: str, release: str = "") -> str:
+def describe_old_release(subject: str, release: str = "") -> str:
     """Return the error message for a process that runs an unsupported release.
 
     The message names both releases, so that it makes sense in the logs of either side.
@@ -51,9 +51,9 @@ def too_old(subject: str, release: str = "") -> str:
     )
 
 
-def app_too_old(release: str) -> str:
+def describe_old_app_release(release: str) -> str:
     """Return the error message for an outdated application process."""
     return (
-        f"{too_old('An application process', release)} Restart all application processes on a "
-        "machine after upgrading its raftnode."
+        f"{describe_old_release('An application process', release)} Restart all application "
+        "processes on a machine after upgrading its raftnode."
     )

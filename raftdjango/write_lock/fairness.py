@@ -15,24 +15,24 @@ from __future__ import annotations
 
 from collections import deque
 
-LATE_S = 0.06
+LATENESS_THRESHOLD_S = 0.06
 """The median delay in applying entries, relative to other nodes, at which a machine is late."""
-SAMPLES = 5
+SAMPLE_COUNT = 5
 """Number of lateness measurements to keep. Their median is used, so outliers have no effect."""
-CATCH_UP_S = 2.0
+LATE_CATCH_UP_TIMEOUT_S = 2.0
 """Maximum time for which a late machine may hold the write lock while it catches up."""
-SHARED_CATCH_UP_S = 15.0
+CATCH_UP_TIMEOUT_S = 15.0
 """Maximum catch-up time for a machine that is not late.
 
 This leaves half of the lock's time limit for the transaction itself.
 """
 BACKOFF_FACTOR = 4
 """Ratio of a late machine's backoff period to the time for which it delayed other writers."""
-DELAYED_S = 10.0
+SLOW_DELAY_THRESHOLD_S = 10.0
 """A late machine is considered slow after delaying local transactions for this long."""
-DELAY_GAP_S = 1.0
+DELAY_GAP_S_MAX = 1.0
 """Two delays that are at most this far apart count as one continuous delay."""
-RECOVERY_S = 30.0
+RECOVERY_PERIOD_S = 30.0
 """How long a slow machine must keep up with the other nodes to be considered recovered."""
 
 
@@ -42,9 +42,9 @@ class LockFairness:
     All times are in seconds on the monotonic clock.
     """
 
-    def __init__(self, lapse_s: float) -> None:
-        """`lapse_s` is the default time after which an unusable lock grant is released."""
-        self._lapse_s = lapse_s
+    def __init__(self, default_grant_timeout_s: float) -> None:
+        """By default, an unusable lock grant is released after `default_grant_timeout_s`."""
+        self._default_grant_timeout_s = default_grant_timeout_s
         self.reset()
 
     def reset(self) -> None:
@@ -55,13 +55,13 @@ class LockFairness:
         self.is_slow = False
         self._measured_index = 0
         self._last_grant_index = 0
-        self._samples = deque([0.0] * SAMPLES, maxlen=SAMPLES)
+        self._samples = deque([0.0] * SAMPLE_COUNT, maxlen=SAMPLE_COUNT)
         self._median_s = 0.0
         self._awaited_since = 0.0
-        self._late_at = 0.0
+        self._last_late_at = 0.0
         self._backoff_until = 0.0
         self._delayed_since = float("-inf")
-        self._delayed_at = float("-inf")
+        self._last_delayed_at = float("-inf")
 
     # -- Measuring lateness ----------------------------------------------------------------------
 
@@ -81,10 +81,10 @@ class LockFairness:
         if 0 < self.awaited_index <= index:
             self.awaited_index = 0
             self._samples.append(now - self._awaited_since)
-            self._median_s = sorted(self._samples)[SAMPLES // 2]
-            self.is_late = self._median_s >= LATE_S
+            self._median_s = sorted(self._samples)[SAMPLE_COUNT // 2]
+            self.is_late = self._median_s >= LATENESS_THRESHOLD_S
             if self.is_late:
-                self._late_at = now
+                self._last_late_at = now
 
     def lateness_s(self, now: float) -> float:
         """Return this node's median lateness or its current lateness, whichever is greater."""
@@ -93,13 +93,13 @@ class LockFairness:
 
     def on_delayed(self, now: float) -> None:
         """Record that a transaction is waiting for this machine to catch up or end its backoff."""
-        if now - self._delayed_at > DELAY_GAP_S:
+        if now - self._last_delayed_at > DELAY_GAP_S_MAX:
             self._delayed_since = now
-        self._delayed_at = now
+        self._last_delayed_at = now
 
     def reset_delay(self) -> None:
         """Discard the delay recorded so far, because it was not caused by a slow machine."""
-        self._delayed_at = float("-inf")
+        self._last_delayed_at = float("-inf")
 
     def update_slowness(self, now: float) -> None:
         """Update `is_slow`. Call this about once a second.
@@ -107,20 +107,23 @@ class LockFairness:
         The flag is not cleared just because transactions are no longer delayed, since a load
         balancer may simply have stopped sending traffic to this machine.
         """
-        is_far_behind = self.lateness_s(now) > CATCH_UP_S
+        is_far_behind = self.lateness_s(now) > LATE_CATCH_UP_TIMEOUT_S
         if is_far_behind and self.awaited_index:
-            self._late_at = now
+            self._last_late_at = now
         elif self._has_recovered(now):
             self.reset()
             return
         is_delaying = (
-            now - self._delayed_at <= DELAY_GAP_S and now - self._delayed_since >= DELAYED_S
+            now - self._last_delayed_at <= DELAY_GAP_S_MAX
+            and now - self._delayed_since >= SLOW_DELAY_THRESHOLD_S
         )
-        if self._median_s > CATCH_UP_S or (is_delaying and (self.is_late or is_far_behind)):
+        if self._median_s > LATE_CATCH_UP_TIMEOUT_S or (
+            is_delaying and (self.is_late or is_far_behind)
+        ):
             self.is_slow = True
 
     def _has_recovered(self, now: float) -> bool:
-        return (self.is_late or self.is_slow) and now - self._late_at >= RECOVERY_S
+        return (self.is_late or self.is_slow) and now - self._last_late_at >= RECOVERY_PERIOD_S
 
     # -- Limiting the use of the write lock ------------------------------------------------------
 
@@ -135,9 +138,10 @@ class LockFairness:
         """
         if self.is_backing_off(now):
             return 0.0
-        if self.lateness_s(now) > CATCH_UP_S or not (self.is_late or is_repeated):
-            return self._lapse_s
-        return max(self._lapse_s, CATCH_UP_S if self.is_late else SHARED_CATCH_UP_S)
+        if self.lateness_s(now) > LATE_CATCH_UP_TIMEOUT_S or not (self.is_late or is_repeated):
+            return self._default_grant_timeout_s
+        catch_up_timeout_s = LATE_CATCH_UP_TIMEOUT_S if self.is_late else CATCH_UP_TIMEOUT_S
+        return max(self._default_grant_timeout_s, catch_up_timeout_s)
 
     def on_grant_settled(self, index: int, waited_s: float, now: float) -> None:
         """Record that the lock grant for log index `index` was used or released.
@@ -148,5 +152,5 @@ class LockFairness:
             # If the only entry since the previous grant is this machine's own transaction, no
             # other machine is writing, so there is no need to back off.
             if self.is_late and index > self._last_grant_index + 1:
-                self._backoff_until = now + BACKOFF_FACTOR * min(waited_s, CATCH_UP_S)
+                self._backoff_until = now + BACKOFF_FACTOR * min(waited_s, LATE_CATCH_UP_TIMEOUT_S)
             self._last_grant_index = index

@@ -5,8 +5,8 @@ the id of the proposal that will commit it. When the leader appends that proposa
 of the transaction's locks.
 
 A write that arrives without the lock is held back until the current holder releases the lock. If
-the write is still waiting after `HOLD_BACK_S`, the leader rejects it, and the application process
-queues for the lock instead.
+the write is still waiting after `HOLD_BACK_TIMEOUT_S`, the leader rejects it, and the
+application process queues for the lock instead.
 
 Locks exist only in the leader's memory. The leader releases the locks of a node that stops
 confirming them. After an election, each node reports the locks that its application processes
@@ -23,11 +23,11 @@ from raftdjango.entries.locked_rows import PackedRowName, decode_locked_rows, is
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.placement import NotAppended
 from raftdjango.write_lock.limits import (
-    LIMIT_S,
+    DEFAULT_HOLD_LIMIT_S,
     LOCKED_ROWS_MAX,
     LOCKED_ROWS_TOTAL_MAX,
     LOCKING_TRANSACTIONS_MAX,
-    ROWS_LIMIT_S,
+    ROW_LOCK_TIMEOUT_S,
 )
 from raftdjango.write_lock.rows import RowLocks, RowsResult
 
@@ -41,11 +41,11 @@ SILENCE_TIMEOUT_S = 1.0
 
 Each node confirms its locks several times a second.
 """
-STALL_S = 0.25
+STALL_THRESHOLD_S = 0.25
 """If two sweeps are further apart than this, the leader's own process must have stalled."""
 REPORTS_TIMEOUT_S = 0.25
 """Maximum time that a new leader waits for the nodes to report their locks."""
-HOLD_BACK_S = 0.5
+HOLD_BACK_TIMEOUT_S = 0.5
 """Maximum time for which the leader holds back a write that arrived without the lock.
 
 This must be less than one second, because the originating node resends the write after a second.
@@ -62,10 +62,10 @@ class LockManagerHost(Protocol):
     def now(self) -> float:
         """Return the monotonic time in seconds."""
 
-    def retry_held(self, proposal_id: bytes) -> None:
+    def retry_held_back(self, proposal_id: bytes) -> None:
         """Try again to append a proposal that was held back."""
 
-    def send_back(self, proposal_id: bytes) -> None:
+    def reject_held_back(self, proposal_id: bytes) -> None:
         """Reject a held-back proposal, and notify the node that sent it."""
 
 
@@ -75,20 +75,20 @@ class _Requester:
 
     node_id: str
     confirmed_at: float
-    request: int | None = None
+    request_number: int | None = None
     """The number of the transaction's latest request."""
     response: LockMessage | None = None
     """The response to the latest request, or None while that request is waiting."""
     is_acknowledged: bool = True
     """Whether the leader has acknowledged the latest request. Ignored once there is a response."""
-    lock_request: int = 0
+    write_lock_request_number: int = 0
     """The number of the transaction's latest request for the write lock."""
-    name: str = ""
+    process_name: str = ""
     """A description of the process that requested the write lock."""
-    limit_s: float = LIMIT_S
-    holds_another: bool = False
+    hold_limit_s: float = DEFAULT_HOLD_LIMIT_S
+    holds_other_write_lock: bool = False
     """Whether the transaction's thread holds the write lock of another database."""
-    was_sent_back: bool = False
+    has_conflicted_with_rows: bool = False
     """Whether the proposal has already conflicted once with another transaction's row locks."""
     rows_granted_at: float = 0.0
     """The time at which the transaction was last granted row locks."""
@@ -109,58 +109,62 @@ class LockManager:
         self._silence_timeout_s = max(SILENCE_TIMEOUT_S, election_timeout_s)
         self._swept_at = host.now()
         self._has_stalled = False
-        self.granted = 0
+        self.granted_count = 0
         """The number of requests that this node has granted since it started."""
-        self.timed_out = 0
+        self.timed_out_count = 0
         """The number of locks revoked because of a time limit or an unresponsive node."""
         self._is_advancing = False
         self._has_changed = False
         self.begin_term(())
 
-    def begin_term(self, others: Iterable[str]) -> None:
-        """Discard all locks, and defer requests until the nodes in `others` report their locks."""
+    def begin_term(self, node_ids: Iterable[str]) -> None:
+        """Discard all locks, and defer requests until the given nodes report their locks."""
         self.holder: bytes | None = None
         self.rows = RowLocks()
-        self._requesters: dict[bytes, _Requester] = {}
+        self._requester_by_token: dict[bytes, _Requester] = {}
         self._queue: dict[bytes, None] = {}
-        self._held_back: dict[bytes, float] = {}
+        """The tokens that are waiting for the write lock, as an ordered set."""
+        self._held_back_at_by_id: dict[bytes, float] = {}
         """Maps the id of each held-back proposal to the time when it was first held back."""
         self._granted_at = 0.0
         self._granted_index = 0
         self._last_write_index = self._host.last_index
-        self._unreported = set(others)
+        self._unreported_nodes = set(node_ids)
         """The nodes that have not yet reported their locks to this leader."""
         self._reports_due_at = self._host.now() + REPORTS_TIMEOUT_S
-        self._deferred: dict[bytes, tuple[str, LockMessage]] = {}
+        self._deferred_by_token: dict[bytes, tuple[str, LockMessage]] = {}
         """The requests that are deferred until all locks have been reported, with their senders."""
-        self._holder_may_have_any_row = False
+        self._holder_may_have_unreported_rows = False
         """Whether the holder of the write lock may have row locks that it has not yet reported."""
         self._paused_until = 0.0
-        self._rows_without_lock_at = float("-inf")
+        self._non_holder_requested_rows_at = float("-inf")
+        """The last time that a transaction without the write lock requested row locks."""
 
     def __len__(self) -> int:
         return (
-            len(self._requesters)
-            + len(self._held_back)
-            + len(self._unreported)
-            + len(self._deferred)
+            len(self._requester_by_token)
+            + len(self._held_back_at_by_id)
+            + len(self._unreported_nodes)
+            + len(self._deferred_by_token)
         )
 
     def status(self) -> LocksStatus:
         """Return the state of the locks for `raftctl status --json`."""
         grant_times = [
             requester.rows_granted_at
-            for token, requester in self._requesters.items()
+            for token, requester in self._requester_by_token.items()
             if self.rows.holds_rows(token)
         ]
         if self.holder is not None:
             grant_times.append(self._granted_at)
         return {
-            "holder": None if self.holder is None else self._requesters[self.holder].node_id,
-            "waiting": len(self._requesters),
-            "held": len(self._held_back),
-            "granted": self.granted,
-            "timed_out": self.timed_out,
+            "holder": None
+            if self.holder is None
+            else self._requester_by_token[self.holder].node_id,
+            "waiting": len(self._requester_by_token),
+            "held": len(self._held_back_at_by_id),
+            "granted": self.granted_count,
+            "timed_out": self.timed_out_count,
             "rows": len(self.rows),
             "longest_s": round(self._host.now() - min(grant_times), 3) if grant_times else 0.0,
         }
@@ -169,21 +173,21 @@ class LockManager:
 
     def on_message(self, sender: str, message: LockMessage) -> None:
         """Handle a node's message about one of its transactions."""
-        requester = self._requesters.get(message.token)
+        requester = self._requester_by_token.get(message.token)
         if requester is not None:
             requester.confirmed_at = self._host.now()
         try:
             if message.kind == LockMessage.ACQUIRE:
-                self._on_take(sender, message, requester)
-            elif message.kind == LockMessage.KEEP:
-                self._on_keep(sender, message)
+                self._on_acquire(sender, message, requester)
+            elif message.kind == LockMessage.RECLAIM:
+                self._on_reclaim(sender, message)
             elif message.kind == LockMessage.READY:
                 self._on_ready(sender, message)
             elif message.kind == LockMessage.END:
                 self._end(message.token)
             elif requester is not None:
                 self._on_confirmation(message, requester)
-            elif not self._unreported:
+            elif not self._unreported_nodes:
                 self._send(sender, LockMessage(token=message.token, kind=LockMessage.LOST))
         except MalformedCommand:
             self._reject(sender, message)
@@ -192,41 +196,46 @@ class LockManager:
     def _reject(self, sender: str, message: LockMessage) -> None:
         self._send(
             sender,
-            LockMessage(token=message.token, kind=LockMessage.DENIED, request=message.request),
+            LockMessage(
+                token=message.token, kind=LockMessage.DENIED, request_number=message.request_number
+            ),
         )
 
     def _find_or_add(self, token: bytes, sender: str) -> _Requester:
-        if not self._requesters:
+        if not self._requester_by_token:
             # Sweeps don't run while there are no locks. Don't mistake that gap for a stall.
             self._swept_at = self._host.now()
             self._has_stalled = False
-        return self._requesters.setdefault(token, _Requester(sender, self._host.now()))
+        return self._requester_by_token.setdefault(token, _Requester(sender, self._host.now()))
 
     def _on_ready(self, sender: str, message: LockMessage) -> None:
         """Record that a node, or a single transaction, has finished reporting its locks."""
         if not message.token:
             self._send(sender, LockMessage(kind=LockMessage.WELCOME))
-            self._unreported.discard(sender)
+            self._unreported_nodes.discard(sender)
         elif message.token == self.holder:
-            self._holder_may_have_any_row = False
+            self._holder_may_have_unreported_rows = False
 
     def _on_confirmation(self, message: LockMessage, requester: _Requester) -> None:
         """Handle a HOLD or GIVE_UP message for a known transaction."""
-        if message.unlocked and message.unlocked >= requester.lock_request:
+        if message.released_up_to and message.released_up_to >= requester.write_lock_request_number:
             self._unlock(message.token)
-        if message.request == requester.request and message.kind == LockMessage.GIVE_UP:
+        if (
+            message.request_number == requester.request_number
+            and message.kind == LockMessage.GIVE_UP
+        ):
             self._queue.pop(message.token, None)
-            self.rows.give_up(message.token)
-        elif message.request == requester.request and message.request:
+            self.rows.withdraw_request(message.token)
+        elif message.request_number == requester.request_number and message.request_number:
             self._repeat_response(message.token, requester)
 
-    def _on_take(self, sender: str, message: LockMessage, requester: _Requester | None) -> None:
+    def _on_acquire(self, sender: str, message: LockMessage, requester: _Requester | None) -> None:
         """Handle a request for row locks or for the write lock."""
         token = message.token
         if (
             requester is not None
-            and requester.request is not None
-            and message.request <= requester.request
+            and requester.request_number is not None
+            and message.request_number <= requester.request_number
         ):
             self._repeat_response(token, requester)
             return
@@ -235,7 +244,7 @@ class LockManager:
             self._reject(sender, message)
             return
         if rows and token != self.holder:
-            self._rows_without_lock_at = self._host.now()
+            self._non_holder_requested_rows_at = self._host.now()
         if self._must_defer(message):
             self._defer(sender, message)
         else:
@@ -243,54 +252,60 @@ class LockManager:
 
     def _can_accept(self, token: bytes, requester: _Requester | None, row_count: int) -> bool:
         """Return whether a request has a token and is within the size limits."""
-        is_new = requester is None and token not in self._deferred
-        if is_new and len(self._requesters) + len(self._deferred) >= LOCKING_TRANSACTIONS_MAX:
+        is_new = requester is None and token not in self._deferred_by_token
+        if (
+            is_new
+            and len(self._requester_by_token) + len(self._deferred_by_token)
+            >= LOCKING_TRANSACTIONS_MAX
+        ):
             return False
         return bool(token) and self._can_lock(row_count)
 
     def _defer(self, sender: str, message: LockMessage) -> None:
         """Postpone a request, and ask the lock holder to report its row locks if necessary."""
-        self._deferred[message.token] = sender, message
-        if self.holder and self._holder_may_have_any_row:
-            notice = LockMessage(token=self.holder, kind=LockMessage.WANTED, rows_are_free=True)
-            self._send(self._requesters[self.holder].node_id, notice)
+        self._deferred_by_token[message.token] = sender, message
+        if self.holder and self._holder_may_have_unreported_rows:
+            notice = LockMessage(
+                token=self.holder, kind=LockMessage.WANTED, may_lock_rows_locally=True
+            )
+            self._send(self._requester_by_token[self.holder].node_id, notice)
 
     def _accept(self, sender: str, message: LockMessage, rows: list[PackedRowName]) -> None:
         token = message.token
-        self._deferred.pop(token, None)
+        self._deferred_by_token.pop(token, None)
         requester = self._find_or_add(token, sender)
-        requester.request = message.request
+        requester.request_number = message.request_number
         requester.response = None
-        wanted = (
-            Wanted(message.wanted)
-            if message.wanted in (LockMessage.NOWAIT, LockMessage.SKIP)
+        wait_policy = (
+            Wanted(message.wait_policy)
+            if message.wait_policy in (LockMessage.NOWAIT, LockMessage.SKIP)
             else Wanted.WAIT
         )
         if message.rows:
-            self._request_rows(token, rows, wanted)
+            self._request_rows(token, rows, wait_policy)
         else:
-            self._record_lock_request(requester, message)
-            self._request_write_lock(token, wanted)
+            self._record_write_lock_request(requester, message)
+            self._request_write_lock(token, wait_policy)
         # Leave the acknowledgment to the next sweep. Most requests are granted before then, which
         # saves a message.
         requester.is_acknowledged = False
 
-    def _request_write_lock(self, token: bytes, wanted: Wanted) -> None:
+    def _request_write_lock(self, token: bytes, wait_policy: Wanted) -> None:
         self._unlock(token)
-        if wanted is Wanted.NOWAIT and (self.holder is not None or self._queue):
+        if wait_policy is Wanted.NOWAIT and (self.holder is not None or self._queue):
             self._respond(token, LockMessage.DENIED)
         else:
             self._queue[token] = None
             self._advance()
 
-    def _request_rows(self, token: bytes, rows: list[PackedRowName], wanted: Wanted) -> None:
+    def _request_rows(self, token: bytes, rows: list[PackedRowName], wait_policy: Wanted) -> None:
         self._queue.pop(token, None)
-        self.rows.give_up(token)
-        result, taken = self.rows.request(token, rows, wanted)
+        self.rows.withdraw_request(token)
+        result, unavailable_positions = self.rows.request(token, rows, wait_policy)
         if result is RowsResult.GRANTED:
-            self._grant_rows(token, taken)
+            self._grant_rows(token, unavailable_positions)
         elif result is RowsResult.REJECTED:
-            self._respond(token, LockMessage.DENIED, taken=taken)
+            self._respond(token, LockMessage.DENIED, unavailable_positions=unavailable_positions)
 
     def _can_lock(self, row_count: int) -> bool:
         if not row_count:
@@ -298,81 +313,86 @@ class LockManager:
         available = LOCKED_ROWS_TOTAL_MAX - len(self.rows) - self.rows.requested_row_count
         return row_count <= min(LOCKED_ROWS_MAX, available)
 
-    def _must_defer(self, take: LockMessage) -> bool:
+    def _must_defer(self, message: LockMessage) -> bool:
         """Return whether a request might conflict with locks that have not been reported yet."""
-        holder_first = self._holder_may_have_any_row and self.holder not in (None, take.token)
-        return bool(self._unreported or (holder_first and take.rows))
+        must_await_holder = self._holder_may_have_unreported_rows and self.holder not in (
+            None,
+            message.token,
+        )
+        return bool(self._unreported_nodes or (must_await_holder and message.rows))
 
-    def _on_keep(self, sender: str, message: LockMessage) -> None:
+    def _on_reclaim(self, sender: str, message: LockMessage) -> None:
         """Register the locks that a node reports, unless another transaction now holds them."""
         now = self._host.now()
         requester = self._find_or_add(message.token, sender)
         if message.rows:
-            self._keep_rows(message)
+            self._reclaim_rows(message)
             requester.rows_granted_at = now
         else:
-            self._keep_write_lock(message, requester, now)
+            self._reclaim_write_lock(message, requester, now)
 
-    def _keep_rows(self, message: LockMessage) -> None:
-        taken = set(message.taken)
+    def _reclaim_rows(self, message: LockMessage) -> None:
+        unavailable_positions = set(message.unavailable_positions)
         rows = decode_locked_rows(message.rows)
         if self._can_lock(len(rows)):
-            held_rows = [row for position, row in enumerate(rows) if position not in taken]
-            self.rows.keep(message.token, held_rows)
+            held_rows = [
+                row for position, row in enumerate(rows) if position not in unavailable_positions
+            ]
+            self.rows.reclaim(message.token, held_rows)
 
-    def _keep_write_lock(self, message: LockMessage, requester: _Requester, now: float) -> None:
+    def _reclaim_write_lock(self, message: LockMessage, requester: _Requester, now: float) -> None:
         # Two nodes can both claim the write lock, because the first node may not know yet that
         # its holder's proposal was appended. In that case, the later grant wins.
         token = message.token
-        loser = None if token == self.holder else token
+        losing_token = None if token == self.holder else token
         if self.holder is None or (
-            loser and self._unreported and message.index > self._granted_index
+            losing_token and self._unreported_nodes and message.index > self._granted_index
         ):
-            self._record_lock_request(requester, message)
-            loser = self.holder
-            self._holder_may_have_any_row = False
+            self._record_write_lock_request(requester, message)
+            losing_token = self.holder
+            self._holder_may_have_unreported_rows = False
             self.holder = token
             self._granted_at = now
             self._granted_index = message.index
-        if loser is not None:
+        if losing_token is not None:
             # Notify the transaction that lost the lock. Otherwise, its open SQLite transaction
             # would keep blocking the applier on its machine.
-            self._revoke(loser)
+            self._revoke(losing_token)
 
     def _revoke(self, token: bytes) -> None:
         """Release a transaction's locks, and notify its node."""
-        node_id = self._requesters[token].node_id
+        node_id = self._requester_by_token[token].node_id
         self._end(token)
         self._send(node_id, LockMessage(token=token, kind=LockMessage.LOST))
 
-    def _record_lock_request(self, requester: _Requester, message: LockMessage) -> None:
-        requester.lock_request = message.request
-        requester.name = message.holder
-        requester.limit_s = message.hold_limit_ms / 1000 or LIMIT_S
-        requester.holds_another = message.holds_another
+    def _record_write_lock_request(self, requester: _Requester, message: LockMessage) -> None:
+        requester.write_lock_request_number = message.request_number
+        requester.process_name = message.holder
+        requester.hold_limit_s = message.hold_limit_ms / 1000 or DEFAULT_HOLD_LIMIT_S
+        requester.holds_other_write_lock = message.holds_other_write_lock
 
     def _repeat_response(self, token: bytes, requester: _Requester) -> None:
         """Resend the response to the latest request, or report that the request is waiting."""
         requester.is_acknowledged = True
         message = requester.response or LockMessage(
-            token=token, kind=LockMessage.WAITING, request=requester.request
+            token=token, kind=LockMessage.WAITING, request_number=requester.request_number
         )
         if requester.response is None and self.holder is not None:
-            holder = self._requesters[self.holder]
-            message.holder = f"{holder.name} on {member_name(holder.node_id)}"
+            holder = self._requester_by_token[self.holder]
+            message.holder = f"{holder.process_name} on {member_name(holder.node_id)}"
             message.held_ms = int(1000 * (self._host.now() - self._granted_at))
         self._send(requester.node_id, message)
 
     def _respond(self, token: bytes, kind: LockMessage.Kind, **fields: object) -> None:
-        requester = self._requesters[token]
+        requester = self._requester_by_token[token]
         requester.response = LockMessage(
             token=token,
             kind=kind,
-            request=requester.request,
+            request_number=requester.request_number,
             **fields,  # type: ignore[arg-type]
         )
         if kind == LockMessage.GRANTED:
-            self.granted += 1
+            self.granted_count += 1
         self._send(requester.node_id, requester.response)
 
     # -- Proposals -------------------------------------------------------------------------------
@@ -384,36 +404,43 @@ class LockManager:
         # The lock holder reserves primary keys through proposals whose ids begin with its token.
         if not is_write(command) or (self.holder and proposal_id.startswith(self.holder)):
             return None
-        # A transaction that holds row locks is not blocked by other row locks here. Otherwise, two
-        # such transactions could deadlock.
-        ignores_row_locks = self.rows.holds_rows(proposal_id)
         if (
             self.holder
-            or self._unreported
-            or (not ignores_row_locks and self.rows.blocking_rows(proposal_id, command) != [])
+            or self._unreported_nodes
+            or self._may_conflict_with_rows(proposal_id, command)
         ):
-            self._held_back.setdefault(proposal_id, self._host.now())
+            self._held_back_at_by_id.setdefault(proposal_id, self._host.now())
             return NotAppended.HELD
         return None
+
+    def _may_conflict_with_rows(self, token: bytes, command: bytes) -> bool:
+        """Return whether a command might write rows that other transactions have locked."""
+        # A transaction that holds row locks is not blocked by other row locks here. Otherwise, two
+        # such transactions could deadlock.
+        if self.rows.holds_rows(token):
+            return False
+        blocking_rows = self.rows.blocking_rows(token, command)
+        # None means that the affected rows are unknown, so a conflict must be assumed.
+        return blocking_rows is None or bool(blocking_rows)
 
     def _admit_holder(self, token: bytes, command: bytes) -> NotAppended | None:
         # The holder of the write lock waits for row locks at most once. Otherwise, it could be
         # starved by task queue workers that lock one row after another.
-        requester = self._requesters[token]
-        if not requester.was_sent_back:
+        requester = self._requester_by_token[token]
+        if not requester.has_conflicted_with_rows:
             rows = self.rows.blocking_rows(token, command)
             if rows:
-                requester.was_sent_back = True
+                requester.has_conflicted_with_rows = True
                 # If waiting would deadlock, the row request is rejected and the write proceeds.
                 self.rows.request(token, rows)
         return NotAppended.LOCKED if self.rows.is_waiting(token) else None
 
     def appended(self, proposal_id: bytes, index: int, command: bytes) -> None:
         """Record that a proposal was appended to the log, and release its transaction's locks."""
-        self._held_back.pop(proposal_id, None)
+        self._held_back_at_by_id.pop(proposal_id, None)
         if is_write(command):
             self._last_write_index = index
-        if proposal_id in self._requesters:
+        if proposal_id in self._requester_by_token:
             self._end(proposal_id)
             self._advance()
 
@@ -422,8 +449,8 @@ class LockManager:
     def _end(self, token: bytes) -> None:
         self._unlock(token)
         self.rows.end(token)
-        self._requesters.pop(token, None)
-        self._deferred.pop(token, None)
+        self._requester_by_token.pop(token, None)
+        self._deferred_by_token.pop(token, None)
 
     def _unlock(self, token: bytes) -> None:
         self._queue.pop(token, None)
@@ -440,7 +467,7 @@ class LockManager:
             return
         self._is_advancing = True
         try:
-            while self._has_changed and not self._unreported:
+            while self._has_changed and not self._unreported_nodes:
                 self._has_changed = False
                 self._advance_once()
         finally:
@@ -448,11 +475,11 @@ class LockManager:
 
     def _advance_once(self) -> None:
         """Retry deferred requests, append held-back writes, and then grant the free locks."""
-        if self._deferred:
+        if self._deferred_by_token:
             self._retry_deferred()
         if self.holder is None:
-            for proposal_id in list(self._held_back):
-                self._host.retry_held(proposal_id)
+            for proposal_id in list(self._held_back_at_by_id):
+                self._host.retry_held_back(proposal_id)
         if self._has_changed:
             # Locks may have been released. Start over so that held-back writes go first.
             return
@@ -464,24 +491,29 @@ class LockManager:
                     break
 
     def _retry_deferred(self) -> None:
-        for token, (sender, message) in list(self._deferred.items()):
-            if token in self._deferred and not self._must_defer(message):
-                del self._deferred[token]
+        for token, (sender, message) in list(self._deferred_by_token.items()):
+            if token in self._deferred_by_token and not self._must_defer(message):
+                del self._deferred_by_token[token]
                 self.on_message(sender, message)
 
     def _grant_unblocked_rows(self) -> None:
         for token in self.rows.grant_next():
             if token in self._queue or token == self.holder:
                 # `admit` requested these rows, so no application process expects a response.
-                self._requesters[token].rows_granted_at = self._host.now()
-            elif token in self._requesters:
+                self._requester_by_token[token].rows_granted_at = self._host.now()
+            elif token in self._requester_by_token:
                 self._grant_rows(token, ())
 
-    def _grant_rows(self, token: bytes, taken: tuple[int, ...]) -> None:
-        requester = self._requesters[token]
+    def _grant_rows(self, token: bytes, unavailable_positions: tuple[int, ...]) -> None:
+        requester = self._requester_by_token[token]
         requester.rows_granted_at = self._host.now()
         if requester.response is None:
-            self._respond(token, LockMessage.GRANTED, index=self._last_write_index, taken=taken)
+            self._respond(
+                token,
+                LockMessage.GRANTED,
+                index=self._last_write_index,
+                unavailable_positions=unavailable_positions,
+            )
 
     def _grant_write_lock(self, token: bytes) -> None:
         del self._queue[token]
@@ -491,16 +523,16 @@ class LockManager:
         self._granted_index = self._host.last_index
         # If all recent row locks were requested by holders of the write lock, the new holder may
         # lock rows without waiting for the leader's response.
-        rows_are_free = (
+        may_lock_rows_locally = (
             not self.rows.others_hold_rows(token)
-            and now - self._rows_without_lock_at > ROWS_LIMIT_S
+            and now - self._non_holder_requested_rows_at > ROW_LOCK_TIMEOUT_S
         )
-        self._holder_may_have_any_row = rows_are_free
+        self._holder_may_have_unreported_rows = may_lock_rows_locally
         self._respond(
             token,
             LockMessage.GRANTED,
             index=self._granted_index,
-            rows_are_free=rows_are_free,
+            may_lock_rows_locally=may_lock_rows_locally,
             locked_tables=self.rows.locked_tables(token),
         )
 
@@ -510,13 +542,13 @@ class LockManager:
 
     def forget_node(self, node_id: str) -> None:
         """Release the locks of a node whose process has exited."""
-        self._unreported.discard(node_id)
-        self._deferred = {
+        self._unreported_nodes.discard(node_id)
+        self._deferred_by_token = {
             token: (sender, message)
-            for token, (sender, message) in self._deferred.items()
+            for token, (sender, message) in self._deferred_by_token.items()
             if sender != node_id
         }
-        for token, requester in list(self._requesters.items()):
+        for token, requester in list(self._requester_by_token.items()):
             if requester.node_id == node_id:
                 self._end(token)
         self._advance()
@@ -529,54 +561,56 @@ class LockManager:
         # After a stall, confirmations may still be unread, so don't expire unconfirmed locks until
         # the next sweep. Never skip two sweeps in a row: a constantly overloaded leader would
         # never release the locks of an unresponsive node.
-        self._has_stalled = now - self._swept_at > STALL_S and not self._has_stalled
+        self._has_stalled = now - self._swept_at > STALL_THRESHOLD_S and not self._has_stalled
         self._swept_at = now
         if now >= self._reports_due_at:
-            self._unreported.clear()
-        for token, requester in list(self._requesters.items()):
+            self._unreported_nodes.clear()
+        for token, requester in list(self._requester_by_token.items()):
             self._sweep_requester(token, requester, now)
         if self.holder is not None:
             self._sweep_holder(self.holder, now)
         self._advance()
-        self._send_back_overdue(now)
+        self._reject_overdue_proposals(now)
 
     def _sweep_requester(self, token: bytes, requester: _Requester, now: float) -> None:
         """Release a transaction's expired locks, or acknowledge its waiting request."""
         holds_rows = self.rows.holds_rows(token)
         if now - requester.confirmed_at >= self._silence_timeout_s and not self._has_stalled:
             if holds_rows or token == self.holder:
-                self.timed_out += 1
+                self.timed_out_count += 1
             self._end(token)
         elif (
             holds_rows
-            and now - requester.rows_granted_at >= ROWS_LIMIT_S
+            and now - requester.rows_granted_at >= ROW_LOCK_TIMEOUT_S
             and not self.rows.is_waiting(token)
         ):
-            self.timed_out += 1
+            self.timed_out_count += 1
             self.rows.end(token)
         elif not requester.is_acknowledged and requester.response is None:
             self._repeat_response(token, requester)
 
     def _sweep_holder(self, token: bytes, now: float) -> None:
         """Ask the holder of a contended write lock to yield, or revoke the lock if it expired."""
-        requester = self._requesters[token]
-        is_wanted = self._held_back or self._queue or now < self._paused_until
-        if (is_wanted or self._deferred) and now - self._granted_at >= requester.limit_s:
-            self.timed_out += 1
+        requester = self._requester_by_token[token]
+        is_contended = self._held_back_at_by_id or self._queue or now < self._paused_until
+        if (
+            is_contended or self._deferred_by_token
+        ) and now - self._granted_at >= requester.hold_limit_s:
+            self.timed_out_count += 1
             self._revoke(token)
-        elif is_wanted:
+        elif is_contended:
             notice = LockMessage(token=token, kind=LockMessage.WANTED)
-            notice.holds_another = any(
-                self._requesters[waiter].holds_another for waiter in self._queue
+            notice.holds_other_write_lock = any(
+                self._requester_by_token[waiter].holds_other_write_lock for waiter in self._queue
             )
             self._send(requester.node_id, notice)
 
-    def _send_back_overdue(self, now: float) -> None:
+    def _reject_overdue_proposals(self, now: float) -> None:
         overdue_ids = [
             proposal_id
-            for proposal_id, since in self._held_back.items()
-            if now - since >= HOLD_BACK_S
+            for proposal_id, since in self._held_back_at_by_id.items()
+            if now - since >= HOLD_BACK_TIMEOUT_S
         ]
         for proposal_id in overdue_ids:
-            if self._held_back.pop(proposal_id, None) is not None:
-                self._host.send_back(proposal_id)
+            if self._held_back_at_by_id.pop(proposal_id, None) is not None:
+                self._host.reject_held_back(proposal_id)

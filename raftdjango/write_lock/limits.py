@@ -1,8 +1,8 @@
 """Time limits for locks, and size limits for lock requests."""
 
-LIMIT_S = 2.0
+DEFAULT_HOLD_LIMIT_S = 2.0
 """Default time limit for holding the write lock while other transactions are waiting."""
-ROWS_LIMIT_S = 8.0
+ROW_LOCK_TIMEOUT_S = 8.0
 """A transaction's row locks expire this long after the most recent row lock was granted."""
 LOCKING_TRANSACTIONS_MAX = 8192
 """Maximum number of transactions that hold or wait for locks, on the leader and on each node."""

@@ -23,25 +23,25 @@ if TYPE_CHECKING:
 
     from raftdjango.wire.application_pb2 import LockRequest
 
-REPEAT_S = 0.25
+RESEND_INTERVAL_S = 0.25
 """Interval for resending messages to the leader, and for responding to a waiting client."""
 LAG_MAX = 256
 """A node does not request the write lock while it has more than this many unapplied entries.
 
 All other writers would have to wait for the node to catch up.
 """
-WANTED_S = 0.5
+CONTENTION_EXPIRY_S = 0.5
 """How long a node considers the write lock contended after a WANTED message from the leader."""
-APPLIER_WAIT_S = 2.0
+APPLIER_BLOCKED_S_MAX = 2.0
 """The lock holder is asked to yield if it blocks the local applier for this long.
 
 The node must enforce this itself, because entries that change no rows don't make the leader send
 WANTED.
 """
-REQUESTS_MAX = 2**31
+REQUEST_NUMBER_MAX = 2**31
 """Request numbers wrap around after this value, because they are sent in a 32-bit field."""
 NO_LEADER = "No leader is known, probably because a majority of the nodes is unreachable."
-_FROM_LEADER = (
+_LEADER_MESSAGE_KINDS = (
     LockMessage.GRANTED,
     LockMessage.WAITING,
     LockMessage.DENIED,
@@ -49,7 +49,7 @@ _FROM_LEADER = (
     LockMessage.WANTED,
 )
 
-Reply = Callable[[LockState], None]
+ReplyCallback = Callable[[LockState], None]
 
 
 class LocksHost(LockManagerHost, Protocol):
@@ -87,18 +87,18 @@ class _PendingRequest:
     """A client's lock request that has been neither granted nor abandoned."""
 
     params: LockRequest
-    reply: Reply | None
+    reply: ReplyCallback | None
     """The callback that responds to the client, or None between two of the client's polls."""
-    reply_by: float
+    reply_deadline: float
     progress_at: float
     """The last time that the leader or the applier made progress on this request."""
     number: int = 0
     """The number under which the request was sent to the leader, or 0 if it has not been sent."""
     required_index: int = 0
     """The log index that this node must apply before it sends the request."""
-    waiting: LockMessage | None = None
+    waiting_message: LockMessage | None = None
     """The leader's latest WAITING message, which confirms that the request is queued."""
-    granted: LockMessage | None = None
+    grant: LockMessage | None = None
     granted_at: float = 0.0
 
     def is_polled_by(self, params: LockRequest) -> bool:
@@ -106,28 +106,28 @@ class _PendingRequest:
 
         Switching from NOWAIT to WAIT starts a new request, unless the lock is already granted.
         """
-        is_same = self.granted is not None or params.wanted == self.params.wanted
+        is_same = self.grant is not None or params.wait_policy == self.params.wait_policy
         return self.reply is None and not params.rows and is_same
 
     def has_timed_out(self, now: float) -> bool:
         """Return whether the request has expired, stalled or been abandoned by its client."""
         stall_timeout_ms = self.params.stall_timeout_ms
         if not stall_timeout_ms:
-            return now >= self.reply_by
+            return now >= self.reply_deadline
         if now - self.progress_at >= stall_timeout_ms / 1000:
             return True
-        return self.reply is None and now >= self.reply_by + SILENCE_TIMEOUT_S
+        return self.reply is None and now >= self.reply_deadline + SILENCE_TIMEOUT_S
 
     def depends_on_applier(self, *, is_backing_off: bool) -> bool:
         """Return whether the request should be reconsidered when more entries are applied."""
         # During a backoff, leave unsent requests to `sweep`, which preserves their arrival order.
-        return self.granted is not None or not (self.number or is_backing_off)
+        return self.grant is not None or not (self.number or is_backing_off)
 
     def reset(self) -> None:
         """Mark the request as unsent, so that it is sent again under a new number."""
         self.number = 0
-        self.granted = None
-        self.waiting = None
+        self.grant = None
+        self.waiting_message = None
 
 
 @dataclass(slots=True, eq=False)
@@ -135,31 +135,35 @@ class _Transaction:
     """A node's record of a local transaction that holds or waits for locks."""
 
     request: _PendingRequest | None = None
-    lock: LockMessage | None = None
-    """The KEEP message that reports the write lock to a new leader, or None if it is not held."""
-    rows: list[LockMessage] = field(default_factory=list)
-    """The KEEP messages that report the row locks to a new leader."""
-    rows_are_wanted: bool = False
-    """Whether other transactions have requested row locks since a grant with `rows_are_free`."""
-    unlocked: int = 0
+    write_lock_report: LockMessage | None = None
+    """The RECLAIM message to send to a new leader, or None if the write lock is not held."""
+    row_lock_reports: list[LockMessage] = field(default_factory=list)
+    """The RECLAIM messages that report the row locks to a new leader."""
+    others_requested_rows: bool = False
+    """Whether other transactions have requested row locks, which ends local row locking."""
+    released_up_to: int = 0
     """All write lock grants for requests up to this number have been released."""
-    silence_timeout_s: float = 0.0
+    keep_alive_timeout_s: float = 0.0
     """Maximum time between keep-alives while the write lock is contended. 0 means no limit."""
     keep_alive_at: float = 0.0
-    applied_at: float = 0.0
+    caught_up_at: float = 0.0
     """The time of the last keep-alive at which this node had applied every committed entry."""
-    wanted_at: float = float("-inf")
-    waiter_holds_another: bool = False
+    contended_at: float = float("-inf")
+    waiter_holds_other_write_lock: bool = False
     confirmed_at: float = float("-inf")
 
     @property
     def holds_locks(self) -> bool:
-        return self.lock is not None or bool(self.rows)
+        return self.write_lock_report is not None or bool(self.row_lock_reports)
 
     @property
     def can_lock_rows_locally(self) -> bool:
         """Whether the transaction may lock rows without waiting for the leader's response."""
-        return self.lock is not None and self.lock.rows_are_free and not self.rows_are_wanted
+        return (
+            self.write_lock_report is not None
+            and self.write_lock_report.may_lock_rows_locally
+            and not self.others_requested_rows
+        )
 
 
 class Locks:
@@ -167,74 +171,85 @@ class Locks:
 
     def __init__(self, host: LocksHost, *, election_timeout_s: float) -> None:
         self._host = host
-        self.fairness = LockFairness(lapse_s=max(election_timeout_s / 2, REPEAT_S))
-        self._transactions: dict[bytes, _Transaction] = {}
+        self.fairness = LockFairness(
+            default_grant_timeout_s=max(election_timeout_s / 2, RESEND_INTERVAL_S)
+        )
+        self._transaction_by_token: dict[bytes, _Transaction] = {}
         self._awaiting_apply: set[bytes] = set()
         """The tokens of the requests that may advance when more entries are applied."""
-        self._last_number = 0
+        self._last_request_number = 0
         self._has_leader = False
         self._last_leader: str | None = None
         self._leader_since = host.now()
-        self._is_welcomed = False
+        self._is_report_acknowledged = False
         """Whether the leader has acknowledged this node's lock report with WELCOME."""
         self._ready_sent_at = 0.0
         self._is_draining = False
         self.manager = LockManager(host, self._send, election_timeout_s)
 
     def __contains__(self, token: bytes) -> bool:
-        return token in self._transactions
+        return token in self._transaction_by_token
 
     @property
     def is_idle(self) -> bool:
         """Whether `sweep` has no messages to resend and no time limits to enforce."""
-        return self._is_welcomed and not self._transactions and not len(self.manager)
+        return (
+            self._is_report_acknowledged
+            and not self._transaction_by_token
+            and not len(self.manager)
+        )
 
     @property
     def is_held_here(self) -> bool:
         """Whether an application process on this machine holds the write lock."""
-        return any(transaction.lock is not None for transaction in self._transactions.values())
+        return any(
+            transaction.write_lock_report is not None
+            for transaction in self._transaction_by_token.values()
+        )
 
     def is_held_by(self, tokens: Iterable[bytes]) -> bool:
         """Return whether any of the given transactions holds the write lock."""
-        transactions = map(self._transactions.get, tokens)
-        return any(transaction and transaction.lock for transaction in transactions)
+        transactions = map(self._transaction_by_token.get, tokens)
+        return any(transaction and transaction.write_lock_report for transaction in transactions)
 
     # -- Requests from application processes -----------------------------------------------------
 
-    def acquire(self, params: LockRequest, *, deadline: float, answered: Reply) -> None:
+    def acquire(self, params: LockRequest, *, deadline: float, reply: ReplyCallback) -> None:
         """Request row locks, or the write lock if `params` has no rows. Call `answered` once.
 
-        A request with `stall_timeout_ms` receives a response within `REPEAT_S`. If the lock has not
-        been granted by then, the request stays in the queue and the client polls again.
+        A request with `stall_timeout_ms` receives a response within `RESEND_INTERVAL_S`. If the
+        lock has not been granted by then, the request stays queued and the client polls again.
         """
         token = params.proposal_id
         now = self._host.now()
         if self._exceeds_limits(params):
-            answered(LockState(reason="Too many transactions are waiting for locks."))
+            reply(LockState(reason="Too many transactions are waiting for locks."))
             return
-        if self._last_number >= REQUESTS_MAX and not self._transactions:
-            self._last_number = 0
-        transaction = self._transactions.setdefault(token, _Transaction())
+        if self._last_request_number >= REQUEST_NUMBER_MAX and not self._transaction_by_token:
+            self._last_request_number = 0
+        transaction = self._transaction_by_token.setdefault(token, _Transaction())
         if params.rows and transaction.can_lock_rows_locally:
-            report = LockMessage(token=token, kind=LockMessage.KEEP, rows=params.rows)
-            transaction.rows.append(report)
+            report = LockMessage(token=token, kind=LockMessage.RECLAIM, rows=params.rows)
+            transaction.row_lock_reports.append(report)
             self._send_to_leader(report)
-            answered(LockState(granted=True))
+            reply(LockState(granted=True))
             return
-        reply_by = now + REPEAT_S if params.stall_timeout_ms else deadline
+        reply_deadline = now + RESEND_INTERVAL_S if params.stall_timeout_ms else deadline
         request = transaction.request
         if request is not None and request.is_polled_by(params):
             request.params = params
-            request.reply = answered
-            request.reply_by = reply_by
+            request.reply = reply
+            request.reply_deadline = reply_deadline
         else:
-            request = _PendingRequest(params, reply=answered, reply_by=reply_by, progress_at=now)
+            request = _PendingRequest(
+                params, reply=reply, reply_deadline=reply_deadline, progress_at=now
+            )
             self._replace_request(transaction, request)
         self._advance(token, transaction, request)
 
     def _exceeds_limits(self, params: LockRequest) -> bool:
-        is_new = params.proposal_id not in self._transactions
-        is_full = is_new and len(self._transactions) >= LOCKING_TRANSACTIONS_MAX
+        is_new = params.proposal_id not in self._transaction_by_token
+        is_full = is_new and len(self._transaction_by_token) >= LOCKING_TRANSACTIONS_MAX
         return is_full or len(params.rows) > LOCK_BYTES_MAX
 
     def _replace_request(self, transaction: _Transaction, request: _PendingRequest) -> None:
@@ -251,26 +266,26 @@ class Locks:
         transaction.request = request
 
     def _drop_write_lock(self, transaction: _Transaction) -> None:
-        transaction.lock = None
-        transaction.unlocked = self._last_number
+        transaction.write_lock_report = None
+        transaction.released_up_to = self._last_request_number
 
     def keep_alive(self, token: bytes) -> LockState:
         """Record a keep-alive from the lock holder, and return the state of the write lock."""
-        transaction = self._transactions.get(token)
-        if transaction is None or transaction.lock is None:
+        transaction = self._transaction_by_token.get(token)
+        if transaction is None or transaction.write_lock_report is None:
             return LockState()
         transaction.keep_alive_at = self._host.now()
         if self._host.applied_index >= self._host.commit_index:
-            transaction.applied_at = transaction.keep_alive_at
+            transaction.caught_up_at = transaction.keep_alive_at
         return LockState(
             granted=True,
-            wanted=self._is_wanted(transaction),
-            waiter_holds_another=transaction.waiter_holds_another,
+            should_yield=self._should_yield(transaction),
+            waiter_holds_other_write_lock=transaction.waiter_holds_other_write_lock,
         )
 
     def unlock(self, token: bytes) -> None:
         """Release the write lock, or stop waiting for it. The transaction keeps its row locks."""
-        transaction = self._transactions.get(token)
+        transaction = self._transaction_by_token.get(token)
         if transaction is None:
             return
         if transaction.request is not None and not transaction.request.params.rows:
@@ -282,18 +297,20 @@ class Locks:
     def end(self, token: bytes) -> None:
         """Release all locks of a transaction that has finished or whose client has disconnected."""
         self._awaiting_apply.discard(token)
-        if self._transactions.pop(token, None) is not None:
+        if self._transaction_by_token.pop(token, None) is not None:
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
 
     def drain(self) -> None:
         """Prepare for shutdown: ask any local holder to yield, and reject write lock requests."""
         self._is_draining = True
 
-    def _is_wanted(self, transaction: _Transaction) -> bool:
-        others_wait = self._host.now() - transaction.wanted_at < WANTED_S
+    def _should_yield(self, transaction: _Transaction) -> bool:
+        others_wait = self._host.now() - transaction.contended_at < CONTENTION_EXPIRY_S
         # Once the holder has written, it blocks this machine's applier, and therefore all
         # consistent reads.
-        blocks_applier = transaction.keep_alive_at - transaction.applied_at > APPLIER_WAIT_S
+        blocks_applier = (
+            transaction.keep_alive_at - transaction.caught_up_at > APPLIER_BLOCKED_S_MAX
+        )
         return others_wait or blocks_applier or self._is_draining
 
     # -- Advancing a request ---------------------------------------------------------------------
@@ -307,9 +324,9 @@ class Locks:
             # lock holder, the node no longer accepts commits.
             self._give_up(token, transaction, request)
             return
-        granted = request.granted
-        if granted is not None and self._can_deliver(request, granted):
-            self._deliver_grant(token, transaction, request, granted)
+        grant = request.grant
+        if grant is not None and self._can_deliver(request, grant):
+            self._deliver_grant(token, transaction, request, grant)
             return
         is_backing_off = is_write_lock and self.fairness.is_backing_off(now)
         self._record_progress(request, now, is_backing_off=is_backing_off)
@@ -322,11 +339,11 @@ class Locks:
         ):
             self._awaiting_apply.add(token)
 
-    def _can_deliver(self, request: _PendingRequest, granted: LockMessage) -> bool:
+    def _can_deliver(self, request: _PendingRequest, grant: LockMessage) -> bool:
         if request.reply is None:
             return False
         host = self._host
-        return request.params.at_once or host.applied_index >= granted.index
+        return request.params.skip_apply_wait or host.applied_index >= grant.index
 
     def _keep_waiting(
         self,
@@ -337,22 +354,24 @@ class Locks:
         *,
         is_backing_off: bool,
     ) -> None:
-        """Release a lapsed grant, send the request, or respond to the client's poll, as needed."""
+        """Release an expired grant, send the request, or respond to a poll, as needed."""
         params = request.params
-        granted = request.granted
-        if granted is not None and not params.rows and self._has_lapsed(request, now):
+        grant = request.grant
+        if grant is not None and not params.rows and self._has_grant_expired(request, now):
             # This machine is lagging. To avoid starving the other machines, release the lock and
             # request it again after catching up.
-            self.fairness.on_grant_settled(granted.index, now - request.granted_at, now)
-            transaction.unlocked = request.number
-            request.required_index = granted.index
+            self.fairness.on_grant_settled(grant.index, now - request.granted_at, now)
+            transaction.released_up_to = request.number
+            request.required_index = grant.index
             request.reset()
             self._confirm(token, transaction)
         elif not (request.number or is_backing_off) and self._can_send(request):
-            self._last_number += 1
-            request.number = self._last_number
+            self._last_request_number += 1
+            request.number = self._last_request_number
             self._confirm(token, transaction)
-        elif params.stall_timeout_ms and request.reply is not None and now >= request.reply_by:
+        elif (
+            params.stall_timeout_ms and request.reply is not None and now >= request.reply_deadline
+        ):
             reply = request.reply
             request.reply = None
             reply(LockState(waiting=True, reason=self._describe_wait(request)))
@@ -370,18 +389,20 @@ class Locks:
         is_behind = host.applied_index < host.commit_index
         if (is_waiting or is_behind) and host.has_caught_up and not host.sqlite_lock_holder():
             request.progress_at = now
-            if request.granted or not request.number:
+            if request.grant or not request.number:
                 self.fairness.on_delayed(now)
 
     def _waits_for_this_machine(self, request: _PendingRequest, *, is_backing_off: bool) -> bool:
         host = self._host
-        granted_index = request.granted.index if request.granted else 0
+        granted_index = request.grant.index if request.grant else 0
         awaited_index = max(request.required_index, granted_index)
         return host.leader is not None and (is_backing_off or host.applied_index < awaited_index)
 
-    def _has_lapsed(self, request: _PendingRequest, now: float) -> bool:
+    def _has_grant_expired(self, request: _PendingRequest, now: float) -> bool:
         # The longer timeout for a repeated request applies only while the client is still polling.
-        is_repeated = bool(request.required_index) and now < request.reply_by + REPEAT_S
+        is_repeated = (
+            bool(request.required_index) and now < request.reply_deadline + RESEND_INTERVAL_S
+        )
         timeout_s = self.fairness.grant_timeout_s(now, is_repeated=is_repeated)
         return now - request.granted_at >= timeout_s
 
@@ -407,10 +428,14 @@ class Locks:
             return NO_LEADER
         if process := host.sqlite_lock_holder():
             return f"The local database's write lock is held by {process}."
-        if request.granted is not None or not request.number:
+        if request.grant is not None or not request.number:
             return self._describe_lag()
-        waiting = request.waiting
-        if waiting is None or not waiting.holder or host.now() - request.progress_at > 2 * REPEAT_S:
+        waiting = request.waiting_message
+        if (
+            waiting is None
+            or not waiting.holder
+            or host.now() - request.progress_at > 2 * RESEND_INTERVAL_S
+        ):
             return "The leader has not granted the write lock."
         return (
             f"The database is locked: {waiting.holder} has held the write lock for "
@@ -434,35 +459,35 @@ class Locks:
         token: bytes,
         transaction: _Transaction,
         request: _PendingRequest,
-        granted: LockMessage,
+        grant: LockMessage,
     ) -> None:
-        report = self._message_for(token, request, LockMessage.KEEP)
-        report.index = granted.index
-        report.rows_are_free = granted.rows_are_free
-        report.taken.extend(granted.taken)
+        report = self._message_for(token, request, LockMessage.RECLAIM)
+        report.index = grant.index
+        report.may_lock_rows_locally = grant.may_lock_rows_locally
+        report.unavailable_positions.extend(grant.unavailable_positions)
         if request.params.rows:
-            transaction.rows.append(report)
+            transaction.row_lock_reports.append(report)
         else:
             now = self._host.now()
-            transaction.lock = report
+            transaction.write_lock_report = report
             transaction.keep_alive_at = now
-            transaction.applied_at = now
-            self.fairness.on_grant_settled(granted.index, now - request.granted_at, now)
-            transaction.silence_timeout_s = request.params.silence_ms / 1000
+            transaction.caught_up_at = now
+            self.fairness.on_grant_settled(grant.index, now - request.granted_at, now)
+            transaction.keep_alive_timeout_s = request.params.keep_alive_timeout_ms / 1000
         state = LockState(
             granted=True,
-            index=granted.index,
-            taken=granted.taken,
-            locked_tables=granted.locked_tables,
+            index=grant.index,
+            unavailable_positions=grant.unavailable_positions,
+            locked_tables=grant.locked_tables,
         )
         self._finish(token, transaction, state)
 
     def _give_up(self, token: bytes, transaction: _Transaction, request: _PendingRequest) -> None:
         self._send_to_leader(
-            LockMessage(token=token, kind=LockMessage.GIVE_UP, request=request.number)
+            LockMessage(token=token, kind=LockMessage.GIVE_UP, request_number=request.number)
         )
         if not request.params.rows:
-            transaction.unlocked = self._last_number
+            transaction.released_up_to = self._last_request_number
         # If `stopping` is set, the client waits for the node to restart, as it does for proposals.
         state = LockState(reason=self._describe_wait(request), stopping=self._is_draining)
         self._finish(token, transaction, state)
@@ -489,24 +514,24 @@ class Locks:
 
     def _advance_all(self, tokens: Iterable[bytes]) -> None:
         for token in tokens:
-            transaction = self._transactions.get(token)
+            transaction = self._transaction_by_token.get(token)
             if transaction is not None and transaction.request is not None:
                 self._advance(token, transaction, transaction.request)
 
     def sweep(self) -> None:
         """Resend messages that may have been lost, and enforce the time limits."""
         now = self._host.now()
-        if not self._is_welcomed and now - self._ready_sent_at >= REPEAT_S:
+        if not self._is_report_acknowledged and now - self._ready_sent_at >= RESEND_INTERVAL_S:
             self._send_ready()
-        self._advance_all(list(self._transactions))
-        for token, transaction in list(self._transactions.items()):
+        self._advance_all(list(self._transaction_by_token))
+        for token, transaction in list(self._transaction_by_token.items()):
             is_silent = (
-                transaction.lock is not None
-                and 0 < transaction.silence_timeout_s < now - transaction.keep_alive_at
+                transaction.write_lock_report is not None
+                and 0 < transaction.keep_alive_timeout_s < now - transaction.keep_alive_at
             )
-            if is_silent and self._is_wanted(transaction):
+            if is_silent and self._should_yield(transaction):
                 self.unlock(token)
-            elif now - transaction.confirmed_at >= REPEAT_S:
+            elif now - transaction.confirmed_at >= RESEND_INTERVAL_S:
                 self._confirm(token, transaction)
         if len(self.manager):
             self.manager.sweep()
@@ -521,9 +546,9 @@ class Locks:
         reporters = (set(members) - {self._last_leader}) | {host.node_id}
         self.manager.begin_term(reporters if host.leader == host.node_id else ())
         self._has_leader = host.leader is not None
-        self._is_welcomed = False
+        self._is_report_acknowledged = False
         self._last_leader = host.leader or self._last_leader
-        for transaction in list(self._transactions.values()):
+        for transaction in list(self._transaction_by_token.values()):
             if transaction.request is not None:
                 self._restart_request(transaction.request)
             self._report_locks(transaction)
@@ -538,9 +563,9 @@ class Locks:
             request.progress_at = host.now()
 
     def _report_locks(self, transaction: _Transaction) -> None:
-        for report in [*transaction.rows, transaction.lock]:
+        for report in [*transaction.row_lock_reports, transaction.write_lock_report]:
             if report is not None:
-                report.rows_are_free = False
+                report.may_lock_rows_locally = False
                 self._send_to_leader(report)
 
     # -- Messages between nodes ------------------------------------------------------------------
@@ -549,32 +574,32 @@ class Locks:
         """Handle a lock message from a peer or from this node itself."""
         if message.kind == LockMessage.WELCOME:
             if sender == self._host.leader:
-                self._is_welcomed = True
-            self._advance_all(list(self._transactions))
-        elif message.kind in _FROM_LEADER:
+                self._is_report_acknowledged = True
+            self._advance_all(list(self._transaction_by_token))
+        elif message.kind in _LEADER_MESSAGE_KINDS:
             self._on_leader_message(sender, message)
         elif self._host.leader == self._host.node_id:
             self.manager.on_message(sender, message)
 
     def _on_leader_message(self, sender: str, message: LockMessage) -> None:
         token = message.token
-        transaction = self._transactions.get(token)
+        transaction = self._transaction_by_token.get(token)
         if transaction is None:
             if message.kind == LockMessage.GRANTED:
                 # The transaction finished before the grant arrived, so release the lock.
                 self._send(sender, LockMessage(token=token, kind=LockMessage.END))
             return
         request = transaction.request
-        if message.kind == LockMessage.WANTED and message.rows_are_free:
-            transaction.rows_are_wanted = True
-            # Messages are delivered in order, so the leader receives every KEEP before this READY.
+        if message.kind == LockMessage.WANTED and message.may_lock_rows_locally:
+            transaction.others_requested_rows = True
+            # Messages arrive in order, so the leader receives every RECLAIM before this READY.
             self._send(sender, LockMessage(token=token, kind=LockMessage.READY))
         elif message.kind == LockMessage.WANTED:
-            transaction.wanted_at = self._host.now()
-            transaction.waiter_holds_another = message.holds_another
+            transaction.contended_at = self._host.now()
+            transaction.waiter_holds_other_write_lock = message.holds_other_write_lock
         elif message.kind == LockMessage.LOST:
-            transaction.lock = None
-            transaction.rows = []
+            transaction.write_lock_report = None
+            transaction.row_lock_reports = []
             if request is None:
                 self.end(token)
             else:
@@ -587,22 +612,25 @@ class Locks:
     ) -> None:
         token = message.token
         now = self._host.now()
-        if message.request > request.number:
+        if message.request_number > request.number:
             # The response is for a request that this node has dropped, or sent before a restart.
-            self._last_number = max(self._last_number, message.request)
-            if transaction.lock is None:
-                transaction.unlocked = self._last_number
+            self._last_request_number = max(self._last_request_number, message.request_number)
+            if transaction.write_lock_report is None:
+                transaction.released_up_to = self._last_request_number
             request.reset()
-        elif not request.number or message.request != request.number:
+        elif not request.number or message.request_number != request.number:
             pass  # Ignore responses to earlier requests.
         elif message.kind == LockMessage.WAITING:
-            request.waiting = message
+            request.waiting_message = message
             request.progress_at = now
         elif message.kind == LockMessage.DENIED:
-            state = LockState(taken=message.taken, reason="The leader rejected the lock request.")
+            state = LockState(
+                unavailable_positions=message.unavailable_positions,
+                reason="The leader rejected the lock request.",
+            )
             self._finish(token, transaction, state)
-        elif request.granted is None:
-            request.granted = message
+        elif request.grant is None:
+            request.grant = message
             request.granted_at = now
             request.progress_at = now
             self._advance(token, transaction, request)
@@ -612,27 +640,29 @@ class Locks:
         transaction.confirmed_at = self._host.now()
         request = transaction.request
         if request is not None and request.number:
-            if request.granted is not None:
-                self._send_hold(token, transaction, waiting_request=0)
-            elif request.waiting is not None:
-                self._send_hold(token, transaction, waiting_request=request.number)
+            if request.grant is not None:
+                self._send_hold(token, transaction, waiting_request_number=0)
+            elif request.waiting_message is not None:
+                self._send_hold(token, transaction, waiting_request_number=request.number)
             else:
                 self._send_to_leader(self._message_for(token, request, LockMessage.ACQUIRE))
         elif transaction.holds_locks:
-            self._send_hold(token, transaction, waiting_request=0)
+            self._send_hold(token, transaction, waiting_request_number=0)
         elif request is not None:
             # The transaction holds no locks, and its request will be sent later.
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
         else:
             self.end(token)
 
-    def _send_hold(self, token: bytes, transaction: _Transaction, *, waiting_request: int) -> None:
+    def _send_hold(
+        self, token: bytes, transaction: _Transaction, *, waiting_request_number: int
+    ) -> None:
         self._send_to_leader(
             LockMessage(
                 token=token,
                 kind=LockMessage.HOLD,
-                request=waiting_request,
-                unlocked=transaction.unlocked,
+                request_number=waiting_request_number,
+                released_up_to=transaction.released_up_to,
             )
         )
 
@@ -643,12 +673,12 @@ class Locks:
         return LockMessage(
             token=token,
             kind=kind,
-            request=request.number,
+            request_number=request.number,
             rows=params.rows,
-            wanted=params.wanted,  # type: ignore[arg-type]
+            wait_policy=params.wait_policy,  # type: ignore[arg-type]
             hold_limit_ms=params.hold_limit_ms,
             holder=params.holder,
-            holds_another=params.holds_another,
+            holds_other_write_lock=params.holds_other_write_lock,
         )
 
     def _send_ready(self) -> None:

@@ -38,38 +38,38 @@ class RowLocks:
     """The row locks of one group. Each transaction is identified by its token."""
 
     def __init__(self) -> None:
-        self._holder_of: dict[PackedRowName, bytes] = {}
-        self._rows_of: dict[bytes, set[PackedRowName]] = {}
-        self._waiting: dict[bytes, _WaitingRequest] = {}
+        self._holder_by_row: dict[PackedRowName, bytes] = {}
+        self._rows_by_token: dict[bytes, set[PackedRowName]] = {}
+        self._request_by_token: dict[bytes, _WaitingRequest] = {}
         """The waiting request of each transaction, in order of arrival."""
-        self._waiters_of: dict[PackedRowName, set[bytes]] = {}
-        self._tables: Counter[str] = Counter()
+        self._waiters_by_row: dict[PackedRowName, set[bytes]] = {}
+        self._row_count_by_table: Counter[str] = Counter()
         """The number of locked rows per table. Tables without locked rows are omitted."""
 
     def __len__(self) -> int:
-        return len(self._holder_of)
+        return len(self._holder_by_row)
 
     @property
     def requested_row_count(self) -> int:
         """The total number of rows in all waiting requests."""
-        return sum(len(request.rows) for request in self._waiting.values())
+        return sum(len(request.rows) for request in self._request_by_token.values())
 
     def is_waiting(self, token: bytes) -> bool:
         """Return whether the transaction has a request in the queue."""
-        return token in self._waiting
+        return token in self._request_by_token
 
     def holds_rows(self, token: bytes) -> bool:
         """Return whether the transaction holds a row lock."""
-        return token in self._rows_of
+        return token in self._rows_by_token
 
     def others_hold_rows(self, token: bytes) -> bool:
         """Return whether any other transaction holds a row lock."""
-        own_count = 1 if token in self._rows_of else 0
-        return len(self._rows_of) > own_count
+        own_count = 1 if token in self._rows_by_token else 0
+        return len(self._rows_by_token) > own_count
 
     def locked_tables(self, token: bytes) -> list[str]:
         """Return the tables with locked rows, or [] if no other transaction holds row locks."""
-        return list(self._tables) if self.others_hold_rows(token) else []
+        return list(self._row_count_by_table) if self.others_hold_rows(token) else []
 
     def blocking_rows(self, token: bytes, command: bytes) -> list[PackedRowName] | None:
         """Return the rows written by the command that are locked by other transactions.
@@ -78,13 +78,13 @@ class RowLocks:
         """
         if not self.others_hold_rows(token):
             return []
-        rows = written_rows(command, self._tables)
+        rows = written_rows(command, self._row_count_by_table)
         if rows is None:
             return None
-        return [row for row in rows if self._holder_of.get(row, token) != token]
+        return [row for row in rows if self._holder_by_row.get(row, token) != token]
 
     def request(
-        self, token: bytes, rows: Sequence[PackedRowName], wanted: Wanted = Wanted.WAIT
+        self, token: bytes, rows: Sequence[PackedRowName], wait_policy: Wanted = Wanted.WAIT
     ) -> tuple[RowsResult, tuple[int, ...]]:
         """Request additional row locks. The transaction must have no other request in the queue.
 
@@ -92,12 +92,12 @@ class RowLocks:
         transactions hold or are waiting for.
         """
         dependents = self._dependents(token)
-        taken: tuple[int, ...] = ()
-        if wanted is not Wanted.WAIT:
-            taken = self._taken_positions(token, rows, dependents)
-            if taken and wanted is Wanted.NOWAIT:
-                return RowsResult.REJECTED, taken
-            skipped = set(taken)
+        unavailable_positions: tuple[int, ...] = ()
+        if wait_policy is not Wanted.WAIT:
+            unavailable_positions = self._unavailable_positions(token, rows, dependents)
+            if unavailable_positions and wait_policy is Wanted.NOWAIT:
+                return RowsResult.REJECTED, unavailable_positions
+            skipped = set(unavailable_positions)
             rows = [row for position, row in enumerate(rows) if position not in skipped]
         holders, waiters = self._holders_and_waiters(token, rows)
         if holders & dependents:
@@ -105,68 +105,76 @@ class RowLocks:
         for other in waiters & dependents:
             # The other transaction is already waiting for the requester, so queuing behind it
             # would deadlock. Let the requester go first.
-            self._waiting[other].blocked_by.add(token)
+            self._request_by_token[other].blocked_by.add(token)
         if blocked_by := holders | (waiters - dependents):
             self._enqueue(token, rows, blocked_by)
             return RowsResult.WAITING, ()
         self._lock(token, rows)
-        return RowsResult.GRANTED, taken
+        return RowsResult.GRANTED, unavailable_positions
 
-    def keep(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
+    def reclaim(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
         """Lock all free rows in `rows` for the transaction, ahead of any waiting requests."""
-        free_rows = [row for row in rows if row not in self._holder_of]
-        if token not in self._waiting:
+        free_rows = [row for row in rows if row not in self._holder_by_row]
+        if token not in self._request_by_token:
             _, waiters = self._holders_and_waiters(token, free_rows)
             for other in waiters:
-                self._waiting[other].blocked_by.add(token)
+                self._request_by_token[other].blocked_by.add(token)
             self._lock(token, free_rows)
 
-    def give_up(self, token: bytes) -> None:
+    def withdraw_request(self, token: bytes) -> None:
         """Withdraw the transaction's request but keep its locks. Call `grant_next` afterward."""
-        if token in self._waiting:
+        if token in self._request_by_token:
             self._dequeue(token)
-            held_rows = self._rows_of.get(token, set())
-            for other in self._waiting.values():
+            held_rows = self._rows_by_token.get(token, set())
+            for other in self._request_by_token.values():
                 if held_rows.isdisjoint(other.rows):
                     other.blocked_by.discard(token)
 
     def end(self, token: bytes) -> None:
         """Withdraw the transaction's request and unlock its rows. Call `grant_next` afterward."""
-        if token in self._waiting:
+        if token in self._request_by_token:
             self._dequeue(token)
-        for row in self._rows_of.pop(token, ()):
-            del self._holder_of[row]
+        for row in self._rows_by_token.pop(token, ()):
+            del self._holder_by_row[row]
             table = row[0]
-            self._tables[table] -= 1
-            if not self._tables[table]:
-                del self._tables[table]
-        for other in self._waiting.values():
+            self._row_count_by_table[table] -= 1
+            if not self._row_count_by_table[table]:
+                del self._row_count_by_table[table]
+        for other in self._request_by_token.values():
             other.blocked_by.discard(token)
 
     def grant_next(self) -> list[bytes]:
         """Grant the requests that are no longer blocked, and return their tokens."""
-        unblocked = [token for token, request in self._waiting.items() if not request.blocked_by]
+        unblocked = [
+            token for token, request in self._request_by_token.items() if not request.blocked_by
+        ]
         for token in unblocked:
             self._lock(token, self._dequeue(token))
         return unblocked
 
-    def _taken_positions(
+    def _unavailable_positions(
         self, token: bytes, rows: Sequence[PackedRowName], dependents: set[bytes]
     ) -> tuple[int, ...]:
         """Return the positions of the rows that the transaction cannot lock without waiting."""
         return tuple(
             position
             for position, row in enumerate(rows)
-            if self._holder_of.get(row) != token
-            and (row in self._holder_of or not self._waiters_of.get(row, dependents) <= dependents)
+            if not self._is_available(token, row, dependents)
         )
+
+    def _is_available(self, token: bytes, row: PackedRowName, dependents: set[bytes]) -> bool:
+        """Return whether the transaction can lock a row without waiting."""
+        if row in self._holder_by_row:
+            return self._holder_by_row[row] == token
+        # The transaction goes ahead of any waiters that are already waiting for it to finish.
+        return row not in self._waiters_by_row or self._waiters_by_row[row] <= dependents
 
     def _holders_and_waiters(
         self, token: bytes, rows: Sequence[PackedRowName]
     ) -> tuple[set[bytes], set[bytes]]:
         """Return the other transactions that hold the given rows, and those waiting for them."""
-        holders = {self._holder_of[row] for row in rows if row in self._holder_of}
-        waiters = {other for row in rows for other in self._waiters_of.get(row, ())}
+        holders = {self._holder_by_row[row] for row in rows if row in self._holder_by_row}
+        waiters = {other for row in rows for other in self._waiters_by_row.get(row, ())}
         return holders - {token}, waiters - {token}
 
     def _dependents(self, token: bytes) -> set[bytes]:
@@ -175,27 +183,27 @@ class RowLocks:
         previous_count = 0
         while self.holds_rows(token) and len(reached) > previous_count:
             previous_count = len(reached)
-            for other, request in self._waiting.items():
+            for other, request in self._request_by_token.items():
                 if not request.blocked_by.isdisjoint(reached):
                     reached.add(other)
         return reached - {token}
 
     def _lock(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
         for row in rows:
-            if row not in self._holder_of:
-                self._holder_of[row] = token
-                self._rows_of.setdefault(token, set()).add(row)
-                self._tables[row[0]] += 1
+            if row not in self._holder_by_row:
+                self._holder_by_row[row] = token
+                self._rows_by_token.setdefault(token, set()).add(row)
+                self._row_count_by_table[row[0]] += 1
 
     def _enqueue(self, token: bytes, rows: Sequence[PackedRowName], blocked_by: set[bytes]) -> None:
-        self._waiting[token] = _WaitingRequest(rows, blocked_by)
+        self._request_by_token[token] = _WaitingRequest(rows, blocked_by)
         for row in rows:
-            self._waiters_of.setdefault(row, set()).add(token)
+            self._waiters_by_row.setdefault(row, set()).add(token)
 
     def _dequeue(self, token: bytes) -> Sequence[PackedRowName]:
-        rows = self._waiting.pop(token).rows
+        rows = self._request_by_token.pop(token).rows
         for row in set(rows):
-            self._waiters_of[row].discard(token)
-            if not self._waiters_of[row]:
-                del self._waiters_of[row]
+            self._waiters_by_row[row].discard(token)
+            if not self._waiters_by_row[row]:
+                del self._waiters_by_row[row]
         return rows

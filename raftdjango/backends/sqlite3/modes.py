@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 IMMEDIATE = "IMMEDIATE"
 DEFERRED = "DEFERRED"
 NAMES = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
-LIMIT_S = 30.0
+DEFAULT_HOLD_LIMIT_S = 30.0
 """Maximum time that a busy transaction may hold the write lock while others are waiting."""
 READER_LIMIT_S = 1.0
 """Maximum time that a transaction may block other transactions before its first write.
@@ -30,7 +30,7 @@ class Mode(NamedTuple):
     """IMMEDIATE, DEFERRED, or None if the application has not set a mode."""
     idle_s: float | None = None
     """Maximum idle time while other transactions are waiting. If None, the settings apply."""
-    limit_s: float = LIMIT_S
+    limit_s: float = DEFAULT_HOLD_LIMIT_S
     """Maximum time for holding the write lock while other transactions are waiting."""
 
     @property

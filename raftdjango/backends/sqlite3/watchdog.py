@@ -87,7 +87,7 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
     held_s = time.monotonic() - hold.granted_at
     if held_s < CHECK_INTERVAL_S:
         return
-    state = LockState(wanted=True)  # If the request fails, assume that there are waiters.
+    state = LockState(should_yield=True)  # If the request fails, assume that there are waiters.
     # Use a separate client, since a large proposal can block the transaction's client for seconds.
     with suppress(OperationalError), closing(holder.new_client()) as client:
         idle_s = holder.idle_s()
@@ -96,21 +96,21 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
             client.queue_lock_event(LockEvent(caller=hold.caller, idle_ms=idle_ms))
         state = client.keep_alive(hold.token)
         hold.is_lost = not state.granted
-        if state.wanted and _release_reader(hold, client, idle_s):
+        if state.should_yield and _release_reader(hold, client, idle_s):
             unwatch(hold)
             holder.ask_to_yield(hold, None if hold.reader_time_expired(time.monotonic()) else 0)
             return
     hold.last_check_s = held_s
-    hold.has_waiters = state.wanted
+    hold.has_waiters = state.should_yield
     _enforce_limits(hold, holder, state, held_s)
 
 
 def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s: float) -> None:
     """Ask the holder to yield immediately or once it is idle, depending on the lock's state."""
-    may_deadlock = hold.waits_out_of_order and state.waiter_holds_another
-    if hold.is_lost or (state.wanted and (held_s >= hold.limits.total_s or may_deadlock)):
+    may_deadlock = hold.waits_out_of_order and state.waiter_holds_other_write_lock
+    if hold.is_lost or (state.should_yield and (held_s >= hold.limits.total_s or may_deadlock)):
         holder.ask_to_yield(hold, None)
-    elif state.wanted:
+    elif state.should_yield:
         holder.ask_to_yield(hold, hold.limits.idle_s)
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from django.conf import settings as django_settings
 
 from raftdjango.backends.sqlite3 import watchdog
-from raftdjango.backends.sqlite3.modes import IMMEDIATE, LIMIT_S, READER_LIMIT_S
+from raftdjango.backends.sqlite3.modes import DEFAULT_HOLD_LIMIT_S, IMMEDIATE, READER_LIMIT_S
 from raftdjango.client import callers, proposal_ids
 from raftdjango.client.interface import as_sentence
 from raftdjango.conf import get_settings
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftdjango.client import NodeClient
     from raftdjango.entries import LockedRow
 
-WAIT_S = LIMIT_S + 5
+WAIT_S = DEFAULT_HOLD_LIMIT_S + 5
 """Timeout for acquiring the write lock. `OPTIONS["timeout"]` is used instead if it is longer."""
 GRACE_S = 1.0
 """Grace period before the cluster revokes a lock that its holder should have yielded."""
@@ -201,7 +201,7 @@ class WriteLock:
         return LockRequest(
             proposal_id=self.token,
             hold_limit_ms=_milliseconds(limits.total_s + 2 * GRACE_S),
-            silence_ms=_milliseconds(min(limits.idle_s, LIMIT_S) + GRACE_S),
+            keep_alive_timeout_ms=_milliseconds(min(limits.idle_s, DEFAULT_HOLD_LIMIT_S) + GRACE_S),
             stall_timeout_ms=_milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN)),
             optional=optional,
             holder=f"process {os.getpid()} ({callers.program()})",
@@ -256,8 +256,8 @@ class WriteLock:
         own_holds = watchdog.held_by(threading.get_ident())
         later_holds = self._holds_on_later_databases(own_holds)
         holds_to_yield = [hold for hold in later_holds if not hold.limits.is_firm]
-        request.wanted = (Wanted.NOWAIT if holds_to_yield else Wanted.WAIT).value
-        request.holds_another = not is_query and _keeps_a_lock(own_holds, holds_to_yield)
+        request.wait_policy = (Wanted.NOWAIT if holds_to_yield else Wanted.WAIT).value
+        request.holds_other_write_lock = not is_query and _keeps_a_lock(own_holds, holds_to_yield)
         try:
             for hold in later_holds:
                 hold.waits_out_of_order = not is_query
@@ -303,7 +303,7 @@ class WriteLock:
                 for hold in holds_to_yield:
                     hold.holder.ask_to_yield(hold, None)
                 holds_to_yield = []
-                request.wanted = Wanted.WAIT.value
+                request.wait_policy = Wanted.WAIT.value
             elif not state.waiting or blocks_others or time.monotonic() >= deadline:
                 return state
 
@@ -330,7 +330,7 @@ class WriteLock:
         return hold.must_yield
 
     def acquire_rows(
-        self, rows: Iterable[LockedRow], wanted: Wanted, *, at_once: bool
+        self, rows: Iterable[LockedRow], wait_policy: Wanted, *, at_once: bool
     ) -> tuple[int, list[LockedRow]]:
         """Lock rows, and return a log index and the rows that other transactions have locked.
 
@@ -347,12 +347,12 @@ class WriteLock:
         request = LockRequest(
             proposal_id=self.token,
             rows=encode_locked_rows(new_rows),
-            wanted=wanted.value,
-            at_once=at_once,
+            wait_policy=wait_policy.value,
+            skip_apply_wait=at_once,
             caller=callers.current(),
         )
         state = self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
-        unavailable_rows = [new_rows[position] for position in state.taken]
+        unavailable_rows = [new_rows[position] for position in state.unavailable_positions]
         if state.granted or not unavailable_rows:
             self._rows.update(set(new_rows).difference(unavailable_rows))
         return state.index, unavailable_rows

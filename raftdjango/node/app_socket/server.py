@@ -34,15 +34,15 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 BACKLOG = 512
-ACCEPT_RETRY_S = 0.5
+ACCEPT_RETRY_DELAY_S = 0.5
 """Delay before retrying a failed `accept`. The usual cause is a lack of file descriptors."""
 HEADER_BYTES = 4
-SMALL_FRAME_BYTES = 256 * 1024
+UNRESERVED_FRAME_BYTES_MAX = 256 * 1024
 """Frames up to this size are read without reserving memory.
 
 The socket buffers already limit the memory that such frames can use.
 """
-LARGE_FRAME_BYTES = 32 * 1024
+INLINE_FRAME_BYTES_MAX = 32 * 1024
 """Frames above this size are parsed in a thread, because they may contain thousands of rows."""
 OUT_OF_FILES = (
     "The raftnode has reached its limit of open files. Raise the hard limit (LimitNOFILE under "
@@ -53,10 +53,10 @@ OUT_OF_FILES = (
 class Session(Protocol):
     """Handles the requests of one connection."""
 
-    def request(self, parsed: ParsedRequest) -> None:
+    def handle_request(self, parsed: ParsedRequest) -> None:
         """Handle a request and send the response through the session's connection."""
 
-    def closed(self) -> None:
+    def on_closed(self) -> None:
         """Clean up after the connection has closed. The client's proposals are not canceled."""
 
 
@@ -72,8 +72,8 @@ class AppSocketServer:
         self._opening_tasks: set[asyncio.Task[object]] = set()
         self.is_stopped = True
         self._connections: set[Connection] = set()
-        self._input_bytes = 0
-        self._paused: list[Connection] = []
+        self._total_reserved_bytes = 0
+        self._paused_connections: list[Connection] = []
         self.frame_bytes_max = command_bytes_max + APP_FRAME_OVERHEAD
 
     def __len__(self) -> int:
@@ -114,7 +114,7 @@ class AppSocketServer:
         except OSError as error:
             logger.warning("Could not accept a connection from an application process: %s", error)
             loop.remove_reader(listener)
-            loop.call_later(ACCEPT_RETRY_S, self._listen)
+            loop.call_later(ACCEPT_RETRY_DELAY_S, self._listen)
             return
         task = loop.create_task(loop.connect_accepted_socket(lambda: Connection(self), accepted))
         self._opening_tasks.add(task)
@@ -147,23 +147,23 @@ class AppSocketServer:
         """Stop tracking a connection that has closed."""
         self._connections.discard(connection)
         with contextlib.suppress(ValueError):
-            self._paused.remove(connection)
+            self._paused_connections.remove(connection)
 
     def reserve(self, connection: Connection, size: int) -> bool:
         """Reserve memory for a large frame, and return whether that succeeded.
 
         If the reservation fails, the connection must pause until `retry_reservation` is called.
         """
-        if self._input_bytes and self._input_bytes + size > APP_INPUT_BYTES_MAX:
-            self._paused.append(connection)
+        if self._total_reserved_bytes and self._total_reserved_bytes + size > APP_INPUT_BYTES_MAX:
+            self._paused_connections.append(connection)
             return False
-        self._input_bytes += size
+        self._total_reserved_bytes += size
         return True
 
     def free(self, size: int) -> None:
         """Release a memory reservation and let the paused connections retry."""
-        self._input_bytes -= size
-        paused, self._paused = self._paused, []
+        self._total_reserved_bytes -= size
+        paused, self._paused_connections = self._paused_connections, []
         for connection in paused:
             connection.retry_reservation()
 
@@ -231,7 +231,7 @@ class Connection(Responder, asyncio.Protocol):
         self._server.forget(self)
         self._release_reservation()
         if self._session is not None:
-            self._session.closed()
+            self._session.on_closed()
             self._session = None
 
     def data_received(self, data: bytes) -> None:
@@ -240,7 +240,7 @@ class Connection(Responder, asyncio.Protocol):
         if (
             not self._buffer
             and not self._is_blocked
-            and 0 < size <= LARGE_FRAME_BYTES
+            and 0 < size <= INLINE_FRAME_BYTES_MAX
             and int.from_bytes(data[:HEADER_BYTES], "big") == size
         ):
             self._handle_frame(data[HEADER_BYTES:])
@@ -272,7 +272,7 @@ class Connection(Responder, asyncio.Protocol):
     def close(self) -> None:
         """Close the connection after the buffered responses have been sent."""
         if self._session is not None:
-            self._session.closed()
+            self._session.on_closed()
             self._session = None
         if self._transport is not None:
             self._transport.close()
@@ -309,12 +309,12 @@ class Connection(Responder, asyncio.Protocol):
                     f"{self._server.frame_bytes_max} bytes.",
                 )
                 return
-            if size > SMALL_FRAME_BYTES and not self._reserve(size):
+            if size > UNRESERVED_FRAME_BYTES_MAX and not self._reserve(size):
                 return
             end = HEADER_BYTES + size
             if len(buffer) < end:
                 return
-            if size > LARGE_FRAME_BYTES:
+            if size > INLINE_FRAME_BYTES_MAX:
                 self._buffer = buffer[end:]
                 self._parse_in_thread(buffer, end)
                 return
@@ -330,7 +330,7 @@ class Connection(Responder, asyncio.Protocol):
             self._reject_invalid_frame()
             return
         if self._session is not None:
-            self._session.request(parsed)
+            self._session.handle_request(parsed)
 
     def _parse_in_thread(self, buffer: bytearray, end: int) -> None:
         """Parse the first frame of `buffer` in a thread. Later frames wait for the result."""
@@ -347,7 +347,7 @@ class Connection(Responder, asyncio.Protocol):
             future.exception()  # Retrieve any exception so that asyncio does not log it.
             return
         try:
-            self._session.request(future.result())
+            self._session.handle_request(future.result())
         except DecodeError:
             self._reject_invalid_frame()
         except Exception as error:

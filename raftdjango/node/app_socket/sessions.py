@@ -19,7 +19,7 @@ from raftdjango.node.limits import APP_REQUESTS_MAX
 from raftdjango.node.problems import Blocks, Kind, describe_not_ready
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure, nothing_written
 from raftdjango.wire import application_pb2
-from raftdjango.wire.releases import app_too_old, is_supported
+from raftdjango.wire.releases import describe_old_app_release, is_supported
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,7 +41,7 @@ NO_MAJORITY = (
     "The cluster has been without a leader for some time, probably because a majority of the "
     "nodes is unreachable."
 )
-WAIT_S_MAX = 3600.0
+REQUEST_TIMEOUT_S_MAX = 3600.0
 """Maximum timeout that a client can request."""
 OUTDATED_APP_WARNING_S = 60.0
 """How long the node's status shows a warning after an outdated application process is rejected.
@@ -66,11 +66,11 @@ class ServedGroup(HasStatus, Protocol):
 class AppSession:
     """Handles the requests of one connection. Use this class only on the event loop.
 
-    Pass `is_greeted` if a replica relays the connection and has already checked the client's hello.
+    Pass `has_valid_hello` if the connection is relayed by a replica that has checked the hello.
     """
 
     def __init__(
-        self, connection: Responder, group: ServedGroup, *, is_greeted: bool = False
+        self, connection: Responder, group: ServedGroup, *, has_valid_hello: bool = False
     ) -> None:
         raft = group.raft
         self._group = group
@@ -81,12 +81,12 @@ class AppSession:
         self._locks = raft.locks
         self._reads = raft.reads
         self._connection: Responder | None = connection
-        self._is_greeted = is_greeted
-        self._pending_requests = 0
-        self._locking_ids: set[bytes] = set()
+        self._is_greeted = has_valid_hello
+        self._pending_request_count = 0
+        self._locking_proposal_ids: set[bytes] = set()
         """The proposal ids of the client's transactions that hold or are waiting for locks."""
 
-    def request(self, parsed: ParsedRequest) -> None:
+    def handle_request(self, parsed: ParsedRequest) -> None:
         """Validate and dispatch a request. The handler may respond immediately or later."""
         connection = self._connection
         if connection is None:
@@ -94,7 +94,7 @@ class AppSession:
         request = parsed.request
         request_type = request.WhichOneof("body")
         if request_type == "hello":
-            self._hello(request)
+            self._handle_hello(request)
             return
         handler = self._HANDLERS.get(request_type or "")
         if handler is None or not self._is_greeted:
@@ -102,28 +102,28 @@ class AppSession:
                 request.sequence,
                 "The raftnode expected a hello message followed by valid requests.",
             )
-        elif self._pending_requests >= APP_REQUESTS_MAX:
+        elif self._pending_request_count >= APP_REQUESTS_MAX:
             connection.send_error(
                 request.sequence,
                 application_pb2.ErrorResponse.BUSY,
                 "This connection has too many pending requests.",
             )
         else:
-            self._pending_requests += 1
+            self._pending_request_count += 1
             if request.lock_events:
                 self._meter.on_lock_events(request.lock_events)
-            timeout_s = min(request.timeout_ms / 1000, WAIT_S_MAX)
+            timeout_s = min(request.timeout_ms / 1000, REQUEST_TIMEOUT_S_MAX)
             handler(self, parsed, self._state.now() + timeout_s)
 
-    def closed(self) -> None:
+    def on_closed(self) -> None:
         """Release the client's locks after its connection has closed."""
         self._connection = None
-        for proposal_id in self._locking_ids:
+        for proposal_id in self._locking_proposal_ids:
             self._meter.on_end(proposal_id)
             self._locks.end(proposal_id)
-        self._locking_ids.clear()
+        self._locking_proposal_ids.clear()
 
-    def _hello(self, request: application_pb2.Request) -> None:
+    def _handle_hello(self, request: application_pb2.Request) -> None:
         state = self._state
         connection = self._connection
         assert connection is not None
@@ -141,7 +141,7 @@ class AppSession:
 
     def _report_outdated_app(self, release: str) -> None:
         state = self._state
-        message = app_too_old(release)
+        message = describe_old_app_release(release)
         if not state.problems[Kind.OLD_WORKER]:
             logger.error("Group %s: %s", state.name, message)
         expires_at = state.now() + OUTDATED_APP_WARNING_S
@@ -150,7 +150,7 @@ class AppSession:
     def _propose(self, parsed: ParsedRequest, deadline: float) -> None:
         requested_at = self._state.now()
         proposal_id = parsed.request.propose.proposal_id
-        if self._locking_ids:
+        if self._locking_proposal_ids:
             self._meter.on_end(proposal_id)
 
         def submit() -> None:
@@ -178,7 +178,7 @@ class AppSession:
                 self._connection.reject_malformed(sequence, error)
             return
 
-        is_blind = propose.fail_if_locked and propose.proposal_id not in self._locking_ids
+        is_blind = propose.fail_if_locked and propose.proposal_id not in self._locking_proposal_ids
         if is_blind and propose.wait_while_applying and self._group.database.long_entry.index:
             # Once appended, the write would have to wait indefinitely for the long-running entry.
             # Make the client queue for the write lock instead, because that wait can time out.
@@ -192,8 +192,8 @@ class AppSession:
             is_locked_out = (
                 isinstance(result, RequestFailure) and result.reason is FailureReason.LOCKED
             )
-            if propose.proposal_id in self._locking_ids and not is_locked_out:
-                self._locking_ids.discard(propose.proposal_id)
+            if propose.proposal_id in self._locking_proposal_ids and not is_locked_out:
+                self._locking_proposal_ids.discard(propose.proposal_id)
                 self._locks.end(propose.proposal_id)
             if isinstance(result, RequestFailure):
                 self._send_failure(sequence, result)
@@ -262,7 +262,7 @@ class AppSession:
 
         def on_lock_state(lock: application_pb2.LockState) -> None:
             if lock_request.proposal_id not in self._locks:
-                self._locking_ids.discard(lock_request.proposal_id)
+                self._locking_proposal_ids.discard(lock_request.proposal_id)
             if lock.stopping:
                 self._send_failure(sequence, RequestFailure(FailureReason.STOPPING, lock.reason))
             else:
@@ -276,9 +276,9 @@ class AppSession:
         if reason or self._state.is_read_only:
             on_lock_state(application_pb2.LockState(reason=reason or NO_MAJORITY))
             return
-        self._locking_ids.add(lock_request.proposal_id)
+        self._locking_proposal_ids.add(lock_request.proposal_id)
         self._meter.on_lock_request(lock_request)
-        self._locks.acquire(lock_request, deadline=deadline, answered=on_lock_state)
+        self._locks.acquire(lock_request, deadline=deadline, reply=on_lock_state)
 
     def _renew_lock(self, parsed: ParsedRequest, deadline: float) -> None:
         lock = self._locks.keep_alive(parsed.request.keep_lock.proposal_id)
@@ -290,7 +290,7 @@ class AppSession:
         if unlock.keep_rows:
             self._locks.unlock(unlock.proposal_id)
         else:
-            self._locking_ids.discard(unlock.proposal_id)
+            self._locking_proposal_ids.discard(unlock.proposal_id)
             self._locks.end(unlock.proposal_id)
         self._send_lock_state(parsed.request.sequence, application_pb2.LockState())
 
@@ -317,7 +317,7 @@ class AppSession:
         )
 
     def _send(self, response: application_pb2.Response) -> None:
-        self._pending_requests -= 1
+        self._pending_request_count -= 1
         if self._connection is not None:
             self._connection.respond(response)
 
@@ -348,7 +348,7 @@ class ClosedSession:
         self._member = member
         self._is_disk_full = is_disk_full
 
-    def request(self, parsed: ParsedRequest) -> None:
+    def handle_request(self, parsed: ParsedRequest) -> None:
         """Respond to hello and status requests, and reject all other requests."""
         context = self._context
         request = parsed.request
@@ -370,7 +370,7 @@ class ClosedSession:
                 self._set_not_ready_error(response)
         self._connection.respond(response)
 
-    def closed(self) -> None:
+    def on_closed(self) -> None:
         """Do nothing, because a client cannot hold locks while the database is closed."""
 
     def _set_not_ready_error(self, response: application_pb2.Response) -> None:
@@ -397,7 +397,7 @@ def check_hello(
     if not is_supported(request.hello.release):
         # Use `UNAVAILABLE` because clients of all releases handle it correctly: they raise an
         # exception with this message, and still report an unconfirmed commit as uncertain.
-        message = app_too_old(request.hello.release)
+        message = describe_old_app_release(request.hello.release)
         connection.send_error(request.sequence, application_pb2.ErrorResponse.UNAVAILABLE, message)
         connection.close()
         return False

@@ -30,7 +30,7 @@ from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, Kind, with_reason
 from raftdjango.node.tasks import back_off, offload, post_to_loop, run_periodically
 from raftdjango.wire.peer_pb2 import CallEnvelope
-from raftdjango.wire.releases import too_old
+from raftdjango.wire.releases import describe_old_release
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -347,7 +347,7 @@ class DigestDeadline:
             digests: Digests = json.loads(response.meta)
             return digests
         if response.data:
-            raise OSError(too_old("That node"))
+            raise OSError(describe_old_release("That node"))
         if response.offset != self._last_progress:
             self._last_progress = response.offset
             self._last_progress_at = time.monotonic()

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 CALLS: list[type[Call[Any]]] = []
-NEED_NOT_JOIN = "first_member"
+INITIAL_MEMBER_CODE = "first_member"
 """The error code for a `JoinCluster` call from a machine that is one of the initial members."""
 
 

@@ -24,7 +24,7 @@ from raftdjango.node.link.direct import DirectAdapter, DirectSession, direct_soc
 from raftdjango.node.link.http.tls import UnusableFile, client_context, describe_tls_error
 from raftdjango.node.link.http.wire import exchange
 from raftdjango.node.link.lookup import HostLookup
-from raftdjango.node.link.roster import is_routine
+from raftdjango.node.link.roster import is_expected_rejection
 from raftdjango.node.link.signing import RESPONSE_HEADER
 from raftdjango.node.link.sockets import disable_write_buffering, wrap_in_streams
 from raftdjango.node.link.stream import SILENT
@@ -42,7 +42,7 @@ logger = logging.getLogger("raftdjango.node")
 CONTENT_TYPE = "application/x-protobuf"
 PROTOCOL = "raftdjango"
 """The name of the stream protocol in the `Upgrade` header."""
-ATTEMPTS = 3
+ATTEMPTS_MAX = 3
 """Maximum number of attempts per request. A request is retried if the peer's boot id changed."""
 UNREACHABLE = "unreachable"
 """The error code for a peer that did not respond at all."""
@@ -59,7 +59,7 @@ REJECTION_EXPIRY_S = 10.0
 
 Fixing the cause of a rejection requires a restart, so a brief outage must not clear it.
 """
-WITHOUT_CLUSTER = UNKNOWN_GROUP, "starting"
+NO_CLUSTER_CODES = UNKNOWN_GROUP, "starting"
 """The error codes of a raftnode that does not belong to any cluster for this database.
 
 A raftnode returns "starting" if it was started with `--join`.
@@ -70,7 +70,7 @@ BAD_GATEWAY = (502, 503, 504)
 """The HTTP status codes that a proxy returns when its upstream server does not respond."""
 SECONDS_PER_MEBIBYTE = 2.0
 """Extra timeout per MiB of request body, based on the slowest network that replication supports."""
-CONNECT_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 HAPPY_EYEBALLS_DELAY_S = 0.25
 """How long to wait for a connection before trying the host's next IP address in parallel."""
 RESPONSE_BYTES_MAX = 8 * 1024 * 1024
@@ -208,7 +208,11 @@ class Peer:
         is_new = self._is_new_failure(url, code)
         self._failures[lane, url] = code, reason
         if is_new:
-            level = logging.INFO if code == STOPPING or is_routine(reason) else logging.WARNING
+            level = (
+                logging.INFO
+                if code == STOPPING or is_expected_rejection(reason)
+                else logging.WARNING
+            )
             logger.log(level, "Peer %s (%s): %s", self.node_id, url, reason)
         if code != UNREACHABLE:
             self._is_stopped = code == STOPPING
@@ -290,7 +294,7 @@ class SignedRequest:
             # whether to wait.
             failure = _unsigned_response_error(status, content)
             fields = _parse_json_object(content)
-            failure.is_rejection = "leader" in fields and fields.get("code") not in WITHOUT_CLUSTER
+            failure.is_rejection = "leader" in fields and fields.get("code") not in NO_CLUSTER_CODES
             raise failure
         peer = self._peer
         envelope = self._signer.verify_response(
@@ -425,7 +429,7 @@ def probe_address(url: str, process: str, ca_file: str) -> str | None:
     try:
         with new_session(ca_file) as session:
             liveness_url = f"{url}/raft/v1/health/live"
-            response = session.get(liveness_url, timeout=CONNECT_S, allow_redirects=False)
+            response = session.get(liveness_url, timeout=CONNECT_TIMEOUT_S, allow_redirects=False)
     except OSError as error:
         return describe_failure(error)[1]
     if response.status_code in BAD_GATEWAY:
@@ -457,7 +461,7 @@ class PostClient:
         # `requests` also applies the connect timeout to sending the request body.
         timeout_s = self._timeout_s + len(batch) / 2**20 * SECONDS_PER_MEBIBYTE
         path = self._peer.path + route
-        for _ in range(ATTEMPTS):
+        for _ in range(ATTEMPTS_MAX):
             request = SignedRequest(self._peer, self._signer, identity, batch, path)
             response = self._session.post(
                 self._peer.url + path,
@@ -521,8 +525,8 @@ async def _request_stream(
     default_port = 443 if is_tls else 80
     address_infos = await peer.lookup(host, url.port or default_port).addresses()
     tls = client_context(peer.ca_file) if is_tls else None
-    for _ in range(ATTEMPTS):
-        async with asyncio.timeout(CONNECT_S):
+    for _ in range(ATTEMPTS_MAX):
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
             reader, writer = await _connect(address_infos, tls, host)
             try:
                 request = SignedRequest(peer, signer, identity, batch, path)

@@ -53,16 +53,16 @@ class Receiver(Protocol):
     def on_undelivered(self, to: NodeId, items: Sequence[PeerItem]) -> None:
         """Handle items that may not have been delivered. The transport does not resend them."""
 
-    def on_cut_off(self, to: NodeId) -> None:
+    def on_disconnected(self, to: NodeId) -> None:
         """Handle a closed stream to a peer. The most recently sent items may have been lost."""
 
-    def on_gone(self, peer: NodeId) -> None:
+    def on_peer_down(self, peer: NodeId) -> None:
         """Handle the loss of all connections to a peer, whose process has most likely exited."""
 
     def was_removed(self, member: NodeId) -> bool:
         """Return whether this node's log records the member's removal, which is permanent."""
 
-    def on_no_member(self, applied_index: int, terms: bytes) -> None:
+    def on_rejected_as_non_member(self, applied_index: int, terms: bytes) -> None:
         """Handle a peer's claim that this machine is not a member.
 
         The peer belongs to the same cluster and has applied the log up to `applied_index`.

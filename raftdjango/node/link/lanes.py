@@ -45,7 +45,7 @@ from raftdjango.node.link.client import (
     open_stream,
 )
 from raftdjango.node.link.roster import PeerRejected
-from raftdjango.node.link.signing import RUN_BYTES, InvalidSignature, frame_keys
+from raftdjango.node.link.signing import PROCESS_ID_BYTES, InvalidSignature, frame_keys
 from raftdjango.node.link.stream import PeerStream
 from raftdjango.node.tasks import back_off, offload, wait_for
 from raftdjango.wire.peer_pb2 import LockMessage, MemberInfo, MemberReport
@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-CONTROL = {
+CONTROL_ITEM_TYPES = {
     Heartbeat,
     HeartbeatResponse,
     PreVote,
@@ -79,9 +79,9 @@ REPEATED_LOCK_MESSAGES = (LockMessage.HOLD, LockMessage.WAITING, LockMessage.WAN
 CONTROL_BYTES_MAX = 1024 * 1024
 BATCH_BYTES = 256 * 1024
 """Maximum total size of the items in one batch. A larger item is split into fragments."""
-POST_S = 3.0
+POST_FALLBACK_PERIOD_S = 3.0
 """How long a lane uses POST requests before it tries to open a stream again."""
-UNKNOWN_GROUP_S = 4.0
+UNKNOWN_GROUP_RETRY_DELAY_S = 4.0
 """Maximum delay between attempts to connect to a peer that does not have the database.
 
 More frequent attempts would overload the peer when many shards are added. The long delay is
@@ -89,9 +89,11 @@ harmless, because the peer connects to this node as soon as it has the database.
 """
 CONNECTING_MAX = 8
 """Maximum number of lanes that may be connecting to the same peer at once."""
-SLOW_REQUESTS = "Could not open a stream. Falling back to individual requests, which are slower."
+POST_FALLBACK_MESSAGE = (
+    "Could not open a stream. Falling back to individual requests, which are slower."
+)
 INITIAL_BACKOFF_S = 0.01
-STABLE_S = 1.0
+STABLE_AFTER_S = 1.0
 """A connection that stays open this long is considered stable and resets the reconnect backoff."""
 
 
@@ -99,7 +101,7 @@ def is_control(item: PeerItem) -> bool:
     """Return whether an item is sent in the control lane."""
     # Periodic lock messages use the control lane so that a lock holder does not appear unresponsive
     # while its large proposal is being sent.
-    return type(item) in CONTROL or (
+    return type(item) in CONTROL_ITEM_TYPES or (
         type(item) is LockMessage and item.kind in REPEATED_LOCK_MESSAGES
     )
 
@@ -132,7 +134,7 @@ class LinkOwner(Protocol):
 
     def on_disconnected(self, name: str) -> None: ...
 
-    def on_gone(self, name: str) -> None: ...
+    def on_peer_down(self, name: str) -> None: ...
 
     def on_rejected(self, sender: PeerIdentity, error: CallFailed) -> None: ...
 
@@ -182,7 +184,7 @@ class PeerLink:
         """Update the peer's addresses, and reconnect if its preferred address has changed."""
         if self.peer.move(addresses):
             for lane in self.lanes.values():
-                lane.follow_move()
+                lane.reconnect_if_moved()
 
     def fault(self) -> str | None:
         """Describe why streams cannot be opened, or return None if the peer is healthy or down."""
@@ -250,7 +252,7 @@ class Lane:
         """The address of the most recent connection attempt."""
         self._queue: list[PeerItem] = []
         self._queue_bytes = 0
-        self._posted: list[PeerItem] = []
+        self._items_in_flight: list[PeerItem] = []
         """The items in the POST request that is currently in progress."""
         self._fragments: Iterator[bytes] | None = None
         """The unsent fragments of a large batch."""
@@ -274,7 +276,7 @@ class Lane:
             if stream is not None:
                 stream.end()
 
-    def follow_move(self) -> None:
+    def reconnect_if_moved(self) -> None:
         """Reconnect if the peer's address has changed, because the old address may not use TLS."""
         if self._loop is not None and self._task is not None and self._url != self._peer.url:
             self._task.cancel()
@@ -351,7 +353,10 @@ class Lane:
 
     def reaches_other_process(self, boot: bytes) -> bool:
         """Return whether the outgoing stream leads to a process other than the one in `boot`."""
-        return self.outgoing is not None and boot[:RUN_BYTES] != self._outgoing_boot[:RUN_BYTES]
+        return (
+            self.outgoing is not None
+            and boot[:PROCESS_ID_BYTES] != self._outgoing_boot[:PROCESS_ID_BYTES]
+        )
 
     def accept_stream(self, request: Envelope, writer: asyncio.StreamWriter) -> None:
         """Replace the incoming stream with the stream that the peer has just opened."""
@@ -384,7 +389,7 @@ class Lane:
                 except Exception as error:
                     is_down = isinstance(error, OSError) and not isinstance(error, CallFailed)
                     self._on_failure(error)
-                if loop.time() - started_at > STABLE_S:
+                if loop.time() - started_at > STABLE_AFTER_S:
                     delays = back_off(INITIAL_BACKOFF_S, self._backoff_s_max)
                 delay_s = next(delays)
                 # Holding the semaphore during the delay throttles attempts to reach a dead peer.
@@ -392,7 +397,7 @@ class Lane:
                 if not is_down or delay_s < self._backoff_s_max:
                     permit.close()
                 if not is_down and self._peer.is_missing_group and self.incoming is None:
-                    delay_s = UNKNOWN_GROUP_S
+                    delay_s = UNKNOWN_GROUP_RETRY_DELAY_S
                 await asyncio.sleep(delay_s * self._jitter.uniform(0.5, 1.0))
 
     async def _connect_and_serve(self, on_response: Callable[[], None]) -> None:
@@ -423,7 +428,7 @@ class Lane:
         self._outgoing_ended.clear()
         self.outgoing.begin(opened.writer, opened.data)
         self.flush()
-        if await wait_for(self._outgoing_ended, STABLE_S):
+        if await wait_for(self._outgoing_ended, STABLE_AFTER_S):
             return  # The peer has most likely rejected this node and logged the reason.
         self._peer.record_response(self.name)
         await self._outgoing_ended.wait()
@@ -466,7 +471,7 @@ class Lane:
     # -- POST ----------------------------------------------------------------------------------
 
     async def _send_by_post(self, upgrade_error: CallFailed) -> None:
-        """Send the queued items in POST requests for `POST_S` seconds."""
+        """Send the queued items in POST requests for `POST_FALLBACK_PERIOD_S` seconds."""
         loop = asyncio.get_running_loop()
         client = PostClient(self._post_timeout_s, self._peer, self._signer)
         try:
@@ -474,15 +479,15 @@ class Lane:
             empty = encode_batch([], bootstrap_nodes=self._bootstrap_nodes)
             await offload(client.post, empty, self._owner.identity)
             self._peer.record_failure(
-                self.name, NO_STREAM, f"{SLOW_REQUESTS} {upgrade_error}", self._url
+                self.name, NO_STREAM, f"{POST_FALLBACK_MESSAGE} {upgrade_error}", self._url
             )
-            until = loop.time() + POST_S
+            until = loop.time() + POST_FALLBACK_PERIOD_S
             while loop.time() < until:
                 if self._queue:
                     for batch in self._next_batches():
                         reply = await offload(client.post, batch, self._owner.identity)
                         self._owner.deliver(reply.sender, decode_batch(reply.batch))
-                    self._posted = []
+                    self._items_in_flight = []
                 else:
                     self._has_items.clear()
                     await wait_for(self._has_items, until - loop.time())
@@ -490,12 +495,12 @@ class Lane:
             client.stop()
 
     def _next_batches(self) -> Iterable[bytes]:
-        self._posted, size = self._next_items()
+        self._items_in_flight, size = self._next_items()
         if size > BATCH_BYTES:
             return encode_fragments(
-                self._posted, bootstrap_nodes=self._bootstrap_nodes, with_digest=True
+                self._items_in_flight, bootstrap_nodes=self._bootstrap_nodes, with_digest=True
             )
-        return [encode_batch(self._posted, bootstrap_nodes=self._bootstrap_nodes)]
+        return [encode_batch(self._items_in_flight, bootstrap_nodes=self._bootstrap_nodes)]
 
     # -- Failures ------------------------------------------------------------------------------
 
@@ -534,12 +539,12 @@ class Lane:
         self._peer.record_failure(
             self.name, code, detail, self._url, is_rejection=is_rejection, is_timeout=is_timeout
         )
-        lost = self._posted
-        self._posted = []
+        undelivered = self._items_in_flight
+        self._items_in_flight = []
         if self.incoming is None:
-            lost += self._queue
+            undelivered += self._queue
             self._queue = []
             self._queue_bytes = 0
-            self._owner.on_gone(self._peer.node_id)
-        if lost:
-            self._owner.on_undelivered(self._peer.node_id, lost)
+            self._owner.on_peer_down(self._peer.node_id)
+        if undelivered:
+            self._owner.on_undelivered(self._peer.node_id, undelivered)

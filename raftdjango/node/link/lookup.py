@@ -6,7 +6,7 @@ import asyncio
 import socket
 from typing import Any
 
-REFRESH_S = 2.0
+REFRESH_INTERVAL_S = 2.0
 """Minimum interval between lookups of a host name. Connection attempts are far more frequent."""
 
 
@@ -50,4 +50,4 @@ class HostLookup:
             self._error = socket.gaierror(socket.EAI_NONAME, str(error))
         finally:
             self._task = None
-            self._refresh_at = loop.time() + REFRESH_S
+            self._refresh_at = loop.time() + REFRESH_INTERVAL_S

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from raftdjango.wire.releases import too_old
+from raftdjango.wire.releases import describe_old_release
 
 if TYPE_CHECKING:
     from raftdjango.node.link.signing import PeerIdentity
@@ -60,7 +60,7 @@ class OldPeers:
     def reject(self, name: str, url: str) -> None:
         """Record that a peer's release is too old, and log an error the first time."""
         if name not in self.faults:
-            self.faults[name] = f"Error connecting to {url}: {too_old('That node')}"
+            self.faults[name] = f"Error connecting to {url}: {describe_old_release('That node')}"
             logger.error("Group %s rejected peer %s. %s", self._group, name, self.faults[name])
 
     def forget_fault(self, name: str) -> None:

@@ -41,9 +41,9 @@ TIMEOUT_S = 30.0
 """Default request timeout, long enough for a node to flush an upload to disk."""
 FIRST_ATTEMPTS = 2
 """Number of attempts made without a delay, enough to try both the configured and stored URLs."""
-RETRY_S = 15.0
+RETRY_TIMEOUT_S = 15.0
 """How long to keep retrying a call to a node that has responded before."""
-RETRY_PAUSE_S = 0.5
+RETRY_DELAY_S = 0.5
 """The delay between retries of a call."""
 NO_ANSWER = "no_answer"
 """The error code for a response without a result. Older releases may send such responses."""
@@ -129,7 +129,7 @@ class Remote:
         self._peer = peer
         self._caller = caller
         self._timeout_s = timeout_s
-        self._idle: list[PostClient] = []
+        self._idle_clients: list[PostClient] = []
         self._clients: list[PostClient] = []
         self._is_closed = False
         self.identity: PeerIdentity | None = None
@@ -150,20 +150,20 @@ class Remote:
     def call_blocking(self, call: Call[Result]) -> Result:
         """Make a call synchronously and return its result. Raise `CallFailed` if the call fails."""
         try:
-            client = self._idle.pop()
+            client = self._idle_clients.pop()
         except IndexError:
             client = PostClient(self._timeout_s, self._peer, self._caller.signer)
             self._clients.append(client)
         try:
             return self._call_with_retries(client, call)
         finally:
-            self._idle.append(client)
+            self._idle_clients.append(client)
 
     def _call_with_retries(self, client: PostClient, call: Call[Result]) -> Result:
         peer = self._peer
         request = call.encode().SerializeToString()
         failures: list[CallFailed] = []
-        deadline = time.monotonic() + RETRY_S
+        deadline = time.monotonic() + RETRY_TIMEOUT_S
         while not self._is_closed:
             url = peer.url  # A concurrent call may switch to the next address during this request.
             try:
@@ -183,7 +183,7 @@ class Remote:
             if len(failures) >= FIRST_ATTEMPTS:
                 if self.identity is None or time.monotonic() > deadline:
                     break
-                time.sleep(RETRY_PAUSE_S)
+                time.sleep(RETRY_DELAY_S)
         raise _combine_failures(failures)
 
     async def exchange_cluster_info(self, local_info: ClusterInfo) -> ClusterInfo | None:

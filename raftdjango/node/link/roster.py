@@ -51,15 +51,15 @@ logger = logging.getLogger("raftdjango.node")
 LEADERSHIP_MESSAGES = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNow)
 """The messages that candidates and leaders send. Sending them requires the cluster's id."""
 
-JOIN_AGAIN = (
+REJOIN_ADVICE = (
     "To add this machine as a new member, move its DATA_DIR and database file elsewhere and start "
     "it with 'manage.py raftnode --join'."
 )
 
-NOTHING_TO_DO = "nothing needs to be done."
+EXPECTED_REJECTION_SUFFIX = "nothing needs to be done."
 """The suffix that marks a rejection as expected while a machine is being added or replaced.
 
-Do not reword this text: `is_routine` looks for it in messages from other nodes.
+Do not reword this text: `is_expected_rejection` looks for it in messages from other nodes.
 """
 
 NOT_MEMBER_CODES = frozenset({"not_a_member", "other_incarnation"})
@@ -103,15 +103,15 @@ def configured_identity(
 
 def removed(node_id: str) -> str:
     """Return the error message for a node that was removed from the cluster."""
-    return f"Node {node_id!r} was removed from the cluster. {JOIN_AGAIN}"
+    return f"Node {node_id!r} was removed from the cluster. {REJOIN_ADVICE}"
 
 
-def is_routine(detail: str) -> bool:
+def is_expected_rejection(detail: str) -> bool:
     """Return whether a rejection with this message is expected and needs no warning in the log.
 
     The error code cannot convey this, because earlier releases depend on the existing codes.
     """
-    return detail.endswith(NOTHING_TO_DO)
+    return detail.endswith(EXPECTED_REJECTION_SUFFIX)
 
 
 def _describe_other_incarnation(peer: PeerIdentity) -> str:
@@ -123,7 +123,7 @@ def _describe_other_incarnation(peer: PeerIdentity) -> str:
             "this is an additional machine, assign it a unique NODE_ID. If the previous DATA_DIR "
             "still exists, restore it together with the database file. If the node replaces the "
             f"previous machine at a different address, run 'manage.py raftctl replace {node_id}'. "
-            f"If the address is the same, {NOTHING_TO_DO}"
+            f"If the address is the same, {EXPECTED_REJECTION_SUFFIX}"
         )
     return (
         f"A machine that identifies itself as {node_id!r} is not a member, because its DATA_DIR "
@@ -176,9 +176,9 @@ class Roster:
         """The identity that this node sends to peers. It is immutable, so threads may read it."""
         self.revision = 0
         """A counter that increases whenever the result of `admit` could change."""
-        self._new_id = os.urandom(16)
+        self._proposed_cluster_id = os.urandom(16)
         """The cluster id to propose if this node becomes the first leader."""
-        self._incarnations: dict[str, bytes] = {}
+        self._incarnation_by_name: dict[str, bytes] = {}
         """The incarnation that each peer had at first contact."""
         self._reported_cluster = b""
         """The cluster id that a member reported before this node had a cluster id of its own."""
@@ -245,9 +245,9 @@ class Roster:
         return cluster_exists and not self.identity.cluster and not self.identity.logged
 
     @property
-    def never_seen(self) -> set[str]:
+    def uncontacted_members(self) -> set[str]:
         """The initial members that have no incarnation in the log and never contacted this node."""
-        seen = {*self._incarnations, self.identity.node_id}
+        seen = {*self._incarnation_by_name, self.identity.node_id}
         return {name for name, row in self.members.items() if not row.incarnation} - seen
 
     @property
@@ -263,12 +263,14 @@ class Roster:
             "have formed, and is asking to join it."
         )
 
-    def is_first_member(self, name: str, incarnation: bytes) -> bool:
+    def is_initial_member(self, name: str, incarnation: bytes) -> bool:
         """Return whether the incarnation is, or may still be, bound to an initial member."""
         member = self.members.get(name)
         if member is None or member.node_id != name or member.role is MemberRole.LEAVING:
             return False
-        return (member.incarnation or self._incarnations.get(name, incarnation)) == incarnation
+        return (
+            member.incarnation or self._incarnation_by_name.get(name, incarnation)
+        ) == incarnation
 
     def addresses(self, name: str) -> tuple[str, ...]:
         """Return a member's URL from the membership table, followed by its URL from `NODES`."""
@@ -282,11 +284,11 @@ class Roster:
         """Return the command that assigns the cluster id, or None if the log already has an id."""
         if self.identity.cluster or self.identity.logged:
             return None
-        return FormCluster(cluster_id=self._new_id, group=self.group, nodes=self.nodes)
+        return FormCluster(cluster_id=self._proposed_cluster_id, group=self.group, nodes=self.nodes)
 
     def unbound(self) -> list[tuple[str, bytes]]:
         """Return the name and incarnation of each known member that is not yet bound in the log."""
-        known = {**self._incarnations, self.identity.node_id: self.identity.incarnation}
+        known = {**self._incarnation_by_name, self.identity.node_id: self.identity.incarnation}
         return sorted(
             (node_id, incarnation)
             for node_id, incarnation in known.items()
@@ -301,7 +303,7 @@ class Roster:
             return self.removed
         if self.members[identity.node_id].incarnation in (b"", identity.incarnation):
             return ""
-        return f"Node {identity.node_id!r} has been replaced by another machine. {JOIN_AGAIN}"
+        return f"Node {identity.node_id!r} has been replaced by another machine. {REJOIN_ADVICE}"
 
     @property
     def removed(self) -> str:
@@ -320,7 +322,7 @@ class Roster:
             raise PeerRejected(
                 error.code,
                 f"Node {peer.node_id!r} does not have the database yet. It is an expected "
-                f"member and will join automatically, so {NOTHING_TO_DO}",
+                f"member and will join automatically, so {EXPECTED_REJECTION_SUFFIX}",
             ) from None
 
     def _is_joining(self, peer: PeerIdentity) -> bool:
@@ -368,7 +370,7 @@ class Roster:
         peer_setting = format_nodes(nodes) if nodes else "a different list"
         raise PeerRejected(
             "different_nodes",
-            f"Node {identity.node_id!r} has RAFTDJANGO['NODES'] = {self.described_members} for "
+            f"Node {identity.node_id!r} has RAFTDJANGO['NODES'] = {self.formatted_members} for "
             f"group {self.group!r}, but node {peer.node_id!r} has {peer_setting}. Use the same "
             "NODES on every node.",
         )
@@ -385,18 +387,20 @@ class Roster:
         return PeerRejected(
             "not_a_member",
             f"Node {peer.node_id!r} is not a member of group {self.group!r}. According to node "
-            f"{self.identity.node_id!r}, the members are {self.described_members}. {next_step}",
+            f"{self.identity.node_id!r}, the members are {self.formatted_members}. {next_step}",
         )
 
     @property
-    def described_members(self) -> str:
+    def formatted_members(self) -> str:
         """The members and their addresses, formatted for an error message."""
         return format_nodes(tuple((name, row.url) for name, row in sorted(self.members.items())))
 
     def _check_incarnation(self, peer: PeerIdentity) -> None:
-        known = self.members[peer.node_id].incarnation or self._incarnations.get(peer.node_id)
+        known = self.members[peer.node_id].incarnation or self._incarnation_by_name.get(
+            peer.node_id
+        )
         if known is None:
-            self._incarnations[peer.node_id] = peer.incarnation
+            self._incarnation_by_name[peer.node_id] = peer.incarnation
             self._save()
         elif known != peer.incarnation:
             raise PeerRejected("other_incarnation", _describe_other_incarnation(peer))
@@ -447,7 +451,9 @@ class Roster:
         if self._state_file is None or not self._state_file.exists():
             return
         fields = json.loads(self._state_file.read_text(encoding="utf-8"))
-        self._incarnations = {name: bytes.fromhex(value) for name, value in fields["seen"].items()}
+        self._incarnation_by_name = {
+            name: bytes.fromhex(value) for name, value in fields["seen"].items()
+        }
         self._reported_cluster = bytes.fromhex(fields["told"])
 
     def _save(self) -> None:
@@ -458,7 +464,7 @@ class Roster:
         if self._state_file is None:
             return
         fields = {
-            "seen": {name: value.hex() for name, value in self._incarnations.items()},
+            "seen": {name: value.hex() for name, value in self._incarnation_by_name.items()},
             "told": self._reported_cluster.hex(),
         }
         write_atomically(self._state_file, json.dumps(fields, indent=1))

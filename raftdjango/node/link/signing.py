@@ -40,7 +40,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
 from raftdjango import __version__
-from raftdjango.wire.releases import LAST_UNANNOUNCED, is_supported, too_old
+from raftdjango.wire.releases import LAST_UNANNOUNCED, describe_old_release, is_supported
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -48,18 +48,18 @@ if TYPE_CHECKING:
 SCHEME = "Raft"
 VERSION = "1"
 RESPONSE_HEADER = "Authentication-Info"
-WINDOW = 4096
+REPLAY_WINDOW_SIZE = 4096
 """Size of the replay window. This far exceeds the number of requests that can be in flight."""
-BOOTS_MAX = 64
+REPLAY_WINDOWS_MAX = 64
 """Maximum number of replay windows. Exceeding it clears all windows and changes the boot id."""
-RUN_BYTES = 4
+PROCESS_ID_BYTES = 4
 """The length of the boot id prefix that stays the same for the lifetime of a process.
 
 Peers use the prefix to recognize a raftnode whose boot id has changed without a restart.
 """
 RANDOM_BYTES = 16
 """The number of random bytes in a boot id. The release number follows these bytes."""
-HEADER_MAX = 2048
+HEADER_LENGTH_MAX = 2048
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,24 +122,24 @@ class StaleBoot(InvalidSignature):
 class ReplayWindow:
     """Detects replayed requests from one sender and boot id, while tolerating some reordering."""
 
-    __slots__ = ("_seen", "_top")
+    __slots__ = ("_highest_counter", "_received_bitmap")
 
     def __init__(self) -> None:
-        self._top = 0
-        self._seen = 0
-        """A bitmap in which bit n is set if the counter `_top - n` has been received."""
+        self._highest_counter = 0
+        self._received_bitmap = 0
+        """A bitmap in which bit n is set if `_highest_counter - n` has been received."""
 
     def accept(self, counter: int) -> bool:
         """Record a counter. Return False if it is a duplicate or is too old to be checked."""
-        ahead = counter - self._top
+        ahead = counter - self._highest_counter
         if ahead > 0:
-            kept = (self._seen << ahead) if ahead < WINDOW else 0
-            self._seen = (kept | 1) & ((1 << WINDOW) - 1)
-            self._top = counter
+            kept = (self._received_bitmap << ahead) if ahead < REPLAY_WINDOW_SIZE else 0
+            self._received_bitmap = (kept | 1) & ((1 << REPLAY_WINDOW_SIZE) - 1)
+            self._highest_counter = counter
             return True
-        if -ahead >= WINDOW or self._seen >> -ahead & 1:
+        if -ahead >= REPLAY_WINDOW_SIZE or self._received_bitmap >> -ahead & 1:
             return False
-        self._seen |= 1 << -ahead
+        self._received_bitmap |= 1 << -ahead
         return True
 
 
@@ -166,7 +166,7 @@ def _parse_hex(field: str) -> bytes:
 
 def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
     parts = parties.split(" ")
-    if len(parts) != 10 or parts[0] != SCHEME or len(parties) > HEADER_MAX:
+    if len(parts) != 10 or parts[0] != SCHEME or len(parties) > HEADER_LENGTH_MAX:
         raise InvalidSignature("unsigned", "The 'Raft 1' signature header is missing or invalid.")
     if parts[1] != VERSION:
         raise InvalidSignature(
@@ -183,24 +183,24 @@ def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
             nodes_digest,
             incarnation,
             release=boot[RANDOM_BYTES:].decode("ascii"),
-            run=boot[:RUN_BYTES],
+            run=boot[:PROCESS_ID_BYTES],
         )
         return sender, unquote(parts[3]), boot, _parse_hex(parts[9])
     except ValueError:
-        raise _malformed() from None
+        raise _malformed_header_error() from None
 
 
-def _malformed() -> InvalidSignature:
+def _malformed_header_error() -> InvalidSignature:
     return InvalidSignature("unsigned", "The 'Raft 1' signature header is malformed.")
 
 
-def _decode(header: str) -> tuple[Envelope, str, str]:
+def _parse_header(header: str) -> tuple[Envelope, str, str]:
     """Parse a signature header and return its envelope, the signed text and the MAC."""
     text, _, mac = header.rpartition(" ")
     parties, _, number = text.rpartition(" ")
     sender, receiver, boot, receiver_boot = _parse_parties(parties)
     if not number.isascii() or not number.isdigit() or len(number) > 18 or not boot:
-        raise _malformed()
+        raise _malformed_header_error()
     return Envelope(sender, receiver, boot, receiver_boot, int(number)), text, mac
 
 
@@ -213,7 +213,9 @@ def _check_release(peer: PeerIdentity) -> None:
     """Raise `InvalidSignature` if the peer's release is too old. See also `old_peers.py`."""
     release = peer.release or f"{LAST_UNANNOUNCED} or older"
     if not is_supported(release):
-        raise InvalidSignature("old_release", too_old(f"Node {peer.node_id!r}", release))
+        raise InvalidSignature(
+            "old_release", describe_old_release(f"Node {peer.node_id!r}", release)
+        )
 
 
 def frame_keys(request: Envelope) -> tuple[bytes, bytes]:
@@ -249,7 +251,7 @@ class Signer:
         self._group = group
         self._node_id = node_id
         self._key = _derive_key(secret) if secret else b""
-        self._accepted = [self._key, *map(_derive_key, fallbacks)] if secret else []
+        self._accepted_keys = [self._key, *map(_derive_key, fallbacks)] if secret else []
         self.boot = _new_boot()
         self._windows: dict[tuple[str, bytes], ReplayWindow] = {}
         self._counter = itertools.count(1)
@@ -269,14 +271,14 @@ class Signer:
         return f"{text} {mac}"
 
     def _verify(self, action: str, path: str, header: str, body: bytes) -> Envelope:
-        envelope, text, mac = _decode(header)
+        envelope, text, mac = _parse_header(header)
         if envelope.receiver != self._node_id:
             raise InvalidSignature(
                 "wrong_receiver",
                 f"The message is addressed to node {envelope.receiver!r}, but this is node "
                 f"{self._node_id!r}. Check that each node has its own address in NODES.",
             )
-        if not self._accepted:
+        if not self._accepted_keys:
             if mac != "-":
                 raise InvalidSignature(
                     "no_secret",
@@ -291,7 +293,7 @@ class Signer:
                 "same RAFTDJANGO['SECRET'] on every node.",
             )
         received_mac = mac.encode()
-        for key in self._accepted:
+        for key in self._accepted_keys:
             if hmac.compare_digest(received_mac, self._mac(key, action, path, text, body).encode()):
                 return replace(envelope, key=key)
         raise InvalidSignature(
@@ -329,10 +331,10 @@ class Signer:
     def _window(self, envelope: Envelope) -> ReplayWindow:
         key = (envelope.sender.node_id, envelope.boot)
         if key not in self._windows:
-            if len(self._windows) >= BOOTS_MAX:
+            if len(self._windows) >= REPLAY_WINDOWS_MAX:
                 # Forgetting a window would allow replays, unless the boot id changes too.
                 self._windows.clear()
-                self.boot = _new_boot(self.boot[:RUN_BYTES])
+                self.boot = _new_boot(self.boot[:PROCESS_ID_BYTES])
                 raise StaleBoot(envelope)
             self._windows[key] = ReplayWindow()
         return self._windows[key]

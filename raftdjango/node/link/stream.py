@@ -76,8 +76,8 @@ class SignedStream(asyncio.Protocol):
         self.is_writable = False
         """Whether the socket has accepted all data written so far."""
         self._out_key, self._in_key = (blake2b(key=key, digest_size=16) for key in keys)
-        self._sent = 0
-        self._received = 0
+        self._sent_counter = 0
+        self._received_counter = 0
         self._buffer = bytearray()
         self._keepalive_s = keepalive_s
         self._silent_ticks = 0
@@ -121,10 +121,10 @@ class SignedStream(asyncio.Protocol):
         # A closing TLS transport would log "SSL connection is closed" for each write.
         if self._transport is None or self._transport.is_closing():
             return
-        self._sent += 1
+        self._sent_counter += 1
         self._has_written = True
-        mac = _mac(self._out_key, self._sent, batch)
-        self._transport.write(HEADER.pack(len(batch), self._sent, mac) + batch)
+        mac = _mac(self._out_key, self._sent_counter, batch)
+        self._transport.write(HEADER.pack(len(batch), self._sent_counter, mac) + batch)
 
     def pause_writing(self) -> None:
         """Stop accepting batches because the peer or the network cannot keep up."""
@@ -165,10 +165,11 @@ class SignedStream(asyncio.Protocol):
                 return
             batch = bytes(memoryview(buffer)[HEADER.size : end])
             del buffer[:end]
-            self._received += 1
-            if counter != self._received:
+            self._received_counter += 1
+            if counter != self._received_counter:
                 self.end(
-                    "replayed", f"Expected frame {self._received}, but received frame {counter}."
+                    "replayed",
+                    f"Expected frame {self._received_counter}, but received frame {counter}.",
                 )
             elif not compare_digest(mac, _mac(self._in_key, counter, batch)):
                 self.end("bad_signature", "Received a frame with an invalid signature.")

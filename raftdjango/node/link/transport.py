@@ -32,7 +32,7 @@ from raftdjango.node.link.client import CallFailed, Peer
 from raftdjango.node.link.lanes import ConnectionLimits, PeerLink
 from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.link.roster import NOT_MEMBER_CODES, PeerRejected, is_routine
+from raftdjango.node.link.roster import NOT_MEMBER_CODES, PeerRejected, is_expected_rejection
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import CLONE_ADVICE
 from raftdjango.system_tables.members import MemberRow
@@ -52,9 +52,9 @@ logger = logging.getLogger("raftdjango.node")
 
 _SENDER_FIELDS = {
     message_type: next(
-        role
-        for role in ("leader", "follower", "candidate", "voter", "member")
-        if hasattr(message_type, role)
+        field
+        for field in ("leader", "follower", "candidate", "voter", "member")
+        if hasattr(message_type, field)
     )
     for message_type in get_args(Message)
 }
@@ -93,65 +93,67 @@ class Transport:
         self._settings = settings
         self._path = messages_path(group)
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._links: dict[str, PeerLink] = {}
+        self._link_by_name: dict[str, PeerLink] = {}
         """The link to each peer, keyed by the peer's name."""
-        self._unflushed: dict[PeerLink, None] = {}
+        self._unflushed_links: dict[PeerLink, None] = {}
         self._is_flush_scheduled = False
-        self._rejections: dict[tuple[str, bytes], str] = {}
+        self._rejection_code_by_machine: dict[tuple[str, bytes], str] = {}
         """The latest rejection code per name and incarnation, used to suppress repeated logging."""
-        self._assemblers: dict[str, BatchAssembler] = {}
+        self._assembler_by_name: dict[str, BatchAssembler] = {}
         """The assemblers for large batches that arrive in POST requests, keyed by peer name."""
         self.on_members()
 
     def start(self) -> None:
         """Connect to the peers."""
         self._loop = asyncio.get_running_loop()
-        for link in self._links.values():
+        for link in self._link_by_name.values():
             link.start(self._loop)
 
     def stop(self) -> None:
         """Close all connections and drop the queued items."""
         self._loop = None
-        for link in self._links.values():
+        for link in self._link_by_name.values():
             link.stop()
 
     def on_members(self) -> None:
         """Add, remove and update links to match the current members and their addresses."""
         members = self.roster.members
-        self._rejections.clear()
-        for name in [name for name in self._links if name not in members]:
-            self._links.pop(name).stop()
-            self._assemblers.pop(name, None)
+        self._rejection_code_by_machine.clear()
+        for name in [name for name in self._link_by_name if name not in members]:
+            self._link_by_name.pop(name).stop()
+            self._assembler_by_name.pop(name, None)
         for name in [name for name in members if name != self.identity.node_id]:
-            if (link := self._links.get(name)) is not None:
+            if (link := self._link_by_name.get(name)) is not None:
                 link.move(self.roster.addresses(name))
                 continue
             peer = Peer(
                 name, self.roster.addresses(name), self._path, ca_file=self._settings.ca_file
             )
             link = PeerLink(self._settings, peer, self.signer, self, self._connection_limits[name])
-            self._links[name] = link
+            self._link_by_name[name] = link
             if self._loop is not None:
                 link.start(self._loop)
 
     def faults(self) -> dict[str, str]:
         """Return the connection errors by peer name, omitting peers that are merely down."""
-        faults = {name: reason for name, link in self._links.items() if (reason := link.fault())}
+        faults = {
+            name: reason for name, link in self._link_by_name.items() if (reason := link.fault())
+        }
         return faults | {
             name: reason
             for name, reason in self.old_peers.faults.items()
-            if name in self._links and not self.is_admitted(name)
+            if name in self._link_by_name and not self.is_admitted(name)
         }
 
     def may_be_running(self, name: str) -> bool:
         """Return True unless a failed request indicates that the peer's raftnode is down."""
-        link = self._links.get(name)
+        link = self._link_by_name.get(name)
         return link is not None and not link.peer.fails_immediately
 
     def count_without_group(self) -> int:
         """Return the number of peers whose settings do not include this database."""
         return sum(
-            1 for link in self._links.values() if link.fault() and link.peer.is_missing_group
+            1 for link in self._link_by_name.values() if link.fault() and link.peer.is_missing_group
         )
 
     def rejecting_peers(self) -> list[str]:
@@ -161,20 +163,20 @@ class Transport:
         """
         if self.roster.knows_of_cluster:
             return []
-        return [name for name, link in self._links.items() if link.peer.is_rejecting]
+        return [name for name, link in self._link_by_name.items() if link.peer.is_rejecting]
 
     def _is_premature(self, message: Message) -> bool:
         """Return whether a message starts the first election while a cluster may already exist."""
         if type(message) not in {PreVote, RequestVote} or self.roster.knows_of_cluster:
             return False
         has_untried_peer = any(
-            not (link.admitted or link.peer.was_tried) for link in self._links.values()
+            not (link.admitted or link.peer.was_tried) for link in self._link_by_name.values()
         )
         return has_untried_peer or bool(self.rejecting_peers())
 
     def is_admitted(self, name: str) -> bool:
         """Return whether the machine that most recently used this name belongs to this cluster."""
-        link = self._links.get(name)
+        link = self._link_by_name.get(name)
         return bool(link and link.admitted) and not self.old_peers.may_be_old(name)
 
     def caller(self) -> Caller:
@@ -193,7 +195,7 @@ class Transport:
     def queue(self, to: str, item: Any) -> None:
         """Queue an item until the next `flush`, or drop the item if the queue is full."""
         name = member_name(to)
-        link = self._links.get(name)
+        link = self._link_by_name.get(name)
         if link is None or self.roster.members[name].node_id != to:
             return  # The member has been removed or replaced by another machine.
         if self.old_peers.may_be_old(name) and type(item) is not MemberReport:
@@ -202,13 +204,13 @@ class Transport:
             self.roster.may_send(item) and not self._is_premature(item)
         ):
             link.send(item)
-            self._unflushed[link] = None
+            self._unflushed_links[link] = None
 
     def flush(self) -> None:
         """Send the queued items now."""
         self._is_flush_scheduled = False
-        links = self._unflushed
-        self._unflushed = {}
+        links = self._unflushed_links
+        self._unflushed_links = {}
         for link in links:
             link.flush()
 
@@ -218,7 +220,7 @@ class Transport:
         """Admit a peer that is requesting a stream, or raise `PeerRejected`."""
         self._adopt_newer_membership(sender, introduction)
         self.admit(sender, nodes_of(introduction))
-        link = self._links[sender.node_id]
+        link = self._link_by_name[sender.node_id]
         if link.reaches_other_process(boot):
             raise PeerRejected(
                 "copy",
@@ -263,7 +265,7 @@ class Transport:
 
     def open(self, request: Envelope, lane: str, writer: StreamWriter) -> None:
         """Take over the connection on which an admitted peer has requested a stream."""
-        link = self._links.get(request.sender.node_id)
+        link = self._link_by_name.get(request.sender.node_id)
         if self._loop is None or link is None:
             writer.transport.abort()
         else:
@@ -292,7 +294,7 @@ class Transport:
             self.deliver(sender, decode_batch(batch))
             return Batch()
         bytes_max = self._settings.transaction_bytes_max + OVERHEAD_BYTES
-        assembler = self._assemblers.setdefault(sender.node_id, BatchAssembler(bytes_max))
+        assembler = self._assembler_by_name.setdefault(sender.node_id, BatchAssembler(bytes_max))
         fragment = batch.fragment
         items = assembler.add(fragment)
         if items is None:
@@ -317,11 +319,11 @@ class Transport:
         allowed = []
         item: Any
         for item in items:
-            role = _SENDER_FIELDS.get(type(item))
+            sender_field = _SENDER_FIELDS.get(type(item))
             # A machine that lost its disk and rejoined has forgotten its votes, so it must not send
             # messages under its old member id.
-            if role is None or (
-                getattr(item, role) == member
+            if sender_field is None or (
+                getattr(item, sender_field) == member
                 and self.roster.may_receive(sender, item)
                 and not self._is_premature(item)
             ):
@@ -333,14 +335,14 @@ class Transport:
         """Use any reports among the items to determine whether the sender's release is too old."""
         for item in items:
             if isinstance(item, MemberReport):
-                self.old_peers.on_report(sender, self._links[sender.node_id].peer.url, item)
+                self.old_peers.on_report(sender, self._link_by_name[sender.node_id].peer.url, item)
 
     def admit(self, sender: PeerIdentity, nodes: Nodes = ()) -> None:
         """Raise `PeerRejected` unless `sender` may participate in the group.
 
         `nodes` is the sender's `NODES` setting. It is used only in the error message.
         """
-        link = self._links.get(sender.node_id)
+        link = self._link_by_name.get(sender.node_id)
         if link is not None and link.admitted == (sender, self.roster.revision):
             self.old_peers.on_contact(sender)
             return
@@ -354,7 +356,7 @@ class Transport:
         except PeerRejected as error:
             self._record_rejection(sender, link, error)
             raise
-        self._rejections.pop((sender.node_id, sender.incarnation), None)
+        self._rejection_code_by_machine.pop((sender.node_id, sender.incarnation), None)
         link.admitted = sender, self.roster.revision
         self.old_peers.on_contact(sender)
 
@@ -363,9 +365,9 @@ class Transport:
     ) -> None:
         # Include the incarnation, because a rejected machine may have the same name as a member.
         machine = sender.node_id, sender.incarnation
-        if self._rejections.get(machine) != error.code:
-            self._rejections[machine] = error.code
-            if is_routine(error.detail):
+        if self._rejection_code_by_machine.get(machine) != error.code:
+            self._rejection_code_by_machine[machine] = error.code
+            if is_expected_rejection(error.detail):
                 logger.info("Group %r: %s", self.group, error.detail)
             else:
                 logger.warning("Group %r rejected a peer: %s", self.group, error.detail)
@@ -406,11 +408,11 @@ class Transport:
 
     def on_disconnected(self, name: str) -> None:
         """Notify the receiver that a stream to a peer has closed."""
-        self._receiver.on_cut_off(self._member_id(name))
+        self._receiver.on_disconnected(self._member_id(name))
 
-    def on_gone(self, name: str) -> None:
+    def on_peer_down(self, name: str) -> None:
         """Notify the receiver that a peer has no open stream and cannot be reached."""
-        self._receiver.on_gone(self._member_id(name))
+        self._receiver.on_peer_down(self._member_id(name))
 
     def on_rejected(self, sender: PeerIdentity, error: CallFailed) -> None:
         """Handle a rejection from a peer that belongs to a cluster."""
@@ -420,7 +422,7 @@ class Transport:
         # If the database was lost, the cluster id remains only in the log.
         cluster_id = self.roster.identity.cluster or self.roster.identity.logged
         if error.code in NOT_MEMBER_CODES and sender.cluster == cluster_id:
-            self._receiver.on_no_member(error.applied_index, error.terms)
+            self._receiver.on_rejected_as_non_member(error.applied_index, error.terms)
 
     def _member_id(self, name: str) -> str:
         """Return the Raft member id of the peer with the given name."""

@@ -59,9 +59,9 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, MemberRole, member_id, member_name
-from raftdjango.node.link.roster import JOIN_AGAIN
+from raftdjango.node.link.roster import REJOIN_ADVICE
 from raftdjango.node.problems import CLONE_ADVICE
-from raftdjango.wire.releases import is_supported, too_old
+from raftdjango.wire.releases import describe_old_release, is_supported
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -199,7 +199,7 @@ class AdmissionCase:
     @property
     def release_error(self) -> str:
         """The error message for an applicant that runs an unsupported release."""
-        return too_old("The joining machine", self.applicant.release)
+        return describe_old_release("The joining machine", self.applicant.release)
 
 
 class AdmissionOutcome(Enum):
@@ -379,7 +379,7 @@ RULES = (
         "rejoin_no_longer_member",
         lambda case: case.applicant.is_rejoining and not case.is_still_a_member,
         AdmissionOutcome.REJECT,
-        "Node {name} was removed from the cluster or replaced by another machine. " + JOIN_AGAIN,
+        "Node {name} was removed from the cluster or replaced by another machine. " + REJOIN_ADVICE,
     ),
     # An outdated members table could be missing the name or could list an old address for it.
     Rule(

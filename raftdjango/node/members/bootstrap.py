@@ -164,7 +164,7 @@ class Bootstrap(Component):
         state = self._state
         roster = self._roster
         node_count = len(roster.nodes)
-        while self._is_being_added or not roster.is_bound or roster.never_seen:
+        while self._is_being_added or not roster.is_bound or roster.uncontacted_members:
             self.propose_if_leader()
             identity = roster.identity
             if identity.cluster or identity.logged:

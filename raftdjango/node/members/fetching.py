@@ -26,7 +26,7 @@ from raftdjango.node.database.installing import (
     partial_snapshots,
 )
 from raftdjango.node.errors import StartupError
-from raftdjango.node.link.calls import NEED_NOT_JOIN, GetSnapshot, JoinCluster
+from raftdjango.node.link.calls import INITIAL_MEMBER_CODE, GetSnapshot, JoinCluster
 from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NOT_MEMBER_CODES, removed
@@ -34,7 +34,7 @@ from raftdjango.node.members.versions import version_warnings, versions
 from raftdjango.node.problems import join_sentences, with_reason
 from raftdjango.node.tasks import offload, wait_until
 from raftdjango.wire.peer_pb2 import ClusterInfo, Join
-from raftdjango.wire.releases import too_old
+from raftdjango.wire.releases import describe_old_release
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -202,11 +202,15 @@ class Fetcher:
         # Check the member's release first. Otherwise, a cluster that runs an unsupported release
         # would add this machine but be unable to communicate with it.
         if await member.exchange_cluster_info(ClusterInfo()) is None:
-            raise CallFailed("old_release", too_old("That node"))
+            raise CallFailed("old_release", describe_old_release("That node"))
         try:
             response = await member.call(JoinCluster(request))
         except CallFailed as error:
-            if error.code == NEED_NOT_JOIN and error.sender is not None and not request.replaces:
+            if (
+                error.code == INITIAL_MEMBER_CODE
+                and error.sender is not None
+                and not request.replaces
+            ):
                 self._report_error(name, error.detail)
                 return AlreadyMember()
             raise

@@ -135,7 +135,11 @@ class InfoExchange(Component):
         recent_info = state.peers.recent(MemberInfo, FORMAT_VERSION_TTL_S)
         # Do not wait for initial members that have never run. Like any new member, they must
         # support the cluster's format version when they start.
-        peers = {member.id for member in status.members} - {state.node_id} - state.roster.never_seen
+        peers = (
+            {member.id for member in status.members}
+            - {state.node_id}
+            - state.roster.uncontacted_members
+        )
         common_version = FORMAT_VERSION
         for peer in peers:
             peer_version = recent_info[peer].format_version if peer in recent_info else 0

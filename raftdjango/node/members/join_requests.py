@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import ChangeMember, member_id, member_name
 from raftdjango.node.context import Component
 from raftdjango.node.guards.cloned_disks import probe_member
-from raftdjango.node.link.calls import NEED_NOT_JOIN, Declined, JoinCluster
+from raftdjango.node.link.calls import INITIAL_MEMBER_CODE, Declined, JoinCluster
 from raftdjango.node.link.client import CallFailed, probe_address
 from raftdjango.node.members.admission import (
     AdmissionCase,
@@ -79,7 +79,7 @@ class JoinRequests(Component):
             case AdmissionOutcome.USE_SNAPSHOT:
                 index = max(self._state.applied_index, cluster.snapshot_index)
             case AdmissionOutcome.USE_LOG:
-                raise Declined(decision.message, NEED_NOT_JOIN)
+                raise Declined(decision.message, INITIAL_MEMBER_CODE)
             case _:
                 raise Declined(decision.message, REJECTED)
         return Join(index=index, versions=versions())
@@ -105,7 +105,7 @@ class JoinRequests(Component):
             live_ids=frozenset(live_ids),
             existing_member=roster.members.get(name),
             is_expected=was_announced or was_admitted,
-            is_initial_member=has_formed and roster.is_first_member(name, machine.incarnation),
+            is_initial_member=has_formed and roster.is_initial_member(name, machine.incarnation),
             has_same_nodes=machine.nodes_digest == roster.identity.nodes_digest,
             snapshot_index=snapshot_index,
         )

@@ -292,11 +292,11 @@ class Replication(Component):
             if isinstance(item, Forward):
                 self.proposals.on_undelivered(item.proposal_id)
 
-    def on_cut_off(self, to: str) -> None:
+    def on_disconnected(self, to: str) -> None:
         if to == self._state.leader:
             self.proposals.on_cut_off()
 
-    def on_gone(self, peer: str) -> None:
+    def on_peer_down(self, peer: str) -> None:
         self.loop.peer_gone(peer)
         self.locks.manager.forget_node(peer)
         record = self._state.peers[peer]
@@ -306,7 +306,7 @@ class Replication(Component):
     def was_removed(self, member: str) -> bool:
         return member in self._state.core.membership.removed
 
-    def on_no_member(self, applied_index: int, terms: bytes) -> None:
+    def on_rejected_as_non_member(self, applied_index: int, terms: bytes) -> None:
         state = self._state
         # Use the cluster id from the identity file, which survives the loss of the database. A node
         # that has a leader is still a member and only needs to catch up.

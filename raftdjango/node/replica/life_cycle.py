@@ -87,7 +87,7 @@ class Replica(LifeCycle[ReplicaState]):
         return self._relay.open_session(connection)
 
     def relayed_session(self, connection: Responder) -> Session:
-        return self._relay.open_session(connection, is_greeted=True)
+        return self._relay.open_session(connection, has_valid_hello=True)
 
     # -- Life cycle steps ------------------------------------------------------------------------
 

@@ -58,7 +58,7 @@ class MemberSource(Component):
         return self.tree.report(status)
 
     def relayed_session(self, connection: Responder) -> Session:
-        return AppSession(connection, self._group, is_greeted=True)
+        return AppSession(connection, self._group, has_valid_hello=True)
 
     def source_info(self) -> SourceInfo:
         """Return this member's state. A member without a leader can still act as a source."""

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango import __version__
 from raftdjango.client.interface import NOTHING_WRITTEN
-from raftdjango.node.app_socket.sessions import WAIT_S_MAX, check_hello
+from raftdjango.node.app_socket.sessions import REQUEST_TIMEOUT_S_MAX, check_hello
 from raftdjango.node.problems import describe_not_ready, join_sentences
 from raftdjango.node.raft.proposals.pending import PROGRESS_NOTICE_S
 from raftdjango.wire.application_pb2 import (
@@ -112,10 +112,10 @@ class Relay:
             received_index = state.local.received.index
             self.fairness.on_peer_applied(received_index, state.applied_index, state.now())
 
-    def open_session(self, connection: Responder, *, is_greeted: bool = False) -> RelaySession:
+    def open_session(self, connection: Responder, *, has_valid_hello: bool = False) -> RelaySession:
         """Create and return the session for a new connection."""
         number = next(self._id_counter)
-        session = RelaySession(self, number, connection, is_greeted=is_greeted)
+        session = RelaySession(self, number, connection, has_valid_hello=has_valid_hello)
         self.sessions[number] = session
         return session
 
@@ -184,14 +184,14 @@ class RelaySession:
     """Handles the requests of one connection. Must only be used on the event loop."""
 
     def __init__(
-        self, relay: Relay, number: int, connection: Responder, *, is_greeted: bool
+        self, relay: Relay, number: int, connection: Responder, *, has_valid_hello: bool
     ) -> None:
         self._relay = relay
         self._state = relay.state
         self._number = number
         self.connection = connection
-        self._is_greeted = is_greeted
-        self._is_downstream = is_greeted
+        self._is_greeted = has_valid_hello
+        self._is_downstream = has_valid_hello
         """Whether the session belongs to an application process on a downstream replica."""
         self._has_relayed = False
         self._is_queued = False
@@ -201,7 +201,7 @@ class RelaySession:
         self.pending: dict[int, _PendingRequest] = {}
         """The pending requests, keyed by sequence number."""
 
-    def request(self, parsed: ParsedRequest) -> None:
+    def handle_request(self, parsed: ParsedRequest) -> None:
         """Respond to a request locally, or relay it to the source."""
         request = parsed.request
         kind = request.WhichOneof("body")
@@ -220,7 +220,7 @@ class RelaySession:
         else:
             self._forward(request, kind)
 
-    def closed(self) -> None:
+    def on_closed(self) -> None:
         """Discard the pending requests and close the upstream session to release its locks."""
         relay = self._relay
         relay.deferring_sessions.discard(self)
@@ -278,7 +278,7 @@ class RelaySession:
     def _forward(self, request: Request, kind: str) -> None:
         """Relay a request to the source, unless it is a write lock request that has to wait."""
         relay = self._relay
-        deadline = time.monotonic() + min(request.timeout_ms / 1000, WAIT_S_MAX)
+        deadline = time.monotonic() + min(request.timeout_ms / 1000, REQUEST_TIMEOUT_S_MAX)
         pending = _PendingRequest(request, deadline)
         self.pending[request.sequence] = pending
         if kind == "lock" and not request.lock.rows:
@@ -345,7 +345,7 @@ class RelaySession:
         # After its first write, the lock holder blocks the local applier, and therefore all
         # consistent reads on this machine.
         is_blocking_applier = state.local is not None and state.local.is_locked
-        lock_state.wanted |= state.stopping or is_blocking_applier
+        lock_state.should_yield |= state.stopping or is_blocking_applier
 
     def _defer(self, pending: _PendingRequest, response: Response, index: int) -> None:
         """Defer a response until the entry at `index` has been applied or a timer fires."""
@@ -463,7 +463,7 @@ def _asks_for_local_status(request: Request) -> bool:
 def _required_index(request: Request, response: Response) -> int:
     """Return the log index that must be applied locally before the response may be delivered."""
     lock_state = response.lock_state
-    lock_index = lock_state.index if lock_state.granted and not request.lock.at_once else 0
+    lock_index = lock_state.index if lock_state.granted and not request.lock.skip_apply_wait else 0
     return max(
         response.outcome.log_index,
         response.outcome.winner_index,

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from raftdjango.node.app_socket.frames import parse_frame, parse_large_frame
-from raftdjango.node.app_socket.server import LARGE_FRAME_BYTES, Responder
+from raftdjango.node.app_socket.server import INLINE_FRAME_BYTES_MAX, Responder
 from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.link.calls import GetChunk, GetDigests, GetSnapshot, decode_call, handle_call
 from raftdjango.node.link.signing import PeerIdentity, Signer, frame_keys
@@ -238,7 +238,7 @@ class Downlink(Channel):
             task.cancel()
         while self._sessions:
             _, session = self._sessions.popitem()
-            session.closed()
+            session.on_closed()
 
     # -- Entries ---------------------------------------------------------------------------------
 
@@ -322,10 +322,10 @@ class Downlink(Channel):
         session = self._source.host.relayed_session(connection)
         try:
             request = Request(sequence=1, timeout_ms=CATCH_UP_TIMEOUT_MS, refresh={})
-            session.request(parse_frame(request.SerializeToString()))
+            session.handle_request(parse_frame(request.SerializeToString()))
             return await connection.succeeded
         finally:
-            session.closed()
+            session.on_closed()
 
     def _reject(self, code: SourceInfo.ErrorCode) -> None:
         """Send an error to the replica. `OUT_OF_SERVICE` takes precedence over the given code."""
@@ -378,19 +378,19 @@ class Downlink(Channel):
         if session is None:
             session = self._source.host.relayed_session(_RelayedConnection(self, session_number))
             self._sessions[session_number] = session
-        if len(message) <= LARGE_FRAME_BYTES:
-            session.request(parse_frame(message))
+        if len(message) <= INLINE_FRAME_BYTES_MAX:
+            session.handle_request(parse_frame(message))
         else:
             self._start_task(self._handle_large_request(session, bytearray(message)))
 
     async def _handle_large_request(self, session: Session, message: bytearray) -> None:
-        session.request(await offload(parse_large_frame, message, 0, len(message)))
+        session.handle_request(await offload(parse_large_frame, message, 0, len(message)))
 
     def close_session(self, session_number: int) -> None:
         """Close the session of an application process on the replica."""
         session = self._sessions.pop(session_number, None)
         if session is not None:
-            session.closed()
+            session.on_closed()
 
 
 class _RelayedConnection(Responder):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 LAG_ENTRIES_MAX = 1000
 """A member that is catching up counts as behind while its lag exceeds this many entries."""
-LATE_S = 5.0
+LATENESS_THRESHOLD_S = 5.0
 """A member counts as behind if an entry is still unapplied this long after it was committed."""
 
 
@@ -38,17 +38,17 @@ class ApplyDelay:
 
     def __init__(self) -> None:
         self._commits: deque[tuple[float, int]] = deque()
-        """Samples of (time, commit index), covering the last `LATE_S` seconds."""
+        """Samples of (time, commit index), covering the last `LATENESS_THRESHOLD_S` seconds."""
 
     def is_late(self, now: float, commit_index: int, applied_index: int) -> bool:
-        """Sample the commit index, and return whether applying lags by `LATE_S` or more."""
+        """Sample the commit index, and return whether applying lags by the lateness threshold."""
         commits = self._commits
-        if not commits or now - commits[-1][0] >= LATE_S / 10:
+        if not commits or now - commits[-1][0] >= LATENESS_THRESHOLD_S / 10:
             commits.append((now, commit_index))
-        while len(commits) > 1 and now - commits[1][0] >= LATE_S:
+        while len(commits) > 1 and now - commits[1][0] >= LATENESS_THRESHOLD_S:
             commits.popleft()
         sampled_at, sampled_index = commits[0]
-        return now - sampled_at >= LATE_S and applied_index < sampled_index
+        return now - sampled_at >= LATENESS_THRESHOLD_S and applied_index < sampled_index
 
 
 def condition_of(

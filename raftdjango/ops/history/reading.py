@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
 from raftdjango.archive import ArchiveError
-from raftdjango.client.ids import MACHINE, PROCESS, machine_mark
+from raftdjango.client.ids import MACHINE_HASH_SLICE, PROCESS_ID_SLICE, machine_hash
 from raftdjango.conf import get_settings
 from raftdjango.entries import (
     ChangeMember,
@@ -84,7 +84,7 @@ class HistoryReader:
     def __init__(self, timeline: Timeline, directory: Path) -> None:
         self._timeline = timeline
         self._path = directory / "history.sqlite3"
-        self._machines = {machine_mark(name): name for name in get_settings().nodes}
+        self._machines = {machine_hash(name): name for name in get_settings().nodes}
         self._position = 0
         self.problems: list[str] = []
         """Error messages that explain why entries were skipped."""
@@ -167,8 +167,8 @@ class HistoryReader:
         return Change(
             index=entry.index,
             time_ms=entry.time_ms,
-            machine=self._machines.get(command.proposal_id[MACHINE], ""),
-            process=command.proposal_id[PROCESS],
+            machine=self._machines.get(command.proposal_id[MACHINE_HASH_SLICE], ""),
+            process=command.proposal_id[PROCESS_ID_SLICE],
             kind=kind,
             tables=counts.tables,
             named=counts.named,
@@ -179,7 +179,7 @@ class HistoryReader:
     def _record_members_and_tables(self, connection: sqlite3.Connection) -> None:
         """Record the members, tables and foreign keys that the database currently contains."""
         for (member,) in connection.execute(f"SELECT node_id FROM main.{MEMBER}"):
-            self._machines[machine_mark(member_name(member))] = member_name(member)
+            self._machines[machine_hash(member_name(member))] = member_name(member)
         for name in names(connection, "table"):
             self.parents.setdefault(fold_case(name), set())
         for key in foreign_keys(connection):

@@ -130,7 +130,7 @@ class TestBadBytes:
     def test_incomplete_request_times_out(self, monkeypatch: Any) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             with monkeypatch.context() as patch:
-                patch.setattr("raftdjango.node.link.http.server.IDLE_S", 0.05)
+                patch.setattr("raftdjango.node.link.http.server.IDLE_TIMEOUT_S", 0.05)
                 # If the server has closed the connection before the bytes come, it resets it.
                 with (
                     socket.create_connection(n2.server.address, TIMEOUT_S) as sock,

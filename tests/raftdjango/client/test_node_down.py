@@ -14,7 +14,7 @@ import pytest
 
 from raftdjango.client import node_down
 from raftdjango.client import socket as client_socket
-from raftdjango.client.node_down import GRACE_S, RESTART_S
+from raftdjango.client.node_down import ABSENCE_TIMEOUT_S, RESTART_TIMEOUT_S
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.stream import ConnectionLost
 from raftdjango.conf import Settings
@@ -25,7 +25,7 @@ from raftdjango.wire import application_pb2
 from raftdjango.wire.application_pb2 import LockRequest
 from raftdjango.wire.commit_token import CommitToken
 
-TIMEOUT_S = 10 * GRACE_S
+TIMEOUT_S = 10 * ABSENCE_TIMEOUT_S
 
 
 wall_clock = time.time  # noqa: TID251 - file times use the wall clock
@@ -73,7 +73,7 @@ def ask(settings: Settings, *, timeout_s: float = TIMEOUT_S) -> str:
     return str(caught.value)
 
 
-def lock_with(settings: Settings, text: str, *, seconds_ago: float = 2 * RESTART_S) -> None:
+def lock_with(settings: Settings, text: str, *, seconds_ago: float = 2 * RESTART_TIMEOUT_S) -> None:
     settings.data_dir.mkdir(exist_ok=True)
     lock = settings.data_dir / "lock"
     lock.write_text(text)
@@ -96,7 +96,7 @@ def test_a_raftnode_that_was_not_started_is_reported(
     assert ask(settings) == (
         f"Nothing was written: No raftnode is listening at {path}. Start it with 'manage.py raftnode'."
     )
-    assert GRACE_S <= clock.now < TIMEOUT_S / 2
+    assert ABSENCE_TIMEOUT_S <= clock.now < TIMEOUT_S / 2
 
 
 def test_raftnode_that_serves_only_other_databases_is_reported(
@@ -122,7 +122,7 @@ def test_lock_file_records_when_the_raftnode_exited(settings: Settings) -> None:
     lock.acquire()
     os.utime(settings.data_dir / "lock", (0, 0))
     lock.release()
-    assert wall_clock() - (settings.data_dir / "lock").stat().st_mtime < RESTART_S
+    assert wall_clock() - (settings.data_dir / "lock").stat().st_mtime < RESTART_TIMEOUT_S
 
 
 def test_lock_request_raises_if_no_raftnode_is_listening(clock: Clock, settings: Settings) -> None:
@@ -135,8 +135,8 @@ def test_lock_request_raises_if_no_raftnode_is_listening(clock: Clock, settings:
 def test_timeout_shorter_than_the_grace_period_is_respected(
     clock: Clock, settings: Settings
 ) -> None:
-    ask(settings, timeout_s=GRACE_S / 2)
-    assert clock.now == pytest.approx(GRACE_S / 2)
+    ask(settings, timeout_s=ABSENCE_TIMEOUT_S / 2)
+    assert clock.now == pytest.approx(ABSENCE_TIMEOUT_S / 2)
 
 
 @pytest.mark.parametrize("text", ["{pid}\n", "", "{pid}?"])
@@ -151,7 +151,7 @@ def test_client_waits_for_a_starting_or_stopping_raftnode(
 def test_client_waits_for_a_raftnode_that_starts_in_the_grace_period(
     clock: Clock, settings: Settings
 ) -> None:
-    clock.at = [(GRACE_S / 2, lambda: lock_with(settings, f"{os.getpid()}\n"))]
+    clock.at = [(ABSENCE_TIMEOUT_S / 2, lambda: lock_with(settings, f"{os.getpid()}\n"))]
     ask(settings)
     assert clock.now >= TIMEOUT_S
 
@@ -160,9 +160,9 @@ def test_grace_period_restarts_when_the_raftnode_disappears(
     clock: Clock, settings: Settings
 ) -> None:
     lock_with(settings, f"{os.getpid()}\n")
-    clock.at = [(2 * GRACE_S, lambda: (settings.data_dir / "lock").unlink())]
+    clock.at = [(2 * ABSENCE_TIMEOUT_S, lambda: (settings.data_dir / "lock").unlink())]
     ask(settings)
-    assert 3 * GRACE_S <= clock.now < TIMEOUT_S / 2
+    assert 3 * ABSENCE_TIMEOUT_S <= clock.now < TIMEOUT_S / 2
 
 
 def test_client_waits_for_a_killed_raftnode(clock: Clock, settings: Settings) -> None:
@@ -178,7 +178,7 @@ def test_client_waits_for_a_killed_raftnode(clock: Clock, settings: Settings) ->
 class Vanishing:
     """A connection whose raftnode dies after receiving the request."""
 
-    is_ours = is_open = True
+    belongs_to_this_process = is_open = True
 
     def round_trip(
         self, request: application_pb2.Request, deadline: float
@@ -209,5 +209,5 @@ def test_reason_for_waiting_is_logged_once(
     assert said.startswith("Waiting for the raftnode. No raftnode is listening at ")
     assert "Start it with 'manage.py raftnode'" in said
     caplog.clear()
-    ask(settings, timeout_s=GRACE_S / 2)
+    ask(settings, timeout_s=ABSENCE_TIMEOUT_S / 2)
     assert caplog.messages == []

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from raftdjango.applier.digests import user_tables
-from raftdjango.client.ids import machine_mark
+from raftdjango.client.ids import machine_hash
 from raftdjango.entries import BlindInsert, Command, Operation, Restore, Table, WriteSet
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.sql.quoting import quote
@@ -55,7 +55,7 @@ class Shop(ArchivedDatabase):
         self.write(*map(sql, SCHEMA))
 
     def command(self, *operations: Operation, machine: str = "n1", **options: Any) -> Command:
-        proposal_id = (self.last.index + 1).to_bytes(8, "big") + machine_mark(machine) + bytes(12)
+        proposal_id = (self.last.index + 1).to_bytes(8, "big") + machine_hash(machine) + bytes(12)
         write_set = WriteSet(self.applier.state.schema_version, operations, **options)
         return Command(proposal_id, self.last.cluster_ms + 10_000, write_set)
 

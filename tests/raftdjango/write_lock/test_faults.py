@@ -12,7 +12,7 @@ from raftdjango.entries import Wanted
 from raftdjango.node.link.interface import Forward
 from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.write_lock.leader import REPORTS_TIMEOUT_S, SILENCE_TIMEOUT_S
-from raftdjango.write_lock.node import REPEAT_S
+from raftdjango.write_lock.node import RESEND_INTERVAL_S
 from tests.raftdjango.write_lock.faults import (
     deliver,
     elect,
@@ -35,10 +35,10 @@ def test_a_lost_message_only_delays(cluster, n2, n3, kind):
     kind, lost = LockMessage.Kind.Value(kind), []
     lost = hold_back(cluster, lambda sender, to, item: not lost and is_lock_message(item, kind))
     n3.take(b"second")
-    cluster.pass_time(3 * REPEAT_S)
+    cluster.pass_time(3 * RESEND_INTERVAL_S)
     assert (n2.keep_alive(b"first").granted, n3.has(b"second")) == (True, False)
     n2.end(b"first")
-    cluster.pass_time(SILENCE_TIMEOUT_S + REPEAT_S)
+    cluster.pass_time(SILENCE_TIMEOUT_S + RESEND_INTERVAL_S)
     assert (len(lost), n3.has(b"second")) == (1, True)
 
 
@@ -73,7 +73,7 @@ def test_a_late_unlock_does_not_end_the_next_hold(cluster, n2):
     cluster.network.mend()
     assert n2.take(b"t")
     deliver(cluster, late)
-    assert (any(item.unlocked for *_, item in late), locks(cluster)["holder"]) == (True, "n2")
+    assert (any(item.released_up_to for *_, item in late), locks(cluster)["holder"]) == (True, "n2")
 
 
 def test_node_releases_the_lock_after_a_delayed_lost_message(cluster, n2):
@@ -88,15 +88,15 @@ def test_silent_node_loses_its_lock_and_queue_positions_and_queues_again(cluster
     n3.take(b"third")
     # Let the waiter expire first. Otherwise it might get the lock and cause a second timeout.
     cluster.network.lose(lambda sender, to, item: is_lock_message(item) and item.token == b"second")
-    cluster.pass_time(2 * REPEAT_S)
+    cluster.pass_time(2 * RESEND_INTERVAL_S)
     silence(cluster, "n2")
-    cluster.pass_time(SILENCE_TIMEOUT_S - REPEAT_S - 0.1)
+    cluster.pass_time(SILENCE_TIMEOUT_S - RESEND_INTERVAL_S - 0.1)
     assert not n3.has(b"third")
-    cluster.pass_time(REPEAT_S + 0.2)
+    cluster.pass_time(RESEND_INTERVAL_S + 0.2)
     assert n3.has(b"third")
     assert (locks(cluster)["waiting"], locks(cluster)["timed_out"]) == (1, 1)
     cluster.network.mend()
-    cluster.pass_time(3 * REPEAT_S)
+    cluster.pass_time(3 * RESEND_INTERVAL_S)
     assert not n2.keep_alive(b"first").granted
     n3.end(b"third")
     assert n2.has(b"second")
@@ -147,7 +147,7 @@ def test_process_that_outlives_its_raftnode_does_not_leave_the_lock_idle(
     cluster.pass_time(2 * HEARTBEAT_S)
     assert (cluster.status("n2")["ready"], n3.has(b"other")) == (has_caught_up, False)
     n2.take(b"t")
-    cluster.pass_time(2 * REPEAT_S)
+    cluster.pass_time(2 * RESEND_INTERVAL_S)
     assert (n3.has(b"other"), locks(cluster)["timed_out"]) == (True, 0)
     n3.end(b"other")
     assert n2.has(b"t") == has_caught_up
@@ -198,7 +198,7 @@ def test_new_leader_learns_that_a_write_of_the_previous_term_released_the_lock(c
 
 def test_rows_stay_locked_under_a_new_leader(cluster, n1, n2, n3):
     n2.take(b"first", 1, 2)
-    n1.take(b"second", 1, 2, 3, wanted=LockMessage.SKIP)
+    n1.take(b"second", 1, 2, 3, wait_policy=LockMessage.SKIP)
     n3.take(b"third", 3)
     elect(cluster, "n3", unaware="n2")
     n1.write(b"w", 2)
@@ -267,7 +267,7 @@ def test_any_number_of_requests_can_wait_for_a_new_leader(cluster):
 
 def test_a_follower_grants_nothing(cluster):
     said = overhear(cluster)
-    take = LockMessage(token=b"t", kind=LockMessage.ACQUIRE, request=1, holder="a test")
+    take = LockMessage(token=b"t", kind=LockMessage.ACQUIRE, request_number=1, holder="a test")
     deliver(cluster, [("n2", "n3", take)])
     assert (said, cluster.status("n3")["turns"]["waiting"]) == ([take], 0)
 
@@ -290,7 +290,7 @@ def do_something(cluster, rng, token, home):
     elif step == "end" or (step == "unlock" and not home.waits(token)):
         home.end(token, keep_rows=step == "unlock")
     elif not home.waits(token):
-        home.take(token, *rng.sample(range(3), 2 * (step == "rows")), wanted=rng.randrange(3))
+        home.take(token, *rng.sample(range(3), 2 * (step == "rows")), wait_policy=rng.randrange(3))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -341,10 +341,10 @@ def test_request_changed_from_nowait_to_wait_is_not_rejected(cluster, n2):
     """
     n2.take(b"holder")
     cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
-    client, take = cluster.client("n3"), asking(b"a", wanted=Wanted.NOWAIT.value)
+    client, take = cluster.client("n3"), asking(b"a", wait_policy=Wanted.NOWAIT.value)
     assert client.lock(take, timeout_s=10).waiting
     cluster.network.mend()
-    take.wanted = Wanted.WAIT.value
+    take.wait_policy = Wanted.WAIT.value
     for _ in range(3):
         assert client.lock(take, timeout_s=10).waiting
     n2.end(b"holder")

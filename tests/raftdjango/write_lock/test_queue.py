@@ -15,8 +15,8 @@ from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals import forwarded as forwards
 from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.write_lock import leader, node
-from raftdjango.write_lock.leader import HOLD_BACK_S, SILENCE_TIMEOUT_S
-from raftdjango.write_lock.node import APPLIER_WAIT_S, REPEAT_S
+from raftdjango.write_lock.leader import HOLD_BACK_TIMEOUT_S, SILENCE_TIMEOUT_S
+from raftdjango.write_lock.node import APPLIER_BLOCKED_S_MAX, RESEND_INTERVAL_S
 from tests.raftdjango.write_lock.faults import deliver, elect, hold_back, is_lock_message, overhear
 from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks
 from tests.support.node.nodes import asking, insert
@@ -86,9 +86,9 @@ def test_locked_out_write_is_not_applied_but_can_be_retried_under_the_lock(
 ):
     writer = workers[name]
     n2.take(b"t")
-    cluster.pass_time(REPEAT_S)
+    cluster.pass_time(RESEND_INTERVAL_S)
     writer.write(b"w", insert(cluster.version, 1, "note"))
-    cluster.pass_time(HOLD_BACK_S - 0.1)
+    cluster.pass_time(HOLD_BACK_TIMEOUT_S - 0.1)
     assert writer.ends == {}
     cluster.pass_time(0.2)
     assert writer.ends == {b"w": SENT_BACK}
@@ -106,7 +106,7 @@ def test_a_write_that_another_leader_may_have_is_not_sent_back(cluster, n2, n3):
     n2.take(b"t")
     cluster.network.lose(lambda sender, to, item: type(item) is ForwardResponse)
     n3.write(b"w")
-    cluster.pass_time(HOLD_BACK_S + REPEAT_S)
+    cluster.pass_time(HOLD_BACK_TIMEOUT_S + RESEND_INTERVAL_S)
     elect(cluster, "n2")
     cluster.pass_time(10)
     assert n3.ends == {}
@@ -118,24 +118,24 @@ def test_a_write_that_another_leader_may_have_is_not_sent_back(cluster, n2, n3):
 def test_holder_learns_of_waiters_and_waiters_learn_who_holds_the_lock(cluster, n2, n3):
     n2.take(b"first", holder="process 7 (gunicorn)")
     cluster.pass_time(1.8)
-    assert not n2.keep_alive(b"first").wanted
+    assert not n2.keep_alive(b"first").should_yield
     n3.take(b"second")
     cluster.pass_time(1)
-    assert n2.keep_alive(b"first").wanted
+    assert n2.keep_alive(b"first").should_yield
     told = r"process 7 \(gunicorn\) on n2 has held the write lock for 2\.\d s"
     assert re.search(told, n3.reason[b"second"])
     n3.end(b"second")
     cluster.pass_time(1)
-    assert not n2.keep_alive(b"first").wanted
+    assert not n2.keep_alive(b"first").should_yield
 
 
 def test_lock_is_wanted_when_its_holder_blocks_the_local_applier(cluster, n2, n3):
     assert n2.take(b"t")
     n2.stop_applying()
     n3.write(b"barrier", Barrier())
-    assert not n2.keep_alive(b"t").wanted
-    cluster.pass_time(APPLIER_WAIT_S + REPEAT_S)
-    assert n2.keep_alive(b"t").wanted
+    assert not n2.keep_alive(b"t").should_yield
+    cluster.pass_time(APPLIER_BLOCKED_S_MAX + RESEND_INTERVAL_S)
+    assert n2.keep_alive(b"t").should_yield
 
 
 def test_hold_limit_applies_only_if_others_wait(cluster, n2, n3):
@@ -155,7 +155,7 @@ def test_hold_limit_applies_only_if_others_wait(cluster, n2, n3):
 @pytest.mark.parametrize("name", ["n1", "n2"])
 def test_silent_holder_loses_the_lock_if_others_wait(cluster, workers, n3, name):
     holder = workers[name]
-    holder.take(b"first", silence_ms=1000)
+    holder.take(b"first", keep_alive_timeout_ms=1000)
     n3.take(b"second")
     for _ in range(5):
         cluster.pass_time(0.8)
@@ -243,8 +243,8 @@ def test_without_a_leader_requests_fail_and_optional_requests_fail_at_once(clust
 
 
 def test_nowait_request_is_denied_while_the_lock_is_held(cluster, n2, n3):
-    assert n2.take(b"first", wanted=LockMessage.NOWAIT)
-    n3.take(b"second", wanted=LockMessage.NOWAIT)
+    assert n2.take(b"first", wait_policy=LockMessage.NOWAIT)
+    n3.take(b"second", wait_policy=LockMessage.NOWAIT)
     assert not n3.answered[b"second"].granted
     assert locks(cluster)["waiting"] == 1
 
@@ -254,7 +254,7 @@ def test_stopping_node_lets_its_holder_commit_and_its_waiters_reconnect(cluster,
     n2.take(b"second")
     cluster["n2"].stop()
     cluster.pass_time(1)
-    assert (n2.keep_alive(b"first").wanted, locks(cluster)["waiting"]) == (True, 1)
+    assert (n2.keep_alive(b"first").should_yield, locks(cluster)["waiting"]) == (True, 1)
     n2.write(b"first")
     assert (list(n2.ends), cluster.await_end("n2"), n2.waits(b"second")) == ([b"first"], "", True)
     cluster.start("n2")
@@ -282,7 +282,7 @@ def test_a_handover_waits_for_the_holder(cluster, n2, n3):
     n2.take(b"t")
     n3.write(b"transfer", HandOver("n3"))
     cluster.pass_time(1)
-    assert (n2.keep_alive(b"t").wanted, cluster.leader()) == (True, "n1")
+    assert (n2.keep_alive(b"t").should_yield, cluster.leader()) == (True, "n1")
     n2.write(b"t")
     cluster.pass_time(0.1)
     assert (list(n2.ends), cluster.status("n3")["role"]) == ([b"t"], "leader")
@@ -346,11 +346,14 @@ def test_request_numbers_wrap_around_at_32_bits(cluster, n2, n3):
     n3.take(b"first")
     n2.take(b"last")
     said = overhear(cluster)
-    waiting = LockMessage(token=b"last", kind=LockMessage.WAITING, request=2**32 - 2)
+    waiting = LockMessage(token=b"last", kind=LockMessage.WAITING, request_number=2**32 - 2)
     cluster.network.send("n1", "n2", waiting)
-    cluster.pass_time(REPEAT_S)
+    cluster.pass_time(RESEND_INTERVAL_S)
     n3.end(b"first")
     assert n2.has(b"last")
     n2.end(b"last")
     assert n2.take(b"t")
-    assert [item.request for item in said if item.kind == LockMessage.ACQUIRE] == [2**32 - 1, 1]
+    assert [item.request_number for item in said if item.kind == LockMessage.ACQUIRE] == [
+        2**32 - 1,
+        1,
+    ]

@@ -99,7 +99,7 @@ def test_transaction_that_gives_up_waiting_keeps_its_rows(table: RowLocks) -> No
     table.request(b"2", [A, C])
     table.request(b"3", [C])
     table.request(b"4", [B])
-    table.give_up(b"2")
+    table.withdraw_request(b"2")
     assert table.grant_next() == [b"3"]
     assert end(table, b"2") == [b"4"]
 
@@ -120,7 +120,7 @@ def test_nowait_locks_all_rows_or_none_and_skip_locks_the_free_rows(table: RowLo
 def test_keep_restores_row_locks_unless_another_transaction_holds_them(table: RowLocks) -> None:
     table.request(b"2", [A])
     table.request(b"3", [A, B])
-    table.keep(b"1", [A, B])
+    table.reclaim(b"1", [A, B])
     assert end(table, b"2") == []
     assert end(table, b"1") == [b"3"]
 
@@ -164,7 +164,7 @@ class Model:
             self.has.pop(token, None)
             self.asked.pop(token, None)
         elif what == "give up":
-            self.table.give_up(token)
+            self.table.withdraw_request(token)
             self.asked.pop(token, None)
         for other in self.table.grant_next():
             self.granted(other, self.asked.pop(other))

@@ -6,8 +6,8 @@ import pytest
 
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock import leader, node
-from raftdjango.write_lock.limits import ROWS_LIMIT_S
-from raftdjango.write_lock.node import REPEAT_S
+from raftdjango.write_lock.limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.write_lock.node import RESEND_INTERVAL_S
 from tests.raftdjango.write_lock.faults import deliver, hold_back, is_lock_message, overhear
 from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks
 
@@ -29,17 +29,19 @@ def test_the_next_holder_of_a_row_sees_the_writes_before_it(n2, n3):
     n3.stop_applying()
     n2.write(b"first")
     assert not n3.has(b"second")
-    assert n3.take(b"writing", 2, at_once=True), "its own transaction keeps the applier waiting"
+    assert n3.take(b"writing", 2, skip_apply_wait=True), (
+        "its own transaction keeps the applier waiting"
+    )
     n3.apply_again()
     assert n3.answered[b"second"].index == n3.ends[b"w"] > n2.ends[b"first"]
 
 
 def test_nowait_and_skip_report_locked_rows_at_once(cluster, n2, n3):
     n2.take(b"one", 1)
-    assert not n3.take(b"two", 3, 1, wanted=LockMessage.NOWAIT)
-    assert (n3.answered[b"two"].taken, locks(cluster)["waiting"]) == ([1], 1)
-    assert n3.take(b"two", 3, 1, wanted=LockMessage.SKIP)
-    assert n3.answered[b"two"].taken == [1]
+    assert not n3.take(b"two", 3, 1, wait_policy=LockMessage.NOWAIT)
+    assert (n3.answered[b"two"].unavailable_positions, locks(cluster)["waiting"]) == ([1], 1)
+    assert n3.take(b"two", 3, 1, wait_policy=LockMessage.SKIP)
+    assert n3.answered[b"two"].unavailable_positions == [1]
 
 
 def test_request_that_would_deadlock_is_rejected(n2, n3):
@@ -67,7 +69,7 @@ def test_row_locks_expire_counting_from_the_latest_lock(cluster, n2, n3):
     cluster.pass_time(2)
     n2.take(b"one", 2)
     n3.take(b"two", 1)
-    cluster.pass_time(ROWS_LIMIT_S - 0.3)  # A machine's clock may be off by 2%.
+    cluster.pass_time(ROW_LOCK_TIMEOUT_S - 0.3)  # A machine's clock may be off by 2%.
     assert not n3.has(b"two")
     cluster.pass_time(0.5)
     assert (n3.has(b"two"), locks(cluster)["timed_out"]) == (True, 1)
@@ -86,7 +88,10 @@ def test_a_holder_that_yields_keeps_its_rows(n2, n3):
     n2.take(b"first", 1)
     n3.take(b"second")
     n2.end(b"first", keep_rows=True)
-    assert (n3.has(b"second"), n3.take(b"second", 1, wanted=LockMessage.NOWAIT)) == (True, False)
+    assert (n3.has(b"second"), n3.take(b"second", 1, wait_policy=LockMessage.NOWAIT)) == (
+        True,
+        False,
+    )
 
 
 def test_a_writer_of_a_locked_row_waits_without_the_write_lock(cluster, n2, n3):
@@ -124,23 +129,29 @@ def test_write_lock_holder_locks_uncontended_rows_without_a_round_trip(cluster, 
 def test_a_holder_is_not_given_a_row_that_another_has_locked_since_its_grant(workers, n3, name):
     holder = workers[name]
     holder.take(b"holder")
-    assert n3.take(b"other", 1, wanted=LockMessage.SKIP)
-    holder.take(b"holder", 1, 2, wanted=LockMessage.SKIP)
-    assert (n3.answered[b"other"].taken, holder.answered[b"holder"].taken) == ([], [0])
-    assert not holder.keep_alive(b"holder").wanted
+    assert n3.take(b"other", 1, wait_policy=LockMessage.SKIP)
+    holder.take(b"holder", 1, 2, wait_policy=LockMessage.SKIP)
+    assert (
+        n3.answered[b"other"].unavailable_positions,
+        holder.answered[b"holder"].unavailable_positions,
+    ) == ([], [0])
+    assert not holder.keep_alive(b"holder").should_yield
 
 
 @pytest.mark.parametrize("lost", [None, LockMessage.WANTED, LockMessage.READY])
 def test_row_is_not_granted_while_the_holders_claim_is_in_flight(cluster, n2, n3, lost):
     n2.take(b"holder")
     late = hold_back(cluster, lambda *mail: "n2" in mail[:2] and is_lock_message(mail[2]))
-    assert not n3.take(b"other", 1, wanted=LockMessage.SKIP)
-    assert n2.take(b"holder", 1, wanted=LockMessage.SKIP)
+    assert not n3.take(b"other", 1, wait_policy=LockMessage.SKIP)
+    assert n2.take(b"holder", 1, wait_policy=LockMessage.SKIP)
     cluster.network.lose(lambda sender, to, item: is_lock_message(item, lost))
     deliver(cluster, late)
     cluster.network.mend()
-    cluster.pass_time(2 * REPEAT_S)
-    assert (n2.answered[b"holder"].taken, n3.answered[b"other"].taken) == ([], [0])
+    cluster.pass_time(2 * RESEND_INTERVAL_S)
+    assert (
+        n2.answered[b"holder"].unavailable_positions,
+        n3.answered[b"other"].unavailable_positions,
+    ) == ([], [0])
 
 
 def test_oversized_and_malformed_row_requests_are_denied(cluster, n2, n3, monkeypatch):

@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.problems import Kind
-from raftdjango.write_lock.fairness import DELAYED_S, RECOVERY_S
+from raftdjango.write_lock.fairness import RECOVERY_PERIOD_S, SLOW_DELAY_THRESHOLD_S
 from tests.raftdjango.write_lock.faults import elect
 from tests.raftdjango.write_lock.slow_machines import (
     COMMIT_TIMEOUT_S,
@@ -107,7 +107,7 @@ def test_slow_machine_stays_unready_until_its_disk_recovers(cluster):
     own = Traffic(cluster, "n3", interval_s=0, workers=2)
     await_slowness(cluster, "n3")
     own.finish()
-    throughout(cluster, int(RECOVERY_S) + 5, lambda: not cluster.status("n3")["ready"])
+    throughout(cluster, int(RECOVERY_PERIOD_S) + 5, lambda: not cluster.status("n3")["ready"])
     slow_log(cluster, "n3", 0)
     cluster.await_ready("n3")
     assert cluster.log_of("n3").count("is not ready. The node is slow") == 1
@@ -119,7 +119,7 @@ def test_machine_too_slow_to_get_the_lock_is_reported_and_can_be_replaced(cluste
     slow_log(cluster, "n3", 5)
     cluster.pass_time(1)
     own = Traffic(cluster, "n3", interval_s=60)
-    cluster.pass_time(DELAYED_S + 3)
+    cluster.pass_time(SLOW_DELAY_THRESHOLD_S + 3)
     health = cluster.status("n1")["health"]
     assert health["summary"].startswith(
         "Degraded: n3 is not ready. The node is slow: it applies writes"

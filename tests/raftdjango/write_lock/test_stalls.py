@@ -19,7 +19,7 @@ class Leader:
         self.grant()
 
     def grant(self) -> None:
-        take = LockMessage(token=b"t", kind=LockMessage.ACQUIRE, request=1, holder="a test")
+        take = LockMessage(token=b"t", kind=LockMessage.ACQUIRE, request_number=1, holder="a test")
         self.manager.on_message("n2", take)
 
     def now(self) -> float:

@@ -126,7 +126,7 @@ def kept_open(
 def until_wanted() -> None:
     """Wait until another transaction waits for the write lock of this one."""
     client, token = connection.replication.client, connection.replication.transaction.lock.token
-    wait_until(lambda: client.keep_alive(token).wanted, "a waiter")
+    wait_until(lambda: client.keep_alive(token).should_yield, "a waiter")
 
 
 def keeper() -> Any:

@@ -19,7 +19,7 @@ from raftdjango.entries import (
 )
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.wire import application_pb2
-from raftdjango.write_lock.node import REPEAT_S
+from raftdjango.write_lock.node import RESEND_INTERVAL_S
 from tests.support.waiting import TIMEOUT_S
 
 GROUP = "default"
@@ -71,7 +71,9 @@ def lock(
 ) -> application_pb2.LockState:
     """Request row locks or the write lock, and wait until it is granted or denied."""
     take = asking(token, *keys, **options)
-    for _ in range(int(TIMEOUT_S / REPEAT_S)):  # No clock is read, since it may be a virtual one.
+    for _ in range(
+        int(TIMEOUT_S / RESEND_INTERVAL_S)
+    ):  # No clock is read, since it may be a virtual one.
         if not (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:
             return state
     raise AssertionError(state.reason)

@@ -13,6 +13,6 @@ from tests.support.waiting import TIMEOUT_S
 def patient_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise short timeouts so that a busy machine cannot trigger them. Tests may lower them."""
     # A call that times out drops its queued items, and there is no Raft here to resend them.
-    monkeypatch.setattr(calls, "CONNECT_S", 2 * TIMEOUT_S)
-    monkeypatch.setattr(server, "ON_LOOP_S", 2 * TIMEOUT_S)
-    monkeypatch.setattr(server, "LINGER_S", 2 * TIMEOUT_S)
+    monkeypatch.setattr(calls, "CONNECT_TIMEOUT_S", 2 * TIMEOUT_S)
+    monkeypatch.setattr(server, "ON_LOOP_TIMEOUT_S", 2 * TIMEOUT_S)
+    monkeypatch.setattr(server, "LINGER_TIMEOUT_S", 2 * TIMEOUT_S)

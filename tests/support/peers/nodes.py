@@ -62,16 +62,16 @@ class Group:
     def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
         self.lost.extend((to, item) for item in items)
 
-    def on_cut_off(self, to: str) -> None:
+    def on_disconnected(self, to: str) -> None:
         self.cut_off.append(to)
 
-    def on_gone(self, peer: str) -> None:
+    def on_peer_down(self, peer: str) -> None:
         self.gone.add(peer)
 
     def was_removed(self, member: str) -> bool:
         return False
 
-    def on_no_member(self, applied_index: int, terms: bytes) -> None: ...
+    def on_rejected_as_non_member(self, applied_index: int, terms: bytes) -> None: ...
 
     def status(self) -> dict[str, Any]:
         return self.facts

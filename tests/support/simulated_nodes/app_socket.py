@@ -50,7 +50,7 @@ class SimulatedAppSocket:
 class SimulatedStream:
     """Replaces the client's `Stream`, and also acts as the session's `Connection`."""
 
-    is_ours = True
+    belongs_to_this_process = True
 
     def __init__(self, path, deadline: float) -> None:
         channel = the_loop().channels.get(path)
@@ -91,13 +91,13 @@ class SimulatedStream:
         if not self._closed:
             self._closed = True
             self._channel.connections.discard(self)
-            self._channel.call(self._session.closed)
+            self._channel.call(self._session.on_closed)
 
     # -- the session's end
 
     def _take(self, frame: bytes) -> None:
         if not self._closed:
-            self._session.request(parse_frame(frame))
+            self._session.handle_request(parse_frame(frame))
 
     def respond(self, answer) -> None:
         # Copy the response, so that the node's later changes to it have no effect.

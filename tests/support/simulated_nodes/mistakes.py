@@ -124,7 +124,7 @@ MISTAKES = (
     Mistake(
         "a holder begins before its machine shows the earlier writes",
         LOCKS + "node.py",
-        "host.applied_index >= granted.index",
+        "host.applied_index >= grant.index",
         "True",
     ),
     Mistake(
@@ -136,13 +136,13 @@ MISTAKES = (
     Mistake(
         "the lock of a transaction that has ended goes on",
         LOCKS + "node.py",
-        "        if self._transactions.pop(token, None) is not None:",
-        "        if self._transactions.get(token) is None:",
+        "        if self._transaction_by_token.pop(token, None) is not None:",
+        "        if self._transaction_by_token.get(token) is None:",
     ),
     Mistake(
         "a holder takes rows without asking although others want some",
         LOCKS + "leader.py",
-        "(holder_first and take.rows)",
+        "(must_await_holder and message.rows)",
         "False",
     ),
     Mistake(

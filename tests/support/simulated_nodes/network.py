@@ -190,7 +190,7 @@ class SimulatedLink:
         if self._runs:
             self.peer.try_next_address(url)
             self.peer.record_failure("stream", UNREACHABLE, "nothing is heard")
-            self.owner.on_gone(self.peer.node_id)
+            self.owner.on_peer_down(self.peer.node_id)
             self.owner.on_undelivered(self.peer.node_id, items)
 
 

@@ -14,13 +14,13 @@ from django.test import RequestFactory
 
 from raftdjango.api.views import EntriesView
 from raftdjango.node.link.client import (
-    CONNECT_S,
+    CONNECT_TIMEOUT_S,
     CONTENT_TYPE,
     PROTOCOL,
     OpenedStream,
     SignedRequest,
 )
-from raftdjango.node.link.http.server import REQUEST_KEY, Switching
+from raftdjango.node.link.http.server import REQUEST_KEY, UpgradeResponse
 from tests.support.simulated_nodes.clockwork import PROCESS, Process, the_loop
 
 BUFFER_BYTES = 256 * 1024
@@ -128,7 +128,7 @@ async def open_stream(peer, lane: str, signer, identity, batch: bytes) -> Opened
         while reply is None:  # The first response tells the source's boot id.
             request, answered = SignedRequest(peer, signer, identity, batch, path), asyncio.Queue()
             here.send(_serve, there, path, request.headers, batch, answered.put_nowait)
-            async with asyncio.timeout(CONNECT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 reply = request.reply(*await answered.get())
         if here.is_closed:
             raise OSError(errno.ECONNRESET, "")
@@ -147,5 +147,5 @@ def _serve(end: End, path: str, headers: dict[str, str], body: bytes, answer) ->
     response = EntriesView.as_view()(request, group=path.split("/")[-2]).render()
     named = {name.lower(): value for name, value in response.items()}
     end.send(answer, (response.status_code, named, response.content))
-    if isinstance(response, Switching):
+    if isinstance(response, UpgradeResponse):
         response.begin(end)

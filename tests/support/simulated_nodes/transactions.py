@@ -90,7 +90,7 @@ class Transaction:
         take = LockRequest(
             proposal_id=self._token,
             hold_limit_ms=2000,
-            silence_ms=1000,
+            keep_alive_timeout_ms=1000,
             stall_timeout_ms=int(1000 * PATIENCE_S),
             holder="a worker",
         )
@@ -107,13 +107,13 @@ class Transaction:
         self._has(WRITE_LOCK)
         return snapshot
 
-    def _lock_rows(self, wanted: Wanted) -> bool:
+    def _lock_rows(self, wait_policy: Wanted) -> bool:
         keys = self._rng.sample((1, 2), self._rng.randint(1, 2))
         rows = encode_locked_rows(LockedRow("counter", (key,)) for key in keys)
-        take = LockRequest(proposal_id=self._token, rows=rows, wanted=wanted.value)
+        take = LockRequest(proposal_id=self._token, rows=rows, wait_policy=wait_policy.value)
         state = self._client.lock(take, timeout_s=PATIENCE_S)
         for position, key in enumerate(keys if state.granted else ()):
-            if position not in state.taken:
+            if position not in state.unavailable_positions:
                 self._has(key)
         self._world.coverage["rows were locked" if state.granted else "rows were refused"] += 1
         return state.granted

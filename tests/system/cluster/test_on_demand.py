@@ -300,7 +300,7 @@ def test_failed_start_reports_the_reason(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(starter, "replicated_aliases", list)
     start = starter.Starter(Settings(data_dir=tmp_path), "default").start
     monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")  # Its environment has a Python.
-    monkeypatch.setattr(starter, "PROGRAM", "import missing")
+    monkeypatch.setattr(starter, "LAUNCH_SCRIPT", "import missing")
     with pytest.raises(
         ClusterUnavailable, match=r"exited during startup.*ModuleNotFoundError: No module"
     ):

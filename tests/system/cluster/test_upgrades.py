@@ -10,16 +10,20 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.wire.releases import OLDEST_SUPPORTED, app_too_old, too_old
+from raftdjango.wire.releases import (
+    OLDEST_SUPPORTED,
+    describe_old_app_release,
+    describe_old_release,
+)
 from tests.support.harness import ROOT, Cluster, Worker, WorkerError, releases
 from tests.support.harness.ports import free_ports
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("git")
 
-OLD_NODE = too_old("This machine's raftnode")
-OLD_PEER = too_old("That node")
-OLD_WORKER = app_too_old("")
+OLD_NODE = describe_old_release("This machine's raftnode")
+OLD_PEER = describe_old_release("That node")
+OLD_WORKER = describe_old_app_release("")
 
 
 @pytest.fixture(scope="module")
@@ -238,7 +242,7 @@ def test_older_releases_are_rejected_and_the_advice_works(
         cluster.await_level(name)
     cluster.settle()
     if release == "0.3":  # No machine could join a cluster of 0.1.
-        ask_to_join(cluster, "n5", old, too_old("The joining machine"))
+        ask_to_join(cluster, "n5", old, describe_old_release("The joining machine"))
     worker = cluster.worker("n1")
     worker.call("create_item", "kept 4")
     assert sorted(worker.call("items", "kept")) == [f"kept {n}" for n in (1, 2, 3, 4)]

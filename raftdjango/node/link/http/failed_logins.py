@@ -16,7 +16,7 @@ logger = logging.getLogger("raftdjango.api")
 FAILURES_MAX = 10
 """Maximum number of failed logins from one IP address within `WINDOW_S`."""
 WINDOW_S = 60.0
-REMEMBERED_MAX = 10_000
+RECORDED_FAILURES_MAX = 10_000
 
 
 class FailedLogins:
@@ -25,12 +25,12 @@ class FailedLogins:
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
         self._lock = threading.Lock()
-        self._recent: deque[tuple[str, float]] = deque(maxlen=REMEMBERED_MAX)
+        self._recent_failures: deque[tuple[str, float]] = deque(maxlen=RECORDED_FAILURES_MAX)
 
     def wait_s(self, client: str) -> float:
         """Return the number of seconds for which the client is still locked out, or 0."""
         with self._lock:
-            times = [failed_at for address, failed_at in self._recent if address == client]
+            times = [failed_at for address, failed_at in self._recent_failures if address == client]
         if len(times) < FAILURES_MAX:
             return 0.0
         return max(0.0, times[-FAILURES_MAX] + WINDOW_S - self._now())
@@ -38,7 +38,7 @@ class FailedLogins:
     def add(self, client: str, description: str) -> None:
         """Record and log a failed login. `description` must not include the password or token."""
         with self._lock:
-            self._recent.append((client, self._now()))
+            self._recent_failures.append((client, self._now()))
         if wait_s := self.wait_s(client):
             logger.warning(
                 "%s sent %s. Logins from this address are blocked for %.0f s.",

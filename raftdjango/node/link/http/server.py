@@ -31,8 +31,8 @@ from rest_framework.response import Response
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.http.address import addresses, is_loopback
 from raftdjango.node.link.http.failed_logins import FailedLogins
-from raftdjango.node.link.http.tls import HANDSHAKE, ServerCertificate
-from raftdjango.node.link.http.wire import BODY_BYTES_MAX, TooLong, next_event, read_body
+from raftdjango.node.link.http.tls import TLS_HANDSHAKE_BYTE, ServerCertificate
+from raftdjango.node.link.http.wire import BODY_BYTES_MAX, BodyTooLarge, next_event, read_body
 from raftdjango.node.link.sockets import wrap_in_streams
 from raftdjango.node.resources import OPEN_FILES_RESERVED_FROM_HTTP, is_reserved
 
@@ -50,33 +50,33 @@ URLCONF = "raftdjango.api.urls"
 REQUEST_KEY = "raftdjango.server"
 """The `request.META` key that gives views access to the `HttpServer` and its node."""
 LIVE_PATH = b"/raft/v1/health/live"
-ON_LOOP_S = 30.0
+ON_LOOP_TIMEOUT_S = 30.0
 """Timeout for a view that is waiting for the event loop or for the result of a call."""
-ACCEPT_RETRY_S = 0.5
+ACCEPT_RETRY_DELAY_S = 0.5
 """Delay before retrying a failed `accept`. The usual cause is a lack of file descriptors."""
-STOP_S = 1.0
+STOP_TIMEOUT_S = 1.0
 """How long to wait for requests in progress when the server stops."""
 HEAD_BYTES_MAX = 64 * 1024
 CONNECTIONS_MAX = 512
-IDLE_S = 75.0
+IDLE_TIMEOUT_S = 75.0
 """Timeout for an idle connection that is waiting for its next request."""
-HANDSHAKE_S = 10.0
+HANDSHAKE_TIMEOUT_S = 10.0
 """Timeout for the TLS handshake."""
-BODY_S = 30.0
+BODY_TIMEOUT_S = 30.0
 """How long a client may take to send the body of a request."""
-DRAIN_S = 30.0
+DRAIN_TIMEOUT_S = 30.0
 """How long a client may take to read a response."""
-LINGER_S = 2.0
+LINGER_TIMEOUT_S = 2.0
 """How long the server keeps reading from a client after rejecting its request.
 
 If the server closed the socket while the client was still sending, the client might never receive
 the error response.
 """
-THREADS = 8
+VIEW_THREADS = 8
 PASSWORD_THREADS = 2
 
 
-class Switching(Response):
+class UpgradeResponse(Response):
     """A "101 Switching Protocols" response, after which the connection carries another protocol."""
 
     def __init__(self, protocol: str, begin: Callable[[StreamWriter], None]) -> None:
@@ -101,7 +101,7 @@ class HttpServer:
         self._resolver = get_resolver(URLCONF)
         # Import the views now, because doing so during the first request would delay heartbeats.
         self._resolver.check()
-        self._pool = ThreadPoolExecutor(THREADS, "raft-views")
+        self._pool = ThreadPoolExecutor(VIEW_THREADS, "raft-views")
         # Use a separate pool so that slow password checks don't block other requests.
         self._password_pool = ThreadPoolExecutor(PASSWORD_THREADS, "raft-passwords")
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -137,7 +137,7 @@ class HttpServer:
             if not is_busy:
                 connection.cancel()
         if self.connections:
-            _, unfinished = await asyncio.wait(self.connections, timeout=STOP_S)
+            _, unfinished = await asyncio.wait(self.connections, timeout=STOP_TIMEOUT_S)
             for connection in unfinished:
                 connection.cancel()
         for pool in (self._pool, self._password_pool):
@@ -154,7 +154,7 @@ class HttpServer:
     def run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the event loop from a request thread, and return its result."""
         assert self._loop is not None
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(ON_LOOP_S)
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(ON_LOOP_TIMEOUT_S)
 
     # -- Connections ---------------------------------------------------------------------------
 
@@ -173,7 +173,7 @@ class HttpServer:
         except OSError as error:
             logger.warning("Failed to accept a connection: %s", error)
             self._loop.remove_reader(self._listener)
-            self._loop.call_later(ACCEPT_RETRY_S, self._listen)
+            self._loop.call_later(ACCEPT_RETRY_DELAY_S, self._listen)
             return
         if is_reserved(connection.fileno(), OPEN_FILES_RESERVED_FROM_HTTP):
             connection.close()  # The log and the database need the remaining descriptors.
@@ -206,13 +206,13 @@ class HttpServer:
 
         Unencrypted connections are kept open so that the server can respond with an HTTP error.
         """
-        if self.certificate is None or await _first_byte(connection) != HANDSHAKE:
+        if self.certificate is None or await _first_byte(connection) != TLS_HANDSHAKE_BYTE:
             return await wrap_in_streams(connection)
         return await wrap_in_streams(
             connection,
             ssl=self.certificate.context(),
-            ssl_handshake_timeout=HANDSHAKE_S,
-            ssl_shutdown_timeout=LINGER_S,
+            ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
+            ssl_shutdown_timeout=LINGER_TIMEOUT_S,
         )
 
     async def _serve_requests(self, reader: StreamReader, writer: StreamWriter) -> bool:
@@ -224,24 +224,24 @@ class HttpServer:
             self.connections[task] = False
             head = None
             try:
-                async with asyncio.timeout(IDLE_S):
+                async with asyncio.timeout(IDLE_TIMEOUT_S):
                     head = await next_event(http, reader, writer)
                 if not isinstance(head, h11.Request):
                     return False
                 self.connections[task] = True
-                async with asyncio.timeout(BODY_S):
+                async with asyncio.timeout(BODY_TIMEOUT_S):
                     body = await read_body(http, reader, writer, head)
                 response = await self._respond(head, body, writer)
-            except (h11.RemoteProtocolError, TooLong, TimeoutError) as error:
+            except (h11.RemoteProtocolError, BodyTooLarge, TimeoutError) as error:
                 if head is None and isinstance(error, TimeoutError):
                     return False
                 response = _read_error_response(error)
-            writer.write(_encode(http, response, head))
-            if isinstance(response, Switching):
+            writer.write(_encode_response(http, response, head))
+            if isinstance(response, UpgradeResponse):
                 # Hand over immediately, or `reader` might consume the new protocol's first bytes.
                 response.begin(writer)
                 return True
-            async with asyncio.timeout(DRAIN_S):
+            async with asyncio.timeout(DRAIN_TIMEOUT_S):
                 await writer.drain()
             if http.their_state is not h11.DONE or http.our_state is not h11.DONE:
                 await _linger(reader, writer)
@@ -262,7 +262,7 @@ class HttpServer:
         has_password = str(environ.get("HTTP_AUTHORIZATION", "")).lower().startswith("basic")
         pool = self._password_pool if has_password else self._pool
         assert self._loop is not None
-        return await self._loop.run_in_executor(pool, self._view, environ, body)
+        return await self._loop.run_in_executor(pool, self._call_view, environ, body)
 
     def _build_environ(
         self, head: h11.Request, body: bytes, writer: StreamWriter
@@ -277,7 +277,7 @@ class HttpServer:
             "PATH_INFO": unquote_to_bytes(path).decode("latin-1"),
             "QUERY_STRING": query.decode("latin-1"),
             "REMOTE_ADDR": peer_address[0] if peer_address else "",
-            "wsgi.input": BytesIO(),  # `_view` sets the body directly.
+            "wsgi.input": BytesIO(),  # `_call_view` sets the body directly.
             REQUEST_KEY: self,
         }
         for name, value in head.headers:
@@ -288,7 +288,7 @@ class HttpServer:
         environ["CONTENT_LENGTH"] = str(len(body))
         return environ
 
-    def _view(self, environ: dict[str, Any], body: bytes) -> HttpResponse:
+    def _call_view(self, environ: dict[str, Any], body: bytes) -> HttpResponse:
         """Call the view for a request. This runs in a request thread."""
         close_old_connections()
         try:
@@ -318,19 +318,21 @@ def error_response(status: int, code: str, detail: str) -> HttpResponse:
 
 def _read_error_response(error: Exception) -> HttpResponse:
     """Return the error response to a request that could not be read."""
-    if isinstance(error, TooLong):
+    if isinstance(error, BodyTooLarge):
         detail = f"The request body exceeds the limit of {BODY_BYTES_MAX} bytes."
         return error_response(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "too_large", detail)
     if isinstance(error, h11.RemoteProtocolError):
         detail = f"Invalid HTTP request: {error}."
         return error_response(error.error_status_hint, "malformed", detail)
-    detail = f"Timed out after {BODY_S:.0f} s while waiting for the request body."
+    detail = f"Timed out after {BODY_TIMEOUT_S:.0f} s while waiting for the request body."
     return error_response(HTTPStatus.REQUEST_TIMEOUT, "timeout", detail)
 
 
-def _encode(http: h11.Connection, response: HttpResponse, head: h11.Request | None) -> bytes:
+def _encode_response(
+    http: h11.Connection, response: HttpResponse, head: h11.Request | None
+) -> bytes:
     headers = list(response.items())
-    if isinstance(response, Switching):
+    if isinstance(response, UpgradeResponse):
         return http.send(h11.InformationalResponse(status_code=101, headers=headers)) or b""
     headers.append(("Content-Length", str(len(response.content))))
     if http.their_state is not h11.DONE:
@@ -356,7 +358,7 @@ async def _first_byte(connection: socket.socket) -> bytes:
     is_readable = asyncio.Event()
     loop.add_reader(connection, is_readable.set)
     try:
-        async with asyncio.timeout(HANDSHAKE_S):
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await is_readable.wait()
         return connection.recv(1, socket.MSG_PEEK)
     except OSError:
@@ -366,11 +368,11 @@ async def _first_byte(connection: socket.socket) -> bytes:
 
 
 async def _linger(reader: StreamReader, writer: StreamWriter) -> None:
-    """Discard input for up to `LINGER_S` so that the client can read the response."""
+    """Discard input for up to `LINGER_TIMEOUT_S` so that the client can read the response."""
     if writer.can_write_eof():
         writer.write_eof()
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(LINGER_S):
+        async with asyncio.timeout(LINGER_TIMEOUT_S):
             while await reader.read(HEAD_BYTES_MAX):
                 pass
 

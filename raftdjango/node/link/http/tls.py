@@ -25,26 +25,26 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-HANDSHAKE = b"\x16"
+TLS_HANDSHAKE_BYTE = b"\x16"
 """The first byte that a TLS client sends. No HTTP request begins with it."""
-EXPIRES_SOON = timedelta(days=14)
+EXPIRY_WARNING_PERIOD = timedelta(days=14)
 
-_UNTRUSTED = (
+_UNTRUSTED_REMEDY = (
     "Set RAFTDJANGO['CA_FILE'] on this machine to the certificate of the issuing authority."
 )
-_WRONG_HOST = "Issue a certificate for the host name in the node's URL, or correct NODES."
+_WRONG_HOST_REMEDY = "Issue a certificate for the host name in the node's URL, or correct NODES."
 _REMEDIES = {
     9: "Check that the clocks on all machines are correct.",
     10: "Renew the node's certificate or the CA certificate, whichever has expired.",
-    **dict.fromkeys((2, 7, 18, 19, 20, 21), _UNTRUSTED),
-    **dict.fromkeys((62, 64), _WRONG_HOST),
+    **dict.fromkeys((2, 7, 18, 19, 20, 21), _UNTRUSTED_REMEDY),
+    **dict.fromkeys((62, 64), _WRONG_HOST_REMEDY),
 }
 """Advice for each certificate verification error, keyed by OpenSSL's `X509_V_ERR_` code."""
 _DEFAULT_REMEDY = (
     "Create a new certificate authority and new certificates, for example with 'manage.py "
     "raftcerts'."
 )
-_NOT_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"}
+_PLAINTEXT_ERRORS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"}
 """The errors that different OpenSSL versions report if the server responds in plain text."""
 
 
@@ -58,7 +58,7 @@ def describe_tls_error(error: ssl.SSLError) -> str:
         remedy = _REMEDIES.get(error.verify_code, _DEFAULT_REMEDY)
         reason = error.verify_message.rstrip(".")
         return f"The node's certificate could not be verified ({reason}). {remedy}"
-    if getattr(error, "reason", "") in _NOT_TLS:
+    if getattr(error, "reason", "") in _PLAINTEXT_ERRORS:
         return (
             "The node has an https URL but serves plain HTTP. Either set RAFTDJANGO['CERT_FILE'] "
             "on that node and use the https URL in its NODES, or correct NODES on this machine."
@@ -69,7 +69,7 @@ def describe_tls_error(error: ssl.SSLError) -> str:
 def client_context(ca_file: str) -> ssl.SSLContext:
     """Return a client context that trusts the CAs in `ca_file`, or certifi's CAs by default."""
     path = str(ca_file) or certifi.where()
-    return _client_context(path, _version(path))
+    return _client_context(path, _file_version(path))
 
 
 @lru_cache(maxsize=2)
@@ -84,7 +84,7 @@ def _client_context(path: str, version: object) -> ssl.SSLContext:
         raise UnusableFile(message) from error
 
 
-def _version(path: str) -> object:
+def _file_version(path: str) -> object:
     """Return a value that changes when the file is rewritten, replaced or made readable."""
     try:
         stat = os.stat(path)  # noqa: PTH116
@@ -108,7 +108,7 @@ class Validity(NamedTuple):
 
     def warning(self) -> str:
         """Return the verification error or a renewal reminder, or "" if neither applies."""
-        if self.until and self.seconds_left() < EXPIRES_SOON.total_seconds():
+        if self.until and self.seconds_left() < EXPIRY_WARNING_PERIOD.total_seconds():
             return f"The node's certificate expires at {self.until:%Y-%m-%d %H:%M} UTC. Renew it."
         return self.fault
 
@@ -120,7 +120,7 @@ class ServerCertificate:
         """Load the files, or raise `StartupError`."""
         self._settings = settings
         self._files = str(settings.cert_file), str(settings.key_file or settings.cert_file)
-        self._versions = [_version(path) for path in self._files]
+        self._versions = [_file_version(path) for path in self._files]
         try:
             self._context = _server_context(*self._files)
         except UnusableFile as error:
@@ -135,7 +135,7 @@ class ServerCertificate:
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a new connection. Call this on the event loop only."""
-        versions = [_version(path) for path in self._files]
+        versions = [_file_version(path) for path in self._files]
         if versions != self._versions:
             self._versions = versions
             try:

@@ -16,7 +16,7 @@ BODY_BYTES_MAX = 4 * 1024 * 1024
 CONNECTION_CLOSED = "The server closed the connection."
 
 
-class TooLong(Exception):
+class BodyTooLarge(Exception):
     """The body is larger than `BODY_BYTES_MAX`."""
 
 
@@ -45,7 +45,7 @@ async def read_body(
     writer: StreamWriter,
     head: h11.Request | h11.Response,
 ) -> bytes:
-    """Read the message body that follows `head`. Raise `TooLong` if it exceeds the size limit."""
+    """Read the body that follows `head`. Raise `BodyTooLarge` if it exceeds the size limit."""
     body = bytearray()
     content_length = int(dict(head.headers).get(b"content-length", 0))
     while content_length <= BODY_BYTES_MAX and len(body) <= BODY_BYTES_MAX:
@@ -53,7 +53,7 @@ async def read_body(
         if not isinstance(event, h11.Data):
             return bytes(body)
         body += event.data
-    raise TooLong
+    raise BodyTooLarge
 
 
 async def exchange(
@@ -72,7 +72,7 @@ async def exchange(
         content = b""
         if isinstance(event, h11.Response):
             content = await read_body(http, reader, writer, event)
-    except (h11.RemoteProtocolError, TooLong) as error:
+    except (h11.RemoteProtocolError, BodyTooLarge) as error:
         if reader.at_eof():
             raise ConnectionError(CONNECTION_CLOSED) from error
         raise ConnectionError(f"The server sent an invalid HTTP response: {error}") from error

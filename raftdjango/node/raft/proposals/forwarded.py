@@ -52,7 +52,7 @@ class Forwards:
         if not state.stopping or state.role is Role.LEADER:
             placement = self._append(forward.proposal_id, forward.command)
         if placement is NotAppended.HELD and self._hold(sender, forward):
-            return  # The response is sent later, by `retry` or `send_back`.
+            return  # The response is sent later, by `retry` or `reject_held_back`.
         self._respond(sender, forward.proposal_id, placement)
 
     def retry(self, proposal_id: bytes) -> None:
@@ -61,7 +61,7 @@ class Forwards:
             sender, forward = held
             self.receive(sender, forward)
 
-    def send_back(self, proposal_id: bytes) -> None:
+    def reject_held_back(self, proposal_id: bytes) -> None:
         """Drop a held proposal and notify its sender that a lock blocked it."""
         if held := self._pop(proposal_id):
             sender, _ = held

@@ -90,14 +90,14 @@ class WritePath:
 
     # -- The interface that `Locks` uses -------------------------------------------------------
 
-    def retry_held(self, proposal_id: bytes) -> None:
+    def retry_held_back(self, proposal_id: bytes) -> None:
         """Retry a proposal that was blocked by a lock."""
         self.forwards.retry(proposal_id)
         self.proposals.dispatch(proposal_id)
 
-    def send_back(self, proposal_id: bytes) -> None:
+    def reject_held_back(self, proposal_id: bytes) -> None:
         """Reject a proposal that was blocked by a lock, and notify its sender."""
-        self.forwards.send_back(proposal_id)
+        self.forwards.reject_held_back(proposal_id)
         self.proposals.on_locked(proposal_id)
 
     @property

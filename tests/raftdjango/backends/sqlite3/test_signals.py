@@ -31,8 +31,10 @@ def interrupt(files: tuple[str, ...], calls: int, handler=fail) -> list[str]:
     numbers = count()
 
     def watch(frame, event, _):
-        is_ours = "raftdjango" in (path := frame.f_code.co_filename) and path.endswith(files)
-        if is_ours and event in {"call", "return"} and next(numbers) == calls:
+        belongs_to_this_process = "raftdjango" in (
+            path := frame.f_code.co_filename
+        ) and path.endswith(files)
+        if belongs_to_this_process and event in {"call", "return"} and next(numbers) == calls:
             met.append(frame.f_code.co_name)
             handler()
 

@@ -16,6 +16,6 @@ def test_a_raftnode_states_its_release_while_its_database_is_closed():
     )
     session = ClosedSession(connection, context, member=None, is_disk_full=False)
 
-    session.request(ParsedRequest(Request(hello=Hello(release=__version__)), b"", None))
+    session.handle_request(ParsedRequest(Request(hello=Hello(release=__version__)), b"", None))
 
     assert [answer.welcome.release for answer in answers] == [__version__]

@@ -43,12 +43,12 @@ async def fail_again(node: Node, times: int) -> None:
 
 
 def test_a_look_up_may_take_longer_than_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(calls, "CONNECT_S", 0.5)
+    monkeypatch.setattr(calls, "CONNECT_TIMEOUT_S", 0.5)
 
     async def main() -> None:
         Resolver(monkeypatch, delay_s=0.6)
         async with running(make_node("n1"), make_node("n2")) as (n1, _):
-            await await_until(lambda: n1.transport._links["n2"].control.outgoing, "a stream")
+            await await_until(lambda: n1.transport._link_by_name["n2"].control.outgoing, "a stream")
 
     asyncio.run(main())
 
@@ -57,7 +57,7 @@ def test_a_look_up_may_take_longer_than_a_connection(monkeypatch: pytest.MonkeyP
 def test_a_dead_peer_costs_few_queries(
     monkeypatch: pytest.MonkeyPatch, error: OSError | None, caplog: Any
 ) -> None:
-    monkeypatch.setattr(lookup, "REFRESH_S", 3600)
+    monkeypatch.setattr(lookup, "REFRESH_INTERVAL_S", 3600)
 
     async def main() -> None:
         resolver = Resolver(monkeypatch)
@@ -75,7 +75,7 @@ def test_a_dead_peer_costs_few_queries(
 
 
 def test_the_last_answer_serves_until_there_is_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookup, "REFRESH_S", 0)
+    monkeypatch.setattr(lookup, "REFRESH_INTERVAL_S", 0)
 
     async def main() -> None:
         resolver, host = Resolver(monkeypatch), lookup.HostLookup("n2.example", 7001)
@@ -103,7 +103,7 @@ def test_streams_leave_an_address_that_the_peer_has_given_up() -> None:
     async def main() -> None:
         moved = make_node("n2")
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            lanes = n1.transport._links["n2"].lanes.values()
+            lanes = n1.transport._link_by_name["n2"].lanes.values()
             await await_until(lambda: all(lane.outgoing for lane in lanes), "the streams")
             await moved.listen()
             await moved.join(dict(n2.roster.nodes))

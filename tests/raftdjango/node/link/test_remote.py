@@ -13,7 +13,7 @@ from raftdjango.conf import Settings
 from raftdjango.node.link import remote
 from raftdjango.node.link.calls import CompareClusters, Declined, GetStatus, JoinCluster, Resync
 from raftdjango.node.link.client import UNREACHABLE, CallFailed, PostClient, Reply
-from raftdjango.node.link.remote import FIRST_ATTEMPTS, RETRY_PAUSE_S, RETRY_S, Caller
+from raftdjango.node.link.remote import FIRST_ATTEMPTS, RETRY_DELAY_S, RETRY_TIMEOUT_S, Caller
 from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, Signer
 from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join
 from tests.support.peers.callers import with_node
@@ -121,7 +121,7 @@ class TestRetries:
             n2.call_blocking(Resync())
             began = network.now
             assert failure_of(n2, Resync()).code == UNREACHABLE
-        assert RETRY_S <= network.now - began <= RETRY_S + RETRY_PAUSE_S
+        assert RETRY_TIMEOUT_S <= network.now - began <= RETRY_TIMEOUT_S + RETRY_DELAY_S
 
     def test_closing_ends_the_retries_of_a_thread_that_was_left_behind(self, network, monkeypatch):
         network.outcomes = [DONE, DOWN]

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from raftdjango.node.link.signing import (
-    BOOTS_MAX,
-    WINDOW,
+    REPLAY_WINDOW_SIZE,
+    REPLAY_WINDOWS_MAX,
     InvalidSignature,
     PeerIdentity,
     ReplayWindow,
@@ -157,7 +157,7 @@ def test_no_window_is_ever_forgotten_while_its_requests_could_be_replayed() -> N
     n2 = signer("n2")
     first, _ = request(signer("n1"), n2)
     n2.verify_request("POST", PATH, first, BODY)
-    for _ in range(BOOTS_MAX - 1):
+    for _ in range(REPLAY_WINDOWS_MAX - 1):
         n2.verify_request("POST", PATH, request(signer("n1"), n2)[0], BODY)
     with pytest.raises(StaleBoot):
         n2.verify_request("POST", PATH, request(signer("n1"), n2)[0], BODY)
@@ -241,8 +241,10 @@ def test_replay_window_rejects_repeated_and_too_old_counters() -> None:
     assert not window.accept(5)
     assert window.accept(3)
     assert not window.accept(3)
-    assert window.accept(5 + WINDOW - 1)
+    assert window.accept(5 + REPLAY_WINDOW_SIZE - 1)
     assert not window.accept(5), "the edge of the window still remembers"
     assert window.accept(6), "and still tells apart"
-    assert window.accept(10 * WINDOW)
-    assert not window.accept(9 * WINDOW), "what fell out of the window is too old to tell"
+    assert window.accept(10 * REPLAY_WINDOW_SIZE)
+    assert not window.accept(9 * REPLAY_WINDOW_SIZE), (
+        "what fell out of the window is too old to tell"
+    )

@@ -47,7 +47,9 @@ def test_a_large_entry_crosses_a_slow_link() -> None:
         await n1.join(urls)
         await n2.join(urls)
         try:
-            await await_until(lambda: n1.transport._links["n2"].entries.outgoing, "the streams")
+            await await_until(
+                lambda: n1.transport._link_by_name["n2"].entries.outgoing, "the streams"
+            )
             proposal = Forward(b"id", bytes(4_000_000))
             n1.transport.send("n2", proposal)
             await await_until(lambda: n2.group.items, "the items")

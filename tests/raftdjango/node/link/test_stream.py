@@ -274,7 +274,7 @@ def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened
         await n1.join(urls)
         await n2.join(urls)
         try:
-            link = n1.transport._links["n2"]
+            link = n1.transport._link_by_name["n2"]
             await await_until(
                 lambda: link.control.incoming and link.entries.incoming, "the streams"
             )
@@ -292,7 +292,7 @@ def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened
 def test_large_entries_delay_no_heartbeat() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            lanes = n1.transport._links["n2"].lanes.values()
+            lanes = n1.transport._link_by_name["n2"].lanes.values()
             await await_until(lambda: all(lane.outgoing for lane in lanes), "the streams")
             huge = Forward(b"id", bytes(20_000_000))
             n1.transport.send("n2", huge)
@@ -326,7 +326,7 @@ def test_full_queue_reports_further_items_as_undelivered(monkeypatch: pytest.Mon
 def test_lane_stopped_just_after_opening_does_not_reconnect() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, _):
-            lane = n1.transport._links["n2"].entries
+            lane = n1.transport._link_by_name["n2"].entries
             await await_until(lambda: lane.outgoing, "the streams")
             lane.outgoing.end()
             lane.stop()

@@ -83,7 +83,7 @@ def test_restarted_peer_is_reconnected_and_receives_new_items() -> None:
     async def main() -> None:
         listen = f"127.0.0.1:{free_ports(1)[0]}"
         async with running(make_node("n1"), make_node("n2", listen=listen)) as (n1, n2):
-            link = n1.transport._links["n2"]
+            link = n1.transport._link_by_name["n2"]
             await await_until(
                 lambda: link.entries.outgoing and link.entries.incoming, "the streams"
             )
@@ -177,7 +177,7 @@ def test_a_stuck_peer_does_not_delay_the_others() -> None:
 def test_a_call_to_a_stuck_peer_is_given_up_before_the_election_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(calls, "CONNECT_S", 0.05)
+    monkeypatch.setattr(calls, "CONNECT_TIMEOUT_S", 0.05)
 
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as stuck:
@@ -229,7 +229,7 @@ def test_an_answer_without_the_secret_is_dropped() -> None:
         n1 = make_node("n1")
         async with running(impostor, n1):
             impostor.transport.signer._key = b""
-            impostor.transport.signer._accepted = []
+            impostor.transport.signer._accepted_keys = []
             impostor.group.on_arrival = lambda *_: impostor.transport.send(
                 "n1", HeartbeatResponse(1, "n2", 1)
             )
@@ -251,7 +251,7 @@ def test_roster_filters_messages_before_delivery() -> None:
             assert n2.group.items == [RequestVoteResponse(1, "n1", True)]
             await await_until(lambda: not n1.roster.may_send(vote), "news of the cluster")
             n1.transport.send("n2", vote)
-            assert not n1.transport._links["n2"].control._queue
+            assert not n1.transport._link_by_name["n2"].control._queue
 
     asyncio.run(main())
 
@@ -327,7 +327,8 @@ def test_responses_from_wiped_node_are_dropped() -> None:
             n1.transport.send("n2", heartbeat())
             await await_until(lambda: n2.group.items, "the items")
             await await_until(
-                lambda: "other_incarnation" in n1.transport._rejections.values(), "the refusal"
+                lambda: "other_incarnation" in n1.transport._rejection_code_by_machine.values(),
+                "the refusal",
             )
             assert not n1.group.items
 
@@ -343,7 +344,7 @@ def test_original_at_member_address_is_heard_and_clone_is_rejected(copy_comes_fi
         await copy.listen()
         urls = {"n1": n1.url, "n2": f"http://{n2.settings.listen}"}
         await n1.join(urls)
-        link = n1.transport._links["n2"]
+        link = n1.transport._link_by_name["n2"]
         try:
             if copy_comes_first:
                 await copy.join(urls)
@@ -374,7 +375,7 @@ def test_clone_gets_no_stream_if_original_answers_during_handshake() -> None:
         await copy.listen()
         urls = {"n1": n1.url, "n2": f"http://{n2.settings.listen}"}
         await n1.join(urls)
-        lanes = n1.transport._links["n2"].lanes.values()
+        lanes = n1.transport._link_by_name["n2"].lanes.values()
         finish_handshake, handshakes = n1.transport.open, []
         n1.transport.open = lambda *arguments: handshakes.append(arguments)
         try:

@@ -16,7 +16,7 @@ from raftdjango.node.link.batches import (
     encode_batch,
     encode_fragments,
 )
-from raftdjango.node.link.lanes import CONTROL
+from raftdjango.node.link.lanes import CONTROL_ITEM_TYPES
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.node.raft.reads import IndexReads
 from raftdjango.wire.peer_pb2 import Batch
@@ -201,7 +201,7 @@ def test_read_index_messages_survive_batching_and_use_control_lane():
     assert decode_batch(Batch.FromString(encode_batch(items))) == items
     (piece,) = encode_fragments(items)
     assert BatchAssembler(1000).add(Batch.FromString(piece).fragment) == items
-    assert all(type(item) in CONTROL for item in items)
+    assert all(type(item) in CONTROL_ITEM_TYPES for item in items)
 
 
 def test_read_index_messages_use_the_newer_raft_field():

@@ -75,7 +75,7 @@ def increment(cluster, name: str) -> None:
     client, kind = cluster.client(name), None
     while kind is not ApplyResultKind.APPLIED:
         token = proposal_ids.next()
-        state = lock(client, token, silence_ms=1000)
+        state = lock(client, token, keep_alive_timeout_ms=1000)
         assert state.granted, state.reason
         ((value, index),) = cluster.rows(name, COUNT)
         update = BlindUpdate(NOTES, ((1,),), ((1, f"{value + 1}"),))
@@ -111,10 +111,10 @@ def test_row_lock_from_a_replica_holds_on_all_machines(chain):
 
     def taken(name: str) -> list[int]:
         client, own = chain.client(name), proposal_ids.next()
-        state = lock(client, own, 1, 2, wanted=Wanted.SKIP.value)
+        state = lock(client, own, 1, 2, wait_policy=Wanted.SKIP.value)
         client.unlock(own)
         chain.pass_time(0.1)
-        return list(state.taken)
+        return list(state.unavailable_positions)
 
     assert [taken(name) for name in chain.running] == [[0]] * 5
     holder.unlock(token)

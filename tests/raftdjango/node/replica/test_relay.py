@@ -35,7 +35,7 @@ class Replica(Responder):
         self.state.link = self
         self.state.local = SimpleNamespace(sqlite_lock_holder=lambda: self.holder, is_locked=False)
         self.relay = Relay(self.state, dict)
-        self.session = self.relay.open_session(self, is_greeted=True)
+        self.session = self.relay.open_session(self, has_valid_hello=True)
         self.passed_on: list[Request] = []
         self.answers: list[Response] = []
         self.is_closed = False
@@ -48,11 +48,11 @@ class Replica(Responder):
 
     def close(self) -> None:
         self.is_closed = True
-        self.session.closed()
+        self.session.on_closed()
 
     def ask(self, timeout_ms: int = 600_000, **body: object) -> None:
         request = Request(sequence=1, timeout_ms=timeout_ms, **body)
-        self.session.request(parse_frame(request.SerializeToString()))
+        self.session.handle_request(parse_frame(request.SerializeToString()))
 
     def hear(self, **body: object) -> None:
         message = Response(sequence=1, **body).SerializeToString()

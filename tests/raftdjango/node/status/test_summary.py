@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.admin.actions import available_offers
 from raftdjango.node.problems import Kind
-from raftdjango.node.status.condition import LATE_S, ApplyDelay
+from raftdjango.node.status.condition import LATENESS_THRESHOLD_S, ApplyDelay
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.health.overview import Overview
 from raftdjango.wire.status import MemberState
@@ -86,7 +86,9 @@ def test_no_replacement_is_advised_that_could_not_be_committed():
     assert "replace" not in str(cluster(n1=FULL, n2=FULL, n3=DOWN)["health"])
 
 
-@pytest.mark.parametrize(("delay_s", "is_late"), [(0, False), (2, False), (2 * LATE_S, True)])
+@pytest.mark.parametrize(
+    ("delay_s", "is_late"), [(0, False), (2, False), (2 * LATENESS_THRESHOLD_S, True)]
+)
 @pytest.mark.parametrize("writes_a_second", [1, 10_000])
 def test_a_steady_delay_gives_a_steady_state_at_any_load(writes_a_second, delay_s, is_late):
     lateness, lag = ApplyDelay(), delay_s * writes_a_second

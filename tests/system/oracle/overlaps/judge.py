@@ -7,7 +7,7 @@ import sqlite3
 from collections import Counter
 from contextlib import closing
 
-from raftdjango.write_lock.limits import ROWS_LIMIT_S
+from raftdjango.write_lock.limits import ROW_LOCK_TIMEOUT_S
 
 ALIASES, KEYS = ["default", "other"], [1, 2, 3]
 LOCKS = {"lock": {}, "skip_locked": {"skip_locked": True}, "nowait": {"nowait": True}}
@@ -74,7 +74,7 @@ class Judge:
             return ""  # Nothing that it had read has changed.
         own = steps_of(program, alias)
         has_expired = any(
-            step["action"] in LOCKS and failed["ended"] - step["began"] > ROWS_LIMIT_S
+            step["action"] in LOCKS and failed["ended"] - step["began"] > ROW_LOCK_TIMEOUT_S
             for step in own
         )
         is_for_update = failed["action"] in LOCKS or has_expired

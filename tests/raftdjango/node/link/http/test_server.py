@@ -137,7 +137,7 @@ class TestTimeouts:
     ) -> None:
         def status() -> dict[str, bool]:
             # The first request is here by now, so only the wait for the second one is short.
-            monkeypatch.setattr(http_server, "IDLE_S", 0.05)
+            monkeypatch.setattr(http_server, "IDLE_TIMEOUT_S", 0.05)
             return {"ready": True}
 
         async def scenario(node: Node) -> None:
@@ -149,7 +149,7 @@ class TestTimeouts:
         with_node(scenario)
 
     def test_incomplete_body_gets_408(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(http_server, "BODY_S", 0.05)
+        monkeypatch.setattr(http_server, "BODY_TIMEOUT_S", 0.05)
 
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
@@ -163,7 +163,7 @@ class TestTimeouts:
     def test_client_that_does_not_read_is_disconnected(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(http_server, "DRAIN_S", 0.05)
+        monkeypatch.setattr(http_server, "DRAIN_TIMEOUT_S", 0.05)
 
         async def scenario(node: Node) -> None:
             client = await Client.to(node)
@@ -180,9 +180,9 @@ class TestShutdown:
     def test_stop_finishes_active_requests_and_closes_idle_connections(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(http_server, "STOP_S", TIMEOUT_S)
+        monkeypatch.setattr(http_server, "STOP_TIMEOUT_S", TIMEOUT_S)
         entered, go_on = threading.Event(), threading.Event()
-        view = http_server.HttpServer._view
+        view = http_server.HttpServer._call_view
 
         def slow(self: Any, *arguments: Any) -> Any:
             entered.set()
@@ -192,7 +192,7 @@ class TestShutdown:
         async def scenario(node: Node) -> None:
             idle, busy = await Client.to(node), await Client.to(node)
             assert (await idle.ask(GONE))[0] == 404
-            monkeypatch.setattr(http_server.HttpServer, "_view", slow)
+            monkeypatch.setattr(http_server.HttpServer, "_call_view", slow)
             busy.writer.write(GONE)
             await asyncio.to_thread(entered.wait, TIMEOUT_S)
             stopping = asyncio.ensure_future(node.server.stop())
@@ -208,7 +208,7 @@ class TestShutdown:
         with_node(scenario)
 
     def test_a_stop_does_not_wait_for_ever(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(http_server, "STOP_S", 0.05)
+        monkeypatch.setattr(http_server, "STOP_TIMEOUT_S", 0.05)
 
         async def scenario(node: Node) -> None:
             client = await Client.to(node)

@@ -82,7 +82,7 @@ def test_small_and_large_items_travel_both_ways(run: Any, files: dict[str, str])
     async def main() -> None:
         n1, n2 = make_node("n1", ca_file=files["ca_file"]), tls_node("n2", **files)
         async with calling(n1, n2):
-            link = n1.transport._links["n2"]
+            link = n1.transport._link_by_name["n2"]
             await await_until(lambda: link.entries.outgoing and link.control.outgoing, "streams")
             large = Forward(b"id", bytes(5_000_000))
             for sender, receiver in ((n1, n2), (n2, n1)):
@@ -238,7 +238,7 @@ def test_a_renewed_certificate_is_used_and_half_a_renewal_is_not(
 def test_clients_that_do_not_finish_a_handshake_harm_nothing(
     run: Any, files: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "HANDSHAKE_S", 0.05)
+    monkeypatch.setattr(server, "HANDSHAKE_TIMEOUT_S", 0.05)
     node = tls_node("n1", **files)
     left_open = []
 
@@ -250,7 +250,7 @@ def test_clients_that_do_not_finish_a_handshake_harm_nothing(
                 with suppress(ConnectionResetError):  # The server has closed it, bytes unread.
                     while client.recv(100):
                         pass
-        monkeypatch.setattr(server, "HANDSHAKE_S", TIMEOUT_S)
+        monkeypatch.setattr(server, "HANDSHAKE_TIMEOUT_S", TIMEOUT_S)
         for sent in (b"", b"\x16"):
             left_open.append(socket.create_connection(node.server.address))
             left_open[-1].sendall(sent)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.applier import subscriptions
 from raftdjango.applier.change_triggers import TRACE_PREFIX, TraceTable, trigger_definitions
 from raftdjango.entries.rows import pack_rows
-from raftdjango.sql.classify import Kind, classify
+from raftdjango.sql.classify import StatementKind, classify
 from raftdjango.sql.raw_text import read_any_text
 from raftdjango.sql.schema import fold_case, names, objects
 from raftdjango.sql.tokenizer import has_keyword, tokenize
@@ -40,6 +40,9 @@ CHANGES_PER_ROW_MAX = 100
 
 Changing this value requires a new format version.
 """
+_NO_GENERATION = -1
+"""Never matches `SchemaCache.generation`, so it forces the triggers to be recreated."""
+
 _INSERT_EVENT = f"INSERT OR REPLACE INTO main.{EVENT} VALUES (?, ?, ?, ?, ?)"
 
 
@@ -48,7 +51,7 @@ class _SubscribedTable(NamedTuple):
 
     definition: TableDefinition | None
     """The table's definition, or None if the table does not exist or cannot have triggers."""
-    shape: dict[str, tuple[str, ...]]
+    columns_by_table: dict[str, tuple[str, ...]]
     """The column names of the table and of each ancestor table that exists, by table name."""
 
 
@@ -64,16 +67,16 @@ class ChangeRecorder:
         self._cursor = cursor
         self._connection = cursor.connection
         self._schema = schema
-        self._generation = -1
+        self._generation = _NO_GENERATION
         """The value of `SchemaCache.generation` when the triggers were created.
 
         A rollback starts a new generation, which causes the triggers to be recreated.
         """
         self._has_created_triggers = False
         self._tables: dict[str, _SubscribedTable] = {}
-        self._traces: dict[int, TraceTable] = {}
+        self._traces_by_key_width: dict[int, TraceTable] = {}
         """The trace tables in use, keyed by the number of primary key columns."""
-        self._counts: Counter[str] = Counter()
+        self._change_counts: Counter[str] = Counter()
         """Number of changes that the current entry has recorded for each table."""
         self._replace_targets: set[str] = set()
         """The tables in which the entry may replace rows. All of their keys have been traced."""
@@ -87,7 +90,7 @@ class ChangeRecorder:
             self._create_triggers()
         if self._tables:
             self._entry = entry
-            self._counts.clear()
+            self._change_counts.clear()
             self._replace_targets.clear()
             self._reset_tables.clear()
 
@@ -102,27 +105,30 @@ class ChangeRecorder:
         """Run a statement through `execute`, and track the changes that fire no trigger."""
         if not self._tables:
             return execute(statement)
-        if classify(statement.sql) is not Kind.SCHEMA:
+        if classify(statement.sql) is not StatementKind.SCHEMA:
             self._prepare_for_replace(statement.sql)
             return execute(statement)
         self._record_traced_changes()
         old_tables = self._tables
-        pages: dict[int, str] = {}
+        old_names_by_page: dict[int, str] = {}
         # Drop the triggers before an ALTER statement, because they would interfere with it. Keep
         # the triggers for a DROP statement, which may cascade to other tables.
         if has_keyword(statement.sql, "ALTER"):
             self.drop_triggers()
-            pages = self._tables_by_page()
-        count = execute(statement)
+            old_names_by_page = self._table_names_by_root_page()
+        row_count = execute(statement)
         self._record_traced_changes()
         self._schema.refresh()
-        if pages:
-            self._follow_renames(pages)
+        if old_names_by_page:
+            self._follow_renames(old_names_by_page)
         self._create_triggers()
         for name, table in self._tables.items():
-            if name not in old_tables or old_tables[name].shape != table.shape:
+            if (
+                name not in old_tables
+                or old_tables[name].columns_by_table != table.columns_by_table
+            ):
                 self._reset_tables.add(name)
-        return count
+        return row_count
 
     def _prepare_for_replace(self, sql: str) -> None:
         """Trace all keys of each table in which the statement may replace rows.
@@ -140,34 +146,40 @@ class ChangeRecorder:
                 and any(fold_case(token.unquoted) == name for token in tokenize(sql))
             ):
                 self._replace_targets.add(name)
-                self._cursor.execute(self._traces[len(table.key)].insert_all_keys(table))
+                self._cursor.execute(
+                    self._traces_by_key_width[len(table.key)].insert_all_keys(table)
+                )
 
-    def _tables_by_page(self) -> dict[int, str]:
+    def _table_names_by_root_page(self) -> dict[int, str]:
         tables = objects(self._connection, "table")
         return {table.root_page: fold_case(table.name) for table in tables if table.root_page}
 
     def _follow_renames(self, old_names_by_page: dict[int, str]) -> None:
-        for page, new_name in self._tables_by_page().items():
+        for page, new_name in self._table_names_by_root_page().items():
             old_name = old_names_by_page.get(page, new_name)
             if old_name != new_name and old_name in self._tables:
                 subscriptions.follow_rename(self._cursor, old_name, new_name)
-                self._counts[new_name] = max(self._counts[new_name], self._counts[old_name])
+                self._change_counts[new_name] = max(
+                    self._change_counts[new_name], self._change_counts[old_name]
+                )
 
     def _record_traced_changes(self) -> None:
         for name in self._replace_targets:
             if table := self._tables[name].definition:
-                self._cursor.execute(self._traces[len(table.key)].insert_missing_keys(table))
+                self._cursor.execute(
+                    self._traces_by_key_width[len(table.key)].insert_missing_keys(table)
+                )
         self._replace_targets.clear()
-        for trace in self._traces.values():
+        for trace in self._traces_by_key_width.values():
             if self._cursor.execute(trace.select_any).fetchall():
-                record = partial(self._record_net_changes, trace, self._counts)
+                record = partial(self._record_net_changes, trace, self._change_counts)
                 read_any_text(self._connection, record)
                 self._cursor.execute(trace.clear)
 
     def _record_net_changes(self, trace: TraceTable, counts: Counter[str]) -> None:
         # Start from a copy of the counts, because this method is called a second time if a key is
         # not valid UTF-8.
-        self._counts = counts.copy()
+        self._change_counts = counts.copy()
         with closing(self._connection.execute(trace.net_changes)) as cursor:
             cursor.row_factory = None
             for name, rows in groupby(cursor, itemgetter(0)):
@@ -175,24 +187,25 @@ class ChangeRecorder:
                     self._record(name, chunk)
 
     def _record(self, name: str, changes: Sequence[Row]) -> None:
-        self._counts[name] += len(changes)
+        self._change_counts[name] += len(changes)
         entry = self._entry
-        last = self._counts[name] - 1
+        last_change_number = self._change_counts[name] - 1
         self._cursor.execute(
-            _INSERT_EVENT, (name, entry.index, last, entry.time_ms, pack_rows(changes))
+            _INSERT_EVENT,
+            (name, entry.index, last_change_number, entry.time_ms, pack_rows(changes)),
         )
 
     # -- other entries --------------------------------------------------------------------------
 
-    def subscribe(self, entry: LogEntry, command: Subscribe, last_change: int) -> None:
+    def subscribe(self, entry: LogEntry, command: Subscribe, last_change_index: int) -> None:
         """Execute a `Subscribe` command.
 
-        `last_change` is a log index after which no entry has changed the subscribed table.
+        `last_change_index` is a log index after which no entry has changed the subscribed table.
         """
-        previous = subscriptions.subscribe(self._cursor, command, entry, last_change)
+        previous = subscriptions.subscribe(self._cursor, command, entry, last_change_index)
         if previous is not None and previous.covers(command.parents):
             return
-        self._generation = -1
+        self._generation = _NO_GENERATION
         # The reader has missed changes, either because a parent table was added or because the
         # subscription had expired. In the latter case, watchers do not need a reset, because they
         # detect the gap from the subscription's position.
@@ -210,20 +223,20 @@ class ChangeRecorder:
 
     def _reset(self, entry: LogEntry, tables: list[str]) -> None:
         self._entry = entry
-        self._counts.clear()
+        self._change_counts.clear()
         for name in tables:
             self._record(name, [(Action.RESET,)])
 
     def prune(self, entry: LogEntry) -> None:
         """End expired subscriptions and delete the changes that no reader needs."""
         if subscriptions.prune(self._cursor, entry):
-            self._generation = -1
+            self._generation = _NO_GENERATION
 
     # -- triggers -------------------------------------------------------------------------------
 
     def drop_triggers(self) -> None:
         """Drop the triggers. The next call to `begin()` recreates them."""
-        self._generation = -1
+        self._generation = _NO_GENERATION
         if self._has_created_triggers:
             for name in names(self._connection, "trigger", database="temp"):
                 if name.startswith(TRACE_PREFIX):
@@ -231,23 +244,27 @@ class ChangeRecorder:
 
     def _create_triggers(self) -> None:
         self.drop_triggers()
-        parents: dict[str, set[Parent]] = defaultdict(set)
+        parents_by_table: dict[str, set[Parent]] = defaultdict(set)
         for subscription in read_subscriptions(self._connection):
             if subscription.until_ms:
-                parents[subscription.table].update(subscription.parents)
+                parents_by_table[subscription.table].update(subscription.parents)
         self._tables = {}
-        self._traces = {}
-        for name, table_parents in parents.items():
-            shape = self._read_shape(name, table_parents)
-            self._tables[name] = _SubscribedTable(self._find_replicated_table(name), shape)
+        self._traces_by_key_width = {}
+        for name, table_parents in parents_by_table.items():
+            columns_by_table = self._read_columns_by_table(name, table_parents)
+            self._tables[name] = _SubscribedTable(
+                self._find_replicated_table(name), columns_by_table
+            )
         trigger_count = 0
         for name, (table, _) in self._tables.items():
             if table is not None:
-                trace = self._traces.setdefault(len(table.key), TraceTable(len(table.key)))
+                trace = self._traces_by_key_width.setdefault(
+                    len(table.key), TraceTable(len(table.key))
+                )
                 self._cursor.execute(trace.create)
                 self._has_created_triggers = True
                 for trigger in trigger_definitions(
-                    table, parents[name], trace, self._find_replicated_table
+                    table, parents_by_table[name], trace, self._find_replicated_table
                 ):
                     trigger_count += 1
                     self._cursor.execute(
@@ -255,7 +272,7 @@ class ChangeRecorder:
                     )
         self._generation = self._schema.generation
 
-    def _read_shape(self, name: str, parents: set[Parent]) -> dict[str, tuple[str, ...]]:
+    def _read_columns_by_table(self, name: str, parents: set[Parent]) -> dict[str, tuple[str, ...]]:
         """Return the column names of a table and its ancestors, by table name."""
         table_names = [name, *(parent for *_, parent in parents)]
         tables = filter(None, map(self._find_replicated_table, table_names))
@@ -269,8 +286,8 @@ class ChangeRecorder:
         table = self._schema.table(name)
         if table is None or not table.key or not is_project_name(name):
             return None
-        virtual = virtual_tables(self._connection)
-        return None if table.name in virtual | shadow_tables(virtual) else table
+        virtual_names = virtual_tables(self._connection)
+        return None if table.name in virtual_names | shadow_tables(virtual_names) else table
 
 
 def _has_replace_keyword(sql: str) -> bool:

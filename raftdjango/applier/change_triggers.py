@@ -78,9 +78,9 @@ def trigger_definitions(
 ) -> Iterator[str]:
     """Yield the SQL for each trigger of a table, without the leading "CREATE TRIGGER name"."""
     key_changed = _values_differ_sql(table.key_names)
-    yield _trigger("INSERT", table, trace.insert(table, "0, 1, 1", "NEW"))
-    yield _trigger("DELETE", table, trace.insert(table, "1, 0, 1", "OLD"))
-    yield _trigger(
+    yield _trigger_sql("INSERT", table, trace.insert(table, "0, 1, 1", "NEW"))
+    yield _trigger_sql("DELETE", table, trace.insert(table, "1, 0, 1", "OLD"))
+    yield _trigger_sql(
         "UPDATE",
         table,
         trace.insert(table, "1, 0, 1", "OLD", f"WHERE {key_changed}")
@@ -88,45 +88,49 @@ def trigger_definitions(
     )
     for path in _paths_to_ancestors(table, sorted(parents), find_table, {table.name}):
         children = [table, *(parent for _, parent in path[:-1])]
-        rows = [*(f"t{position}" for position in range(len(path))), "NEW"]
-        joined = ", ".join(
+        row_aliases = [*(f"t{position}" for position in range(len(path))), "NEW"]
+        from_sql = ", ".join(
             f"main.{quote(child.name)} AS t{position}" for position, child in enumerate(children)
         )
-        links = " AND ".join(
-            f"{rows[position]}.{quote(link)} = {rows[position + 1]}.{quote(parent.key_names[0])}"
-            for position, (link, parent) in enumerate(path)
+        join_conditions = " AND ".join(
+            f"{row_aliases[position]}.{quote(link_column)}"
+            f" = {row_aliases[position + 1]}.{quote(parent.key_names[0])}"
+            for position, (link_column, parent) in enumerate(path)
         )
-        body = trace.insert(table, "1, 1, 1", "t0", f"FROM {joined} WHERE {links}")
+        body = trace.insert(table, "1, 1, 1", "t0", f"FROM {from_sql} WHERE {join_conditions}")
         # INSERT needs a trigger too, because REPLACE can insert a row that already has children.
         for event in ("INSERT", "UPDATE"):
-            yield _trigger(event, path[-1][1], body)
+            yield _trigger_sql(event, path[-1][1], body)
 
 
 def _paths_to_ancestors(
     table: TableDefinition,
     parents: list[Parent],
     find_table: Callable[[str], TableDefinition | None],
-    seen: set[str],
+    visited_names: set[str],
 ) -> Iterator[list[tuple[str, TableDefinition]]]:
     """Yield the path from a table to each of its ancestors.
 
     Each step in a path consists of a link column and the parent table that the column refers to.
     """
-    for child, link, name in parents:
-        parent = find_table(name) if fold_case(child) == fold_case(table.name) else None
-        has_link = fold_case(link) in map(fold_case, table.column_names)
+    for child, link_column, parent_name in parents:
+        parent = find_table(parent_name) if fold_case(child) == fold_case(table.name) else None
+        has_link = fold_case(link_column) in map(fold_case, table.column_names)
         if (
             parent is not None
             and has_link
-            and parent.name not in seen
-            and len(seen) < JOINED_TABLES_MAX
+            and parent.name not in visited_names
+            and len(visited_names) < JOINED_TABLES_MAX
         ):
-            seen.add(parent.name)
-            for rest in [[], *_paths_to_ancestors(parent, parents, find_table, seen)]:
-                yield [(link, parent), *rest]
+            visited_names.add(parent.name)
+            for remaining_path in [
+                [],
+                *_paths_to_ancestors(parent, parents, find_table, visited_names),
+            ]:
+                yield [(link_column, parent), *remaining_path]
 
 
-def _trigger(event: str, table: TableDefinition, body: str) -> str:
+def _trigger_sql(event: str, table: TableDefinition, body: str) -> str:
     # Application processes omit some no-op updates from their write-sets. For consistency, the
     # triggers ignore all no-op updates.
     when = f"WHEN {_values_differ_sql(table.column_names)}" if event == "UPDATE" else ""

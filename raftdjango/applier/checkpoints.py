@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from raftdjango.applier.database import WAL_KEPT_BYTES, remove_database
+from raftdjango.applier.database import WAL_SIZE_LIMIT_BYTES, remove_database
 from raftdjango.sql.schema import database_path
 
 if TYPE_CHECKING:
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 WAL_PAGES = 1000
 """Size of the write-ahead log, in pages, at which COMMIT runs a checkpoint (SQLite's default)."""
-LONG_MIGRATION_S = 0.5
+LONG_MIGRATION_THRESHOLD_S = 0.5
 """Migrations that take longer than this are checkpointed in the background to unblock writers."""
 
 
@@ -43,16 +43,16 @@ class Checkpoints:
         allowed = allowed and not self._is_running
         if self._allowed_at_commit is not allowed:
             self._connection.execute(f"PRAGMA wal_autocheckpoint = {WAL_PAGES if allowed else 0}")
-            kept_bytes = WAL_KEPT_BYTES if allowed else -1
-            self._connection.execute(f"PRAGMA journal_size_limit = {kept_bytes}").fetchall()
+            size_limit_bytes = WAL_SIZE_LIMIT_BYTES if allowed else -1
+            self._connection.execute(f"PRAGMA journal_size_limit = {size_limit_bytes}").fetchall()
             self._allowed_at_commit = allowed
 
     @contextmanager
-    def in_background(self, remove: Path | None = None) -> Iterator[None]:
+    def in_background(self, file_to_remove: Path | None = None) -> Iterator[None]:
         """Wrap a large transaction and run its checkpoint in a background thread afterward.
 
-        The checkpoint runs concurrently with the following entries. If `remove` is given, the
-        thread also deletes the database file at that path.
+        The checkpoint runs concurrently with the following entries. If `file_to_remove` is given,
+        the thread also deletes the database file at that path.
         """
         # No other checkpoint may finish between the COMMIT and the background checkpoint.
         # Otherwise, the next COMMIT could restart the write-ahead log just as the thread starts,
@@ -63,7 +63,7 @@ class Checkpoints:
         # The transaction is already committed, so a failure to start the thread must not be
         # reported as a failure of the transaction.
         with suppress(RuntimeError):
-            self._thread = start_checkpoint(self._connection, remove)
+            self._thread = start_checkpoint(self._connection, file_to_remove)
 
     def finish_pending(self) -> None:
         """Complete the background checkpoint before a potentially large transaction.
@@ -93,13 +93,15 @@ class Checkpoints:
             self._thread.join()
 
 
-def start_checkpoint(connection: sqlite3.Connection, remove: Path | None) -> threading.Thread:
-    """Start a thread that deletes the database file `remove`, if any, and runs a checkpoint."""
+def start_checkpoint(
+    connection: sqlite3.Connection, file_to_remove: Path | None
+) -> threading.Thread:
+    """Start a thread that deletes the database `file_to_remove`, if any, and runs a checkpoint."""
     uri = f"file:{quote(database_path(connection))}?mode=rw"
 
     def run() -> None:
-        if remove is not None:
-            remove_database(remove)
+        if file_to_remove is not None:
+            remove_database(file_to_remove)
         with suppress(sqlite3.Error), closing(sqlite3.connect(uri, uri=True)) as thread_connection:
             # Any mode stronger than PASSIVE would restart the write-ahead log, which the applier
             # would mistake for a write by another program.

@@ -76,11 +76,11 @@ def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
 
 def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:
     """Store the cluster's id and initial members, unless the cluster is already formed."""
-    changed = cursor.execute(
+    updated_count = cursor.execute(
         f"UPDATE main.{STATE} SET cluster_id = ?, group_name = ? WHERE cluster_id IS NULL",
         (command.cluster_id, command.group),
     ).rowcount
-    if changed:
+    if updated_count:
         cursor.executemany(
             f"INSERT OR IGNORE INTO main.{MEMBER} (node_id, url) VALUES (?, ?)", command.nodes
         )
@@ -93,11 +93,11 @@ def raise_format_version(cursor: sqlite3.Cursor, command: RaiseFormatVersion) ->
         " DO UPDATE SET until_ms = max(until_ms, excluded.until_ms)",
         (FORMAT_VERSION_ROW, command.format_version),
     )
-    members = read_table(cursor.connection, MEMBER)
+    member_table = read_table(cursor.connection, MEMBER)
     if (
         command.format_version >= MEMBERS_FORMAT_VERSION
-        and members
-        and "role" not in members.column_names
+        and member_table
+        and "role" not in member_table.column_names
     ):
         voter = int(MemberRole.VOTER)
         cursor.execute(
@@ -114,13 +114,13 @@ def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> None:
     if command.role is MemberRole.GONE:
         cursor.execute(f"DELETE FROM main.{MEMBER} WHERE node_id = ?", (command.node_id,))
         return
-    changed = cursor.execute(
+    updated_count = cursor.execute(
         f"UPDATE main.{MEMBER} SET url = ifnull(nullif(?, ''), url),"
         " incarnation = ifnull(incarnation, nullif(?, x'')), role = ifnull(nullif(?, 0), role)"
         " WHERE node_id = ?",
         (command.url, command.incarnation, command.role, command.node_id),
     ).rowcount
-    if not changed:
+    if not updated_count:
         name = member_name(command.node_id)
         cursor.execute(
             f"UPDATE main.{MEMBER} SET role = ?"
@@ -146,10 +146,10 @@ def _bind_incarnation(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
         " DO UPDATE SET incarnation = excluded.incarnation WHERE incarnation IS NULL",
         (command.node_id, command.incarnation),
     )
-    ((bound,),) = cursor.execute(
+    ((bound_incarnation,),) = cursor.execute(
         f"SELECT incarnation FROM main.{MEMBER} WHERE node_id = ?", (command.node_id,)
     ).fetchall()
-    if bound != command.incarnation:
+    if bound_incarnation != command.incarnation:
         raise Rejected(
             ApplyResult(
                 # This text is stored in apply results. Rewording it would make nodes diverge.

@@ -58,25 +58,25 @@ def commit_groups(entries: Sequence[LogEntry]) -> Iterator[CommitGroup]:
 
     If an entry cannot be decoded, yield the preceding entries and raise `EnvironmentFault`.
     """
-    shared: list[tuple[LogEntry, Command | None]] = []
+    pending_entries: list[tuple[LogEntry, Command | None]] = []
     for entry in entries:
         try:
             command = None if entry.command is None else decode_command(entry.command)
         except (MalformedCommand, MemoryError) as error:
-            if shared:
-                yield CommitGroup(shared)
+            if pending_entries:
+                yield CommitGroup(pending_entries)
             # These messages may be included in the reason of a `Reject` entry.
             reason = str(error) or "Memory has run out."
             raise EnvironmentFault(f"Entry {entry.index} cannot be applied: {reason}") from error
         if command is None or not _needs_own_transaction(command.body):
-            shared.append((entry, command))
+            pending_entries.append((entry, command))
             continue
-        if shared:
-            yield CommitGroup(shared)
-            shared = []
+        if pending_entries:
+            yield CommitGroup(pending_entries)
+            pending_entries = []
         yield _exclusive_group(entry, command)
-    if shared:
-        yield CommitGroup(shared)
+    if pending_entries:
+        yield CommitGroup(pending_entries)
 
 
 def _needs_own_transaction(body: Body) -> bool:

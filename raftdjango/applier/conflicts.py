@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
     from raftdjango.applier.table_sql import TableSql
     from raftdjango.entries import Reads, Row
-    from raftdjango.system_tables.changes import Changes
+    from raftdjango.system_tables.changes import TableChanges
 
 # These messages are stored in apply results and matched by application processes, so they must
 # never change.
 SCHEMA_CHANGED = "schema"
 READ_CHANGED = "read"
 ROW_CHANGED = "changed"
-ROW_GONE = "gone"
+ROW_MISSING = "gone"
 ROW_PRESENT = "present"
 ROW_COUNT_DIFFERS = "rows"
 ONE_BY_ONE = "one by one"
@@ -35,7 +35,7 @@ def conflict(table: str, message: str, key: Row = ()) -> Rejected:
     return Rejected(ApplyResult(ApplyResultKind.CONFLICT, table=table, key=key, message=message))
 
 
-def check_snapshot(changes: Changes, reads: Reads) -> None:
+def check_snapshot(changes: TableChanges, reads: Reads) -> None:
     """Reject a write-set if any table in `reads` has changed since the write-set's snapshot.
 
     Current application processes send the table name "", which stands for all tables. Only earlier
@@ -56,7 +56,7 @@ def check_before_image(cursor: sqlite3.Cursor, sql: TableSql, key: Row, before: 
     rows = cursor.execute(sql.select_by_key, key).fetchall()
     if not rows:
         if before:
-            raise conflict(name, ROW_GONE, key)
+            raise conflict(name, ROW_MISSING, key)
         return ()
     if len(rows) > 1:  # SQLite allows duplicate keys if a key column is NULL.
         # This text is stored in apply results. Rewording it would make nodes diverge.

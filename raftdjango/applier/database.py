@@ -16,16 +16,16 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
-STATEMENTS_CACHED = 512
+CACHED_STATEMENTS_MAX = 512
 OPEN_TIMEOUT_S = 30.0
 """Busy timeout that applies while a connection is being opened.
 
 The file is locked while the first connection after a crash recovers the write-ahead log, and while
 the last connection is closing.
 """
-WAL_KEPT_BYTES = 64 * 1024 * 1024
+WAL_SIZE_LIMIT_BYTES = 64 * 1024 * 1024
 """Size to which SQLite truncates the write-ahead log when the log is restarted."""
 VALUE_BYTES_MAX = 1_000_000_000
 """Maximum size of a value or row.
@@ -52,7 +52,7 @@ def open_database(
         timeout=max(timeout_s, OPEN_TIMEOUT_S),
         isolation_level=None,
         check_same_thread=False,
-        cached_statements=STATEMENTS_CACHED,
+        cached_statements=CACHED_STATEMENTS_MAX,
     )
     register_functions(connection)
     connection.execute("PRAGMA foreign_keys = ON")
@@ -67,7 +67,7 @@ def open_database(
     connection.execute("PRAGMA synchronous = NORMAL")
     connection.execute("PRAGMA cache_size = -16384")
     # Reclaim the disk space that the write-ahead log used for a large entry.
-    connection.execute(f"PRAGMA journal_size_limit = {WAL_KEPT_BYTES}")
+    connection.execute(f"PRAGMA journal_size_limit = {WAL_SIZE_LIMIT_BYTES}")
     # Perform an initial read, which prevents other connections from locking the file exclusively.
     connection.execute("PRAGMA schema_version").fetchall()
     connection.execute(f"PRAGMA busy_timeout = {int(timeout_s * 1000)}")
@@ -117,7 +117,7 @@ def remove_database(path: Path) -> None:
         path.with_name(path.name + suffix).unlink(missing_ok=True)
 
 
-def copy_database(source: sqlite3.Connection, path: Path, *, progress: Progress) -> None:
+def copy_database(source: sqlite3.Connection, path: Path, *, progress: ProgressCallback) -> None:
     """Copy the database of `source` to a new file, in steps, without blocking writers.
 
     The copy contains the snapshot of the transaction that is open on `source`. If there is no
@@ -125,15 +125,15 @@ def copy_database(source: sqlite3.Connection, path: Path, *, progress: Progress)
     the copy after every write by another connection. Progress is reported in pages.
     """
 
-    def step(status: int, remaining: int, total: int) -> None:
+    def after_step(status: int, remaining: int, total: int) -> None:
         progress(total - remaining, total)
-        pacer.flush(file.fileno())
+        flusher.flush(file.fileno())
 
-    pacer = IncrementalFlusher()
+    flusher = IncrementalFlusher()
     _begin_reading(source)
     create_private(path)
     with closing(sqlite3.connect(path, isolation_level=None)) as target, path.open("rb") as file:
         # The copy needs no journal, because an incomplete copy is never used.
         target.execute("PRAGMA journal_mode = OFF")
         target.execute("PRAGMA synchronous = OFF")
-        source.backup(target, pages=COPY_STEP_PAGES, progress=step)
+        source.backup(target, pages=COPY_STEP_PAGES, progress=after_step)

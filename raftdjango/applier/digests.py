@@ -23,7 +23,7 @@ from msgpack import Packer  # type: ignore[import-untyped]
 from raftdjango.entries.rows import DIGEST_BYTES, pack_row
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import read_any_text
-from raftdjango.sql.schema import TableDefinition, describe, names, objects
+from raftdjango.sql.schema import TableDefinition, describe_table, names, objects
 from raftdjango.sql.tokenizer import has_keyword
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 from raftdjango.system_tables.schema import existing_system_tables, is_project_name
@@ -41,25 +41,25 @@ COLUMNS_MAX = 500
 
 SQLite allows 2,000 by default, but it can be built with a lower limit.
 """
-_ALIAS = re.compile(r"c\d+", re.IGNORECASE)
-"""Matches the aliases in `_select()`. In ORDER BY, an alias shadows a column of the same name."""
+_COLUMN_ALIAS_PATTERN = re.compile(r"c\d+", re.IGNORECASE)
+"""Matches aliases in `_select_sql()`. In ORDER BY, an alias shadows a column of the same name."""
 
 
-def user_tables(connection: sqlite3.Connection, schema: str = "main") -> list[str]:
+def project_tables(connection: sqlite3.Connection, schema: str = "main") -> list[str]:
     """Return the names of the project's tables whose rows must be identical on all nodes.
 
     A virtual table is represented by the shadow tables that hold its content. The shadow tables
     that hold its index are excluded.
     """
-    virtual = virtual_tables(connection, schema)
-    excluded = virtual | shadow_tables(virtual, layout_only=True)
+    virtual_names = virtual_tables(connection, schema)
+    excluded = virtual_names | shadow_tables(virtual_names, index_only=True)
     tables = names(connection, "table", database=schema)
     return [name for name in tables if is_project_name(name) and name not in excluded]
 
 
 def compared_tables(connection: sqlite3.Connection) -> list[str]:
     """Return the names of the tables that nodes compare, including the system tables."""
-    return [*user_tables(connection), *existing_system_tables(connection)]
+    return [*project_tables(connection), *existing_system_tables(connection)]
 
 
 def database_digests(connection: sqlite3.Connection) -> Digests:
@@ -67,19 +67,21 @@ def database_digests(connection: sqlite3.Connection) -> Digests:
     decode_escaped = partial(str, encoding="utf-8", errors="backslashreplace")
     connection.text_factory = decode_escaped
     # Every release must hash exactly the same rows, so this query does not use a shared helper.
-    schema = "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
-    digests = {SCHEMA: _unordered_digest(connection, schema)}
-    tables = {table.name: table for table in objects(connection, "table")}
-    lower_names = Counter(name.lower() for name in tables)
+    schema_sql = (
+        "SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY type, name"
+    )
+    digests = {SCHEMA: _unordered_digest(connection, schema_sql)}
+    tables_by_name = {table.name: table for table in objects(connection, "table")}
+    counts_by_lower_name = Counter(name.lower() for name in tables_by_name)
     for name in compared_tables(connection):
-        table = describe(connection, tables[name])
-        is_plain = name.isascii() and lower_names[name.lower()] == 1
+        table = describe_table(connection, tables_by_name[name])
+        has_unambiguous_name = name.isascii() and counts_by_lower_name[name.lower()] == 1
         digest = None
-        if is_plain and _is_ordered_by_key(connection, table):
+        if has_unambiguous_name and _is_ordered_by_key(connection, table):
             connection.text_factory = str
             digest = _ordered_digest(connection, name)
             connection.text_factory = decode_escaped
-        digests[name] = digest or _unordered_digest(connection, f"{_select(table)} NOT INDEXED")
+        digests[name] = digest or _unordered_digest(connection, f"{_select_sql(table)} NOT INDEXED")
     return digests
 
 
@@ -118,12 +120,13 @@ def _digest(cursor: sqlite3.Cursor, lower_names: list[str], *, by_key: bool = Fa
         # cannot use an index for an ORDER BY with more than 63 terms.
         terms = table.key_names if by_key else table.key_names + table.column_names
         order = ", ".join(map(quote, dict.fromkeys(terms)))
-        cursor.execute(f"{_select(table)} ORDER BY {order}")
+        cursor.execute(f"{_select_sql(table)} ORDER BY {order}")
+        # A deque of length 0 consumes the iterator without a Python loop.
         deque(map(digest.update, map(Packer().pack, cursor)), maxlen=0)
     return digest.digest()
 
 
-def _select(table: TableDefinition) -> str:
+def _select_sql(table: TableDefinition) -> str:
     columns = ", ".join(
         f"+{quote(name)} AS c{number}" for number, name in enumerate(table.column_names)
     )
@@ -136,7 +139,7 @@ def _is_ordered_by_key(connection: sqlite3.Connection, table: TableDefinition) -
     Other columns cannot be relied on to break ties, because distinct values such as 1 and 1.0
     compare as equal.
     """
-    if not table.key or any(map(_ALIAS.fullmatch, table.key_names)):
+    if not table.key or any(map(_COLUMN_ALIAS_PATTERN.fullmatch, table.key_names)):
         return False
     # The key's unique index may use a different collation from the key column.
     if has_keyword(table.sql, "COLLATE") and not table.has_rowid_key:
@@ -182,5 +185,5 @@ def _tables_with_rows(
         columns = ", ".join(f"EXISTS (SELECT 1 FROM main.{quote(table.name)})" for table in chunk)
         has_rows = cursor.execute(f"SELECT {columns}").fetchone()
         for table in compress(chunk, has_rows):
-            definitions[table.name.lower()] = describe(cursor.connection, table)
+            definitions[table.name.lower()] = describe_table(cursor.connection, table)
     return definitions

@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.applier import restoring
-from raftdjango.applier.checkpoints import LONG_MIGRATION_S, Checkpoints
+from raftdjango.applier.checkpoints import LONG_MIGRATION_THRESHOLD_S, Checkpoints
 from raftdjango.applier.commit_groups import CommitGroup, commit_groups
 from raftdjango.applier.errors import (
     Locked,
@@ -30,7 +30,7 @@ from raftdjango.applier.errors import (
 )
 from raftdjango.applier.file_check import DatabaseFileCheck
 from raftdjango.applier.gate import Gate
-from raftdjango.applier.small_batches import has_long_row, small_batch
+from raftdjango.applier.small_batches import has_large_row, small_batch
 from raftdjango.applier.sqlite_lock import SqliteWriteLock
 from raftdjango.applier.state_machine import StateMachine
 from raftdjango.applier.statements import execute_restricted
@@ -114,7 +114,7 @@ class Applier:
         """Called with the index of a `Restore` entry and the path of the restored database file."""
         self.on_stale_index: Callable[[], None] = lambda: None
         """Called when the computed indexes had to be rebuilt in order to apply an entry."""
-        self.unbuilt_indexes: dict[str, str] = {}
+        self.rebuild_errors_by_index: dict[str, str] = {}
         """The error message for each index that failed to rebuild. Any thread may read this."""
 
     @property
@@ -125,7 +125,7 @@ class Applier:
     def prepare(self) -> None:
         """Create the system tables if they are missing, and load the applied state from them."""
         if not has_system_tables(self._connection):
-            self._switch_foreign_keys(on=False)
+            self._set_foreign_keys(on=False)
             self._lock.begin()
             create_tables(self._connection)
             self._cursor.execute("COMMIT")
@@ -170,9 +170,9 @@ class Applier:
         # Any time zone errors are already reported in `failures` and must not fail the next entry.
         self._time_zone_errors.clear()
         other_failures = {
-            name: error for name, error in self.unbuilt_indexes.items() if name not in names
+            name: error for name, error in self.rebuild_errors_by_index.items() if name not in names
         }
-        self.unbuilt_indexes = other_failures | failures
+        self.rebuild_errors_by_index = other_failures | failures
         return sorted(set(names) - failures.keys())
 
     def apply_batch(self, entries: Sequence[LogEntry]) -> list[Applied]:
@@ -220,10 +220,10 @@ class Applier:
             if batch is None:
                 return None
             self._checkpoints.allow_at_commit(allowed=False)
-            self._switch_foreign_keys(on=False)
+            self._set_foreign_keys(on=False)
             if not self._lock.try_begin():
                 return None
-            if batch.existing_rows and has_long_row(self._connection, batch.existing_rows):
+            if batch.existing_rows and has_large_row(self._connection, batch.existing_rows):
                 self._abandon_unused_transaction()
                 return None
             return self._commit(batch.group)
@@ -266,7 +266,7 @@ class Applier:
 
         This ensures that a fault always belongs to the first entry after the applied index.
         """
-        self._switch_foreign_keys(on=group.foreign_keys_on)
+        self._set_foreign_keys(on=group.foreign_keys_on)
         if group.is_migration():
             self._checkpoints.finish_pending()
         self._lock.begin()
@@ -314,15 +314,17 @@ class Applier:
         try:
             try:
                 applied = self._apply_entries(group)
-            except TransactionLost as lost:
+            except TransactionLost as error:
                 if not group.is_exclusive:
                     raise
                 self._lock.begin()
-                applied = self._apply_entries(group, lost.result)
+                applied = self._apply_entries(group, error.result)
             self.gate.before_commit(group.entries[-1][0].index)
-            is_long = group.is_migration() and time.monotonic() - started_at > LONG_MIGRATION_S
+            is_long_migration = (
+                group.is_migration() and time.monotonic() - started_at > LONG_MIGRATION_THRESHOLD_S
+            )
             try:
-                with self._checkpoints.in_background() if is_long else nullcontext():
+                with self._checkpoints.in_background() if is_long_migration else nullcontext():
                     self._cursor.execute("COMMIT")
             except sqlite3.IntegrityError as error:
                 if not group.is_exclusive:
@@ -350,11 +352,11 @@ class Applier:
 
         If `forced_result` is given, record it as the entry's result instead of executing the entry.
         """
-        machine = self._machine
+        state_machine = self._machine
         if self._file_check.check(self._state):
             self.on_foreign_write()
-            machine.schema.refresh()
-        machine.begin(self._state, foreign_keys_on=group.foreign_keys_on)
+            state_machine.schema.refresh()
+        state_machine.begin(self._state, foreign_keys_on=group.foreign_keys_on)
         applied = []
         for index, (entry, command) in enumerate(group.entries, self._state.applied_index + 1):
             if entry.index != index:
@@ -363,14 +365,14 @@ class Applier:
                 )
             self.current = index, command
             entry_result = self.gate.before_entry(index) or forced_result
-            applied.append(machine.apply(entry, command, entry_result))
+            applied.append(state_machine.apply(entry, command, entry_result))
         self._time_zone_errors.check()
-        machine.store(group.entries[-1][0])
+        state_machine.store(group.entries[-1][0])
         return applied
 
     def _roll_back(self) -> None:
         self._time_zone_errors.clear()
-        self._machine.forget_uncommitted()
+        self._machine.discard_uncommitted()
         self._machine.schema.clear()
         if self._connection.in_transaction:
             self._cursor.execute("ROLLBACK")
@@ -378,43 +380,45 @@ class Applier:
     def _restore(self, group: CommitGroup, command: Command, digest: bytes) -> list[Applied]:
         """Replace the contents of the database with an uploaded file (see `restoring.py`)."""
         entry = group.entries[0][0]
-        machine = self._machine
+        state_machine = self._machine
         self.current = entry.index, command
         self.gate.before_entry(entry.index)
-        if machine.earlier_result(entry, command) is not None:
+        if state_machine.earlier_result(entry, command) is not None:
             return list(self._apply_group(group))
         self._file_check.check(self._state)
-        machine.schema.refresh()
+        state_machine.schema.refresh()
         # Drop the change triggers, because the restored file might not contain their tables.
-        machine.recorder.drop_triggers()
+        state_machine.recorder.drop_triggers()
         path = self.find_file(digest)
         if path is None:
-            raise restoring.FileMissing(entry.index)
+            raise restoring.RestoreFileMissing(entry.index)
         with (
-            self._checkpoints.in_background(remove=path),
-            restoring.with_system_tables(self._connection, machine.schema, path) as restored,
+            self._checkpoints.in_background(file_to_remove=path),
+            restoring.with_system_tables(
+                self._connection, state_machine.schema, path
+            ) as restored_connection,
         ):
-            applier = Applier(restored)
-            applier.prepare()
+            restored_applier = Applier(restored_connection)
+            restored_applier.prepare()
             # The file's computed indexes were built on another machine and may be stale.
-            applier._reindex(computed_indexes(restored))
-            applied = list(applier._apply_group(group))
+            restored_applier._reindex(computed_indexes(restored_connection))
+            applied = list(restored_applier._apply_group(group))
             self.on_restore(entry.index, path)
             self.gate.before_commit(entry.index)
             try:
-                restoring.copy_into(self._connection, restored, self._lock.timeout_s)
+                restoring.copy_into(self._connection, restored_connection, self._lock.timeout_s)
             except (sqlite3.Error, Locked) as error:
                 if isinstance(error, Locked) or error.sqlite_errorcode == sqlite3.SQLITE_FULL:
                     self.gate.rolled_back(self._state.applied_index)
                 raise
         self.current = None
-        self.unbuilt_indexes = applier.unbuilt_indexes
-        machine.forget_uncommitted()
-        machine.schema.clear()
-        self._state = machine.load_state()
+        self.rebuild_errors_by_index = restored_applier.rebuild_errors_by_index
+        state_machine.discard_uncommitted()
+        state_machine.schema.clear()
+        self._state = state_machine.load_state()
         return applied
 
-    def _switch_foreign_keys(self, *, on: bool) -> None:
+    def _set_foreign_keys(self, *, on: bool) -> None:
         """Enable or disable SQLite's foreign key checks. This only works between transactions."""
         if self._foreign_keys_on is not on:
             self._cursor.execute(f"PRAGMA foreign_keys = {int(on)}")

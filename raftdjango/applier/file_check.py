@@ -22,7 +22,7 @@ from raftdjango.system_tables.schema import STATE
 if TYPE_CHECKING:
     from raftdjango.system_tables.schema import AppliedState
 
-REMEDY = (
+RECOVERY_ADVICE = (
     "The raftnode has not written to the file since the change. Restart the raftnode, which will "
     "either resume from the file's current contents or report an error. To load data from another "
     "database, run 'manage.py raftctl restore FILE'."
@@ -36,8 +36,8 @@ class DatabaseFileCheck:
         self._cursor = connection.cursor()
         self._cursor.row_factory = None
         self._path = database_path(connection)
-        self._first_inode = self._inode()
-        self._version = self._data_version()
+        self._original_file_id = self._file_id()
+        self._last_data_version = self._data_version()
 
     def check(self, state: AppliedState) -> bool:
         """Return whether another program has committed since the last call.
@@ -45,26 +45,32 @@ class DatabaseFileCheck:
         Raise `EnvironmentFault` if the file was replaced or removed, or if its applied state no
         longer matches `state`. Call this inside a transaction.
         """
-        if self._inode() != self._first_inode:
+        if self._file_id() != self._original_file_id:
             raise EnvironmentFault(
-                f"The database file {self._path} was removed or replaced by another file. {REMEDY}"
+                f"The database file {self._path} was removed or replaced by another file. "
+                f"{RECOVERY_ADVICE}"
             )
-        previous_version = self._version
-        self._version = self._data_version()
-        if self._version == previous_version:
+        previous_version = self._last_data_version
+        self._last_data_version = self._data_version()
+        if self._last_data_version == previous_version:
             return False
-        stored = self._stored_state()
-        if stored is None:
+        stored_state = self._stored_state()
+        if stored_state is None:
             raise EnvironmentFault(
                 f"The contents of the database file {self._path} were replaced. This node last "
                 f"applied entry {state.applied_index}, but the file contains no applied entries. "
-                f"{REMEDY}"
+                f"{RECOVERY_ADVICE}"
             )
-        if stored != (state.applied_index, state.applied_term, state.time_ms, state.cluster_id):
+        if stored_state != (
+            state.applied_index,
+            state.applied_term,
+            state.time_ms,
+            state.cluster_id,
+        ):
             raise EnvironmentFault(
                 f"The contents of the database file {self._path} were replaced. This node last "
-                f"applied entry {state.applied_index}, but the file is at entry {stored[0]} and "
-                f"may belong to another cluster. {REMEDY}"
+                f"applied entry {state.applied_index}, but the file is at entry {stored_state[0]} "
+                f"and may belong to another cluster. {RECOVERY_ADVICE}"
             )
         return True
 
@@ -73,7 +79,8 @@ class DatabaseFileCheck:
         ((version,),) = self._cursor.execute("PRAGMA main.data_version").fetchall()
         return int(version)
 
-    def _inode(self) -> tuple[int, int] | None:
+    def _file_id(self) -> tuple[int, int] | None:
+        """Return the file's device and inode numbers, or None if there is no file."""
         if not self._path:
             return None  # The database is in memory.
         try:

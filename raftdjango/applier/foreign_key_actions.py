@@ -52,66 +52,69 @@ class ForeignKeyActions:
     def delete(self, sql: TableSql, row: Row) -> None:
         """Delete a row and perform the ON DELETE actions of the foreign keys that refer to it."""
         rows_to_delete = [(sql, row)]
-        seen = {(sql.table.name, sql.table.key_of(row))}
+        seen_row_ids = {(sql.table.name, sql.table.key_of(row))}
         # The list grows during the loop until it contains all descendants of the row.
-        for parent, old in rows_to_delete:
+        for parent, old_row in rows_to_delete:
             for reference in parent.incoming:
                 action = reference.foreign_key.on_delete
-                for child, child_row in self._children(reference, old, action):
-                    identity = child.table.name, child.table.key_of(child_row)
-                    if identity in seen:
+                for child, child_row in self._child_rows(reference, old_row, action):
+                    row_id = child.table.name, child.table.key_of(child_row)
+                    if row_id in seen_row_ids:
                         continue
                     if action == "CASCADE":
-                        seen.add(identity)
+                        seen_row_ids.add(row_id)
                         rows_to_delete.append((child, child_row))
                     else:
                         self.update(
                             child, child_row, self._detach_assignments(child, reference, action)
                         )
-        for parent, old in reversed(rows_to_delete):
-            self._cursor.execute(parent.delete_by_key, parent.table.key_of(old))
+        for parent, old_row in reversed(rows_to_delete):
+            self._cursor.execute(parent.delete_by_key, parent.table.key_of(old_row))
             self._on_table_changed(parent.table.name)
-            self._checks.record_deleted(parent, old)
-        for parent, old in rows_to_delete:
-            self._check_restrict(parent, old)
+            self._checks.record_deleted(parent, old_row)
+        for parent, old_row in rows_to_delete:
+            self._check_restrict(parent, old_row)
 
-    def update(self, sql: TableSql, old: Row, changes: Assignments, depth: int = 0) -> None:
+    def update(self, sql: TableSql, old_row: Row, changes: Assignments, depth: int = 0) -> None:
         """Update a row and perform the ON UPDATE actions of the foreign keys that refer to it."""
         if depth > DEPTH_MAX:
             # This text is stored in apply results. Rewording it would make nodes diverge.
             raise operational_error("too many levels of trigger recursion")
-        new = self._update_row(sql, old, changes)
+        new_row = self._update_row(sql, old_row, changes)
         for reference in sql.incoming:
-            if reference.values(old) == reference.values(new):
+            if reference.values(old_row) == reference.values(new_row):
                 continue
             action = reference.foreign_key.on_update
-            for child, child_row in self._children(reference, old, action):
+            for child, child_row in self._child_rows(reference, old_row, action):
                 if action == "CASCADE":
-                    values = [new[position] for position in reference.positions]
+                    values = [new_row[position] for position in reference.positions]
                     child_changes = _assignments(child, reference, values)
                 else:
                     child_changes = self._detach_assignments(child, reference, action)
                 self.update(child, child_row, child_changes, depth + 1)
 
-    def _update_row(self, sql: TableSql, old: Row, changes: Assignments) -> Row:
+    def _update_row(self, sql: TableSql, old_row: Row, changes: Assignments) -> Row:
         """Update a single row and return it as stored by SQLite."""
         columns, values = zip(*changes, strict=True)
-        key = list(sql.table.key_of(old))
+        key = list(sql.table.key_of(old_row))
         self._cursor.execute(sql.update(columns), (*values, *key))
         self._on_table_changed(sql.table.name)
         for position, value in changes:
             if position in sql.table.key:
                 self._on_key_changed()
                 key[sql.table.key.index(position)] = value
-        new: Row = self._cursor.execute(sql.select_by_key, key).fetchone() or old
-        self._checks.record_updated(sql, old, new)
-        return new
+        new_row: Row = self._cursor.execute(sql.select_by_key, key).fetchone() or old_row
+        self._checks.record_updated(sql, old_row, new_row)
+        return new_row
 
-    def _check_restrict(self, sql: TableSql, deleted: Row) -> None:
+    def _check_restrict(self, sql: TableSql, deleted_row: Row) -> None:
         """Enforce ON DELETE RESTRICT, which is checked immediately, not at the end of the entry."""
         for reference in sql.incoming:
             foreign_key = reference.foreign_key
-            if foreign_key.on_delete != "RESTRICT" or (values := reference.values(deleted)) is None:
+            if (
+                foreign_key.on_delete != "RESTRICT"
+                or (values := reference.values(deleted_row)) is None
+            ):
                 continue
             if self._cursor.execute(foreign_key.child_exists_sql, values).fetchall():
                 kind = ApplyResultKind.INTEGRITY_ERROR
@@ -119,9 +122,11 @@ class ForeignKeyActions:
                     ApplyResult(kind, table=foreign_key.child, message=FOREIGN_KEY_FAILED)
                 )
 
-    def _children(self, reference: Reference, old: Row, action: str) -> list[tuple[TableSql, Row]]:
-        """Return the child rows of `old` that the foreign key action `action` must change."""
-        if action not in ROW_CHANGING_ACTIONS or (values := reference.values(old)) is None:
+    def _child_rows(
+        self, reference: Reference, old_row: Row, action: str
+    ) -> list[tuple[TableSql, Row]]:
+        """Return the child rows of `old_row` that the foreign key action `action` must change."""
+        if action not in ROW_CHANGING_ACTIONS or (values := reference.values(old_row)) is None:
             return []
         child = self._table_sql.by_name(reference.foreign_key.child)
         if child is None or not child.table.key:
@@ -147,7 +152,7 @@ class ForeignKeyActions:
 def _assignments(child: TableSql, reference: Reference, values: list[Value]) -> Assignments:
     """Pair the values with the positions of the foreign key's columns in the child table."""
     names = [child.fold(column) for column in child.table.columns]
-    if generated := sorted(set(reference.foreign_key.columns).difference(names)):
+    if generated_columns := sorted(set(reference.foreign_key.columns).difference(names)):
         # This text is stored in apply results. Rewording it would make nodes diverge.
-        raise operational_error(f'cannot UPDATE generated column "{generated[0]}"')
+        raise operational_error(f'cannot UPDATE generated column "{generated_columns[0]}"')
     return tuple(zip(map(names.index, reference.foreign_key.columns), values, strict=True))

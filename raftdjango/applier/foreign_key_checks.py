@@ -47,14 +47,14 @@ class ForeignKeyChecks:
         for reference in sql.outgoing:
             self._record(reference, rows)
 
-    def record_updated(self, sql: TableSql, old: Row, new: Row) -> None:
+    def record_updated(self, sql: TableSql, old_row: Row, new_row: Row) -> None:
         """Record the foreign key and parent key values that an update changed in a row."""
         for reference in sql.outgoing:
-            if _key_changed(reference, old, new):
-                self._record(reference, (new,))
+            if _key_changed(reference, old_row, new_row):
+                self._record(reference, (new_row,))
         for reference in sql.incoming:
-            if _key_changed(reference, old, new):
-                self._record(reference, (old,))
+            if _key_changed(reference, old_row, new_row):
+                self._record(reference, (old_row,))
 
     def record_deleted(self, sql: TableSql, row: Row) -> None:
         """Record a deleted row, for a later check that no child rows still refer to it."""
@@ -103,10 +103,10 @@ def _is_violated(cursor: sqlite3.Cursor, foreign_key: ResolvedForeignKey, values
     )
 
 
-def _key_changed(reference: Reference, old: Row, new: Row) -> bool:
+def _key_changed(reference: Reference, old_row: Row, new_row: Row) -> bool:
     # An invalid foreign key has no positions. Treat it as changed so that its error is raised.
     return (
-        any(old[position] != new[position] for position in reference.positions)
+        any(old_row[position] != new_row[position] for position in reference.positions)
         or reference.positions == ()
     )
 

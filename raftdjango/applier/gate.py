@@ -38,12 +38,12 @@ class Gate:
         `on_entry(index)` is called before an entry is executed and may raise an exception to stop
         the applier.
         """
-        self._rejections: dict[int, ApplyResult] = {}
+        self._results_by_rejected_index: dict[int, ApplyResult] = {}
         for index, reason in (rejected or {}).items():
             self.reject(index, reason)
         self._on_entry = on_entry
         self._lock = threading.Lock()
-        self._closed_from: int | None = None
+        self._closed_from_index: int | None = None
         self.passed_index = 0
         """Index of the last entry that may have been committed.
 
@@ -52,7 +52,9 @@ class Gate:
 
     def reject(self, index: int, reason: str) -> None:
         """Mark an entry as rejected. The entry must not have been passed to the applier yet."""
-        self._rejections[index] = ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, message=reason)
+        self._results_by_rejected_index[index] = ApplyResult(
+            ApplyResultKind.OPERATIONAL_ERROR, message=reason
+        )
 
     def close(self, index: int) -> bool:
         """Prevent the entry at `index` and all later entries from being committed.
@@ -62,38 +64,40 @@ class Gate:
         with self._lock:
             if index <= self.passed_index:
                 return False
-            if self._closed_from is None or index < self._closed_from:
-                self._closed_from = index
+            if self._closed_from_index is None or index < self._closed_from_index:
+                self._closed_from_index = index
             return True
 
     def close_now(self) -> None:
         """Prevent any further COMMIT from starting."""
         with self._lock:
-            self._closed_from = 0
+            self._closed_from_index = 0
 
     def strip_rejected(self, entries: Sequence[LogEntry]) -> Sequence[LogEntry]:
         """Return the entries, with each rejected entry replaced by an empty write-set.
 
         This is necessary because even decoding a rejected entry may fail.
         """
-        if not self._rejections:
+        if not self._results_by_rejected_index:
             return entries
         return [
-            _with_empty_write_set(entry) if entry.index in self._rejections else entry
+            _with_empty_write_set(entry)
+            if entry.index in self._results_by_rejected_index
+            else entry
             for entry in entries
         ]
 
     def before_entry(self, index: int) -> ApplyResult | None:
         """Return the apply result if the entry is rejected, or None if it should be executed."""
-        self._check(index)
-        if (result := self._rejections.get(index)) is None:
+        self._check_open(index)
+        if (result := self._results_by_rejected_index.get(index)) is None:
             self._on_entry(index)
         return result
 
     def before_commit(self, last_index: int) -> None:
         """Raise `Halted` unless the entries up to `last_index` may be committed."""
         with self._lock:
-            self._check(last_index)
+            self._check_open(last_index)
             self.passed_index = last_index
 
     def rolled_back(self, applied_index: int) -> None:
@@ -101,8 +105,8 @@ class Gate:
         with self._lock:
             self.passed_index = applied_index
 
-    def _check(self, index: int) -> None:
-        if self._closed_from is not None and index >= self._closed_from:
+    def _check_open(self, index: int) -> None:
+        if self._closed_from_index is not None and index >= self._closed_from_index:
             raise Halted(
                 "The applier is paused while the members decide whether to reject an entry."
             )

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftdjango.applier.schema_cache import SchemaCache
     from raftdjango.sql.schema import TableDefinition
 
-_COUNTER = "max(CAST(seq AS INTEGER))"
+_COUNTER_SQL = "max(CAST(seq AS INTEGER))"
 """SQL expression that reads a counter from `sqlite_sequence`.
 
 Users can write to that table, so a counter may be text and a table may be listed twice.
@@ -35,19 +35,19 @@ Users can write to that table, so a counter may be text and a table may be liste
 def lease(cursor: sqlite3.Cursor, schema: SchemaCache, command: KeyLease) -> ApplyResult:
     """Reserve a range of keys for a transaction in an application process."""
     table = _auto_increment_table(schema, command.table)
-    first = _first_free_key(cursor, schema, table, command.count)
-    _set_next_key(cursor, table.name, first + command.count)
-    return ApplyResult(ApplyResultKind.APPLIED, first_key=first)
+    first_key = _first_free_key(cursor, schema, table, command.count)
+    _set_next_key(cursor, table.name, first_key + command.count)
+    return ApplyResult(ApplyResultKind.APPLIED, first_key=first_key)
 
 
 def choose_keys(cursor: sqlite3.Cursor, schema: SchemaCache, name: str, count: int) -> int:
     """Return the first of `count` free keys for rows that are inserted without a key."""
     table = _auto_increment_table(schema, name)
-    first = _first_free_key(cursor, schema, table, count)
+    first_key = _first_free_key(cursor, schema, table, count)
     if not table.has_autoincrement:
         # Lease the keys, because they would otherwise be reused after their rows are deleted.
-        _set_next_key(cursor, table.name, first + count)
-    return first
+        _set_next_key(cursor, table.name, first_key + count)
+    return first_key
 
 
 def lease_used_keys(cursor: sqlite3.Cursor, schema: SchemaCache, name: str) -> None:
@@ -64,15 +64,17 @@ def lease_used_keys(cursor: sqlite3.Cursor, schema: SchemaCache, name: str) -> N
         _set_next_key(cursor, table.name, first_unused)
 
 
-def sync_with_tables(cursor: sqlite3.Cursor, schema: SchemaCache, written: Iterable[str]) -> None:
+def sync_with_tables(
+    cursor: sqlite3.Cursor, schema: SchemaCache, written_tables: Iterable[str]
+) -> None:
     """Update the leases after a schema change.
 
-    Delete the leases of dropped tables, and lease the keys used in the `written` tables.
+    Delete the leases of dropped tables, and lease the keys used in the `written_tables` tables.
     """
     for (name,) in cursor.execute(f"SELECT table_name FROM main.{KEY}").fetchall():
         if schema.table(str(name)) is None:
             _delete_lease(cursor, name)
-    for name in sorted(written):
+    for name in sorted(written_tables):
         lease_used_keys(cursor, schema, name)
 
 
@@ -83,19 +85,19 @@ def follow_statement(cursor: sqlite3.Cursor, schema: SchemaCache, sql: str) -> I
     A lowered counter is treated as a reset only if the statement mentions `sqlite_sequence`,
     because Django's schema editor also lowers counters when it copies rows into a rebuilt table.
     """
-    text = sql.lower()
-    may_reset = "sqlite_sequence" in text
-    may_drop = "drop" in text
-    counters = _counters(schema) if may_reset or may_drop else {}
-    tables = _tables_by_root_page(schema) if may_drop or "rename" in text else {}
+    lower_sql = sql.lower()
+    may_reset = "sqlite_sequence" in lower_sql
+    may_drop = "drop" in lower_sql
+    counters = _counters_by_table(schema) if may_reset or may_drop else {}
+    old_names_by_page = _tables_by_root_page(schema) if may_drop or "rename" in lower_sql else {}
     yield
     if may_reset:
-        new_counters = _counters(schema)
+        new_counters = _counters_by_table(schema)
         for name, counter in counters.items():
             if new_counters.get(name, 0) < counter:
                 _delete_lease(cursor, name)
-    if tables:
-        _follow_drops_and_renames(cursor, counters, tables, _tables_by_root_page(schema))
+    if old_names_by_page:
+        _follow_drops_and_renames(cursor, counters, old_names_by_page, _tables_by_root_page(schema))
 
 
 def next_key(cursor: sqlite3.Cursor, name: str) -> int:
@@ -118,7 +120,7 @@ def highest_key(schema: SchemaCache, table: TableDefinition) -> int:
     )
     counter = 0
     if schema.has_sequences:
-        sql = f"SELECT {_COUNTER} FROM main.sqlite_sequence WHERE name = ?"
+        sql = f"SELECT {_COUNTER_SQL} FROM main.sqlite_sequence WHERE name = ?"
         ((counter,),) = fetch_all(schema.connection, sql, (table.name,))
     return max(highest or 0, counter or 0, 0)
 
@@ -142,10 +144,10 @@ def _auto_increment_table(schema: SchemaCache, name: str) -> TableDefinition:
 def _first_free_key(
     cursor: sqlite3.Cursor, schema: SchemaCache, table: TableDefinition, count: int
 ) -> int:
-    first = max(next_key(cursor, table.name), highest_key(schema, table) + 1)
-    if first + count > INTEGER_MAX:
+    first_key = max(next_key(cursor, table.name), highest_key(schema, table) + 1)
+    if first_key + count > INTEGER_MAX:
         raise no_keys_left(table.name)
-    return first
+    return first_key
 
 
 def _set_next_key(cursor: sqlite3.Cursor, name: str, key: int) -> None:
@@ -159,15 +161,18 @@ def _delete_lease(cursor: sqlite3.Cursor, name: str) -> None:
 
 
 def _follow_drops_and_renames(
-    cursor: sqlite3.Cursor, counters: dict[str, int], before: dict[int, str], after: dict[int, str]
+    cursor: sqlite3.Cursor,
+    counters: dict[str, int],
+    old_names_by_page: dict[int, str],
+    new_names_by_page: dict[int, str],
 ) -> None:
-    for root_page, old_name in before.items():
-        if old_name in after.values():
+    for root_page, old_name in old_names_by_page.items():
+        if old_name in new_names_by_page.values():
             continue
-        new_name = after.get(root_page)
+        new_name = new_names_by_page.get(root_page)
         key = next_key(cursor, old_name)
         # Auto-vacuum may move another table to the root page of a dropped one.
-        if new_name is None or new_name in before.values():
+        if new_name is None or new_name in old_names_by_page.values():
             # Keep the lease of a dropped table. A rebuilt table may take over its name, and would
             # not inherit SQLite's counter.
             key = max(key, min(counters.get(old_name, 0) + 1, INTEGER_MAX))
@@ -178,11 +183,11 @@ def _follow_drops_and_renames(
             _set_next_key(cursor, new_name, key)
 
 
-def _counters(schema: SchemaCache) -> dict[str, int]:
+def _counters_by_table(schema: SchemaCache) -> dict[str, int]:
     """Return SQLite's AUTOINCREMENT counters by table name."""
     if not schema.has_sequences:
         return {}
-    sql = f"SELECT name, {_COUNTER} FROM main.sqlite_sequence GROUP BY name"
+    sql = f"SELECT name, {_COUNTER_SQL} FROM main.sqlite_sequence GROUP BY name"
     rows = fetch_all(schema.connection, sql)
     return {str(name): counter for name, counter in rows if isinstance(counter, int)}
 

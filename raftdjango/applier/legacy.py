@@ -29,7 +29,7 @@ from raftdjango.applier.errors import SQL_ERRORS, is_deterministic
 from raftdjango.entries import BlindDelete, BlindUpdate
 from raftdjango.entries.chosen_keys import keys_chosen_by
 from raftdjango.entries.rows import rows_digest
-from raftdjango.sql.determinism import storage_sql
+from raftdjango.sql.determinism import without_converters
 
 if TYPE_CHECKING:
     import sqlite3
@@ -44,9 +44,9 @@ if TYPE_CHECKING:
         Reads,
         ValidatedRead,
     )
-    from raftdjango.system_tables.changes import Changes
+    from raftdjango.system_tables.changes import TableChanges
 
-KEYS_TAKEN = "keys"
+KEYS_IN_USE = "keys"
 """Conflict message for keys already in use. It is stored in apply results and must not change."""
 
 
@@ -69,9 +69,10 @@ class ValidatedReads:
 
     def check(self, read: ValidatedRead) -> None:
         """Reject the write-set if the row has changed or its chosen keys are no longer free."""
-        if chosen := keys_chosen_by(read):
-            self._tables_with_chosen_keys.add(chosen[0])
-            self._check_keys_unused(*chosen)
+        if chosen_keys := keys_chosen_by(read):
+            table_name, first_key = chosen_keys
+            self._tables_with_chosen_keys.add(table_name)
+            self._check_keys_unused(table_name, first_key)
         else:
             check_before_image(self._cursor, self._table_sql.get(read.table), read.key, read.before)
 
@@ -80,7 +81,7 @@ class ValidatedReads:
         for name in sorted(self._tables_with_chosen_keys):
             key_leases.lease_used_keys(self._cursor, self._schema, name)
 
-    def _check_keys_unused(self, name: str, first: int) -> None:
+    def _check_keys_unused(self, name: str, first_key: int) -> None:
         table = self._schema.table(name)
         if table is None or not table.has_rowid_key:
             return  # The write-set itself creates the table.
@@ -88,8 +89,8 @@ class ValidatedReads:
         first_unleased = (
             0 if self._has_statements else key_leases.next_key(self._cursor, table.name)
         )
-        if max(first_unleased, key_leases.highest_key(self._schema, table) + 1) > first:
-            raise conflict(name, KEYS_TAKEN)
+        if max(first_unleased, key_leases.highest_key(self._schema, table) + 1) > first_key:
+            raise conflict(name, KEYS_IN_USE)
 
 
 def expects_row_count(operation: Operation) -> bool:
@@ -107,7 +108,7 @@ def check_row_count(
 
 
 def check_queries(
-    connection: sqlite3.Connection, changes: Changes, reads: Reads, format_version: int
+    connection: sqlite3.Connection, changes: TableChanges, reads: Reads, format_version: int
 ) -> None:
     """Reject a write-set if any of its queries now returns a different result.
 
@@ -124,7 +125,7 @@ def _returns_same_result(connection: sqlite3.Connection, query: Query, format_ve
     with closing(connection.cursor()) as cursor:
         cursor.row_factory = None
         try:
-            cursor.execute(storage_sql(query.sql, query.columns), query.parameters)
+            cursor.execute(without_converters(query.sql, query.columns), query.parameters)
             # One additional row is enough to show that the result differs.
             rows = cursor.fetchmany(query.row_count + 1)
         except SQL_ERRORS as error:

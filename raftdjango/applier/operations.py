@@ -21,7 +21,7 @@ from raftdjango.applier import key_leases, legacy, returning, staging
 from raftdjango.applier.conflicts import (
     ONE_BY_ONE,
     ROW_COUNT_DIFFERS,
-    ROW_GONE,
+    ROW_MISSING,
     check_before_image,
     conflict,
 )
@@ -67,7 +67,7 @@ This limit bounds the applier's memory use, and applies from `REJECT_FORMAT_VERS
 affect which of several errors an apply result reports, so changing it requires a new format
 version.
 """
-_CAPTURED = (Insert, InsertStaged, Update, Delete, ValidatedRead)
+_CAPTURED_TYPES = (Insert, InsertStaged, Update, Delete, ValidatedRead)
 _APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
@@ -97,7 +97,7 @@ class OperationExecutor:
         keys.
         """
         self._checks = ForeignKeyChecks()
-        self._actions = ForeignKeyActions(
+        self._foreign_key_actions = ForeignKeyActions(
             self._cursor,
             table_sql,
             self._checks,
@@ -105,16 +105,16 @@ class OperationExecutor:
             on_key_changed=self.next_keys.clear,
         )
         self._legacy_reads = legacy.ValidatedReads(self._cursor, schema, table_sql)
-        self._methods: dict[type, Callable[..., None]] = {
-            Insert: self._inserts,
+        self._handlers_by_type: dict[type, Callable[..., None]] = {
+            Insert: self._execute_inserts,
             InsertStaged: self._insert_staged,
             Update: self._update,
             Delete: self._delete,
-            BlindInsert: self._blind_inserts,
+            BlindInsert: self._execute_blind_inserts,
             BlindUpdate: self._blind_update,
             BlindDelete: self._blind_delete,
             ChangeWhere: self._change_where,
-            Statement: self._statement,
+            Statement: self._apply_statement,
             ValidatedRead: self._legacy_reads.check,
         }
 
@@ -145,23 +145,23 @@ class OperationExecutor:
             and self._schema.format_version >= REJECT_FORMAT_VERSION
         )
         rows_max = ROWS_PER_STEP_MAX if is_large else len(operations)
-        for step in _steps(operations, rows_max):
-            first = step[0]
-            kind = type(first)
-            if _may_increase_highest_key(first):
+        for step in _split_into_steps(operations, rows_max):
+            first_operation = step[0]
+            kind = type(first_operation)
+            if _may_increase_highest_key(first_operation):
                 self.next_keys.clear()
             try:
                 if kind is Insert or kind is BlindInsert:
-                    self._methods[kind](step)
+                    self._handlers_by_type[kind](step)
                 else:
-                    self._methods[kind](first)
+                    self._handlers_by_type[kind](first_operation)
                 if is_large:
                     self._trim_pending_checks(write_set, has_statements=has_statements)
             except SQL_ERRORS as error:
                 self._reset_cursor()
                 if not is_deterministic(error, self._schema.format_version):
                     raise
-                raise Rejected(_result_for_error(first, error)) from error
+                raise Rejected(_result_for_error(first_operation, error)) from error
 
     def _trim_pending_checks(self, write_set: WriteSet, *, has_statements: bool) -> None:
         """Limit the memory used by the pending foreign key checks of a large write-set."""
@@ -179,7 +179,7 @@ class OperationExecutor:
                 raise
             raise operational_error(result_message(error)) from error
         if violated_key:
-            has_captured_rows = any(has_operation(write_set, kind) for kind in _CAPTURED)
+            has_captured_rows = any(has_operation(write_set, kind) for kind in _CAPTURED_TYPES)
             kind = (
                 ApplyResultKind.CONSTRAINT_CONFLICT
                 if has_captured_rows
@@ -209,7 +209,7 @@ class OperationExecutor:
 
     # Captured row changes ------------------------------------------------------------------------
 
-    def _inserts(self, operations: Sequence[Insert]) -> None:
+    def _execute_inserts(self, operations: Sequence[Insert]) -> None:
         sql = self._table_sql.get(operations[0].table)
         count = self._insert_rows(sql.insert_row, [operation.row for operation in operations])
         self._record_captured_write(sql, count, len(operations))
@@ -221,36 +221,40 @@ class OperationExecutor:
         sql = self._table_sql.get(operation.table)
         row_range = (operation.first, operation.count)
         if staging.count(self._cursor, *row_range) != operation.count:
-            raise conflict(sql.table.name, ROW_GONE)
-        staged = staging.select_sql(len(sql.table.columns))
+            raise conflict(sql.table.name, ROW_MISSING)
+        staged_rows_sql = staging.select_sql(len(sql.table.columns))
         positions = tuple(
             {position for reference in sql.outgoing for position in reference.positions}
         )
-        count, rows = returning.insert_from(self._cursor, sql, staged, row_range, positions)
+        count, rows = returning.insert_from(
+            self._cursor, sql, staged_rows_sql, row_range, positions
+        )
         self._record_captured_write(sql, count, operation.count)
         self._checks.record_written(sql, [sql.pad_row(positions, row) for row in rows])
 
     def _update(self, operation: Update) -> None:
         sql = self._table_sql.get(operation.table)
-        old = check_before_image(self._cursor, sql, operation.key, operation.before)
+        old_row = check_before_image(self._cursor, sql, operation.key, operation.before)
         if not operation.changes:
             return
         columns, values = zip(*operation.changes, strict=True)
         self._cursor.execute(sql.update(columns), (*values, *operation.key))
         self._record_captured_write(sql, self._cursor.rowcount)
         if sql.has_foreign_keys:
-            new = list(old)
+            new_row = list(old_row)
             for position, value in operation.changes:
-                new[position] = value
-            self._checks.record_updated(sql, old, self._with_generated_columns(sql, tuple(new)))
+                new_row[position] = value
+            self._checks.record_updated(
+                sql, old_row, self._with_generated_columns(sql, tuple(new_row))
+            )
 
     def _delete(self, operation: Delete) -> None:
         sql = self._table_sql.get(operation.table)
-        old = check_before_image(self._cursor, sql, operation.key, operation.before)
+        old_row = check_before_image(self._cursor, sql, operation.key, operation.before)
         self._cursor.execute(sql.delete_by_key, operation.key)
         self._record_captured_write(sql, self._cursor.rowcount)
         if sql.incoming:
-            self._checks.record_deleted(sql, old)
+            self._checks.record_deleted(sql, old_row)
 
     def _record_captured_write(self, sql: TableSql, count: int, captured_count: int = 1) -> None:
         # If another transaction committed first, a trigger may now ignore a row that it accepted in
@@ -268,12 +272,12 @@ class OperationExecutor:
 
     # Blind operations ----------------------------------------------------------------------------
 
-    def _blind_inserts(self, operations: Sequence[BlindInsert]) -> None:
-        first = operations[0]
-        sql = self._table_sql.get(first.table)
-        name = first.table.name
-        insert = sql.blind_insert(first)
-        if first.without_key:
+    def _execute_blind_inserts(self, operations: Sequence[BlindInsert]) -> None:
+        first_operation = operations[0]
+        sql = self._table_sql.get(first_operation.table)
+        name = first_operation.table.name
+        insert = sql.blind_insert(first_operation)
+        if first_operation.without_key:
             key = self._choose_keys(name, len(operations))
             rows: list[Row] = []
             for operation in operations:
@@ -283,14 +287,14 @@ class OperationExecutor:
                 key += 1
         else:
             rows = [operation.values for operation in operations]
-            self._check_keys_left(sql, insert.columns, rows)
+            self._check_keys_not_exhausted(sql, insert.columns, rows)
         self.changed_tables.add(name)
         self._row_count = 1
         self._insert_blind_rows(sql, insert, rows)
         for operation in operations:
             if operation.expected_rows is not None:
                 legacy.check_row_count(operation, 1)
-        if first.without_key and sql.has_autoincrement:
+        if first_operation.without_key and sql.has_autoincrement:
             self.next_keys[name] = key
 
     def _insert_blind_rows(
@@ -306,12 +310,12 @@ class OperationExecutor:
 
     def _choose_keys(self, name: str, count: int) -> int:
         """Return the first of `count` consecutive free keys."""
-        first = self.next_keys.pop(name, INTEGER_MAX)
-        if first + count > INTEGER_MAX:
-            first = key_leases.choose_keys(self._cursor, self._schema, name, count)
-        return first
+        first_key = self.next_keys.pop(name, INTEGER_MAX)
+        if first_key + count > INTEGER_MAX:
+            first_key = key_leases.choose_keys(self._cursor, self._schema, name, count)
+        return first_key
 
-    def _check_keys_left(
+    def _check_keys_not_exhausted(
         self, sql: TableSql, columns: tuple[int, ...], rows: Sequence[Row]
     ) -> None:
         """Reject the rows if SQLite would have to assign keys above the maximum integer.
@@ -339,14 +343,14 @@ class OperationExecutor:
     def _blind_update(self, operation: BlindUpdate) -> None:
         sql = self._table_sql.get(operation.table)
         columns, values = zip(*operation.changes, strict=True)
-        update = sql.update(columns)
+        update_sql = sql.update(columns)
         count = 0
         for key in dict.fromkeys(operation.keys):
             if not sql.has_foreign_keys:
-                count += self._cursor.execute(update, (*values, *key)).rowcount
-            elif old := self._cursor.execute(sql.select_by_key, key).fetchone():
+                count += self._cursor.execute(update_sql, (*values, *key)).rowcount
+            elif old_row := self._cursor.execute(sql.select_by_key, key).fetchone():
                 count += 1
-                self._actions.update(sql, old, operation.changes)
+                self._foreign_key_actions.update(sql, old_row, operation.changes)
         self._record_blind_write(operation, count)
 
     def _blind_delete(self, operation: BlindDelete) -> None:
@@ -359,9 +363,9 @@ class OperationExecutor:
         for key in ordered_keys:
             if not sql.incoming:
                 count += self._cursor.execute(sql.delete_by_key, key).rowcount
-            elif old := self._cursor.execute(sql.select_by_key, key).fetchone():
+            elif old_row := self._cursor.execute(sql.select_by_key, key).fetchone():
                 count += 1
-                self._actions.delete(sql, old)
+                self._foreign_key_actions.delete(sql, old_row)
         self._record_blind_write(operation, count)
 
     def _change_where(self, operation: ChangeWhere) -> None:
@@ -400,7 +404,7 @@ class OperationExecutor:
 
     # Statements ----------------------------------------------------------------------------------
 
-    def _statement(self, statement: Statement) -> None:
+    def _apply_statement(self, statement: Statement) -> None:
         try:
             with key_leases.follow_statement(self._cursor, self._schema, statement.sql):
                 self._row_count = self._execute_statement(statement)
@@ -415,7 +419,7 @@ def _references_affected_by_update(sql: TableSql, columns: Sequence[int]) -> lis
     return [reference for reference in sql.outgoing if not affected.isdisjoint(reference.positions)]
 
 
-def _steps(operations: Iterable[Operation], rows_max: int) -> Iterator[list[Operation]]:
+def _split_into_steps(operations: Iterable[Operation], rows_max: int) -> Iterator[list[Operation]]:
     """Split operations into steps, each of which is a single operation or a run of inserts.
 
     Up to `rows_max` consecutive inserts form one step if they use the same SQL.
@@ -439,18 +443,18 @@ def _may_increase_highest_key(operation: Operation) -> bool:
     return isinstance(operation, (Insert, InsertStaged, Statement))
 
 
-def _have_same_sql(first: Operation, other: Operation) -> bool:
+def _have_same_sql(first_operation: Operation, other: Operation) -> bool:
     """Return whether two inserts differ only in their values."""
-    if isinstance(first, Insert):
-        return isinstance(other, Insert) and other.table is first.table
+    if isinstance(first_operation, Insert):
+        return isinstance(other, Insert) and other.table is first_operation.table
     return (
-        isinstance(first, BlindInsert)
+        isinstance(first_operation, BlindInsert)
         and isinstance(other, BlindInsert)
-        and other.table is first.table
-        and other.columns == first.columns
-        and other.without_key == first.without_key
-        and other.returning == first.returning
-        and other.returning_names == first.returning_names
+        and other.table is first_operation.table
+        and other.columns == first_operation.columns
+        and other.without_key == first_operation.without_key
+        and other.returning == first_operation.returning
+        and other.returning_names == first_operation.returning_names
     )
 
 
@@ -468,7 +472,7 @@ def _result_for_error(operation: Operation, error: Exception) -> ApplyResult:
     message = result_message(error)
     if not isinstance(error, sqlite3.IntegrityError):
         return ApplyResult(ApplyResultKind.OPERATIONAL_ERROR, table=name, message=message)
-    if not isinstance(operation, _CAPTURED):
+    if not isinstance(operation, _CAPTURED_TYPES):
         return ApplyResult(ApplyResultKind.INTEGRITY_ERROR, table=name, message=message)
     # Inserts are executed in batches, so the key of the failing row is unknown.
     key = operation.key if isinstance(operation, (Update, Delete)) else ()

@@ -17,7 +17,7 @@ from raftdjango.system_tables.schema import OUTCOME, OUTCOME_GRACE_MS
 if TYPE_CHECKING:
     import sqlite3
 
-PRUNE_EVERY = 256
+PRUNE_INTERVAL_ENTRIES = 256
 """Interval, in log entries, at which old outcomes are pruned.
 
 Pruning happens at multiples of this value, so all nodes prune at the same log indexes.
@@ -36,12 +36,13 @@ class Outcomes:
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         self._cursor = cursor
-        self._pending: dict[bytes, tuple[bytes, int, int, bytes]] = {}
+        self._pending_rows_by_id: dict[bytes, tuple[bytes, int, int, bytes]] = {}
 
     def find(self, proposal_id: bytes) -> ApplyResult | None:
         """Return the proposal's recorded apply result, or None if it has none."""
-        if pending := self._pending.get(proposal_id):
-            return decode_apply_result(pending[3])
+        if pending_row := self._pending_rows_by_id.get(proposal_id):
+            _, _, _, encoded_result = pending_row
+            return decode_apply_result(encoded_result)
         row = self._cursor.execute(_SELECT_OUTCOME, (proposal_id,)).fetchone()
         return None if row is None else decode_apply_result(row[0])
 
@@ -53,16 +54,21 @@ class Outcomes:
             # write-set would cause harm, so only the outcomes of write-sets are kept forever.
             expires_at_ms = INTEGER_MAX if isinstance(command.body, WriteSet) else time_ms
         encoded = encode_apply_result(result)
-        self._pending[command.proposal_id] = command.proposal_id, expires_at_ms, index, encoded
+        self._pending_rows_by_id[command.proposal_id] = (
+            command.proposal_id,
+            expires_at_ms,
+            index,
+            encoded,
+        )
         return encoded
 
     def store(self) -> None:
         """Write the buffered outcomes to the table."""
-        if len(self._pending) == 1:
-            self._cursor.execute(_INSERT_OUTCOME, *self._pending.values())
-        elif self._pending:
-            self._cursor.executemany(_INSERT_OUTCOME, self._pending.values())
-        self._pending.clear()
+        if len(self._pending_rows_by_id) == 1:
+            self._cursor.execute(_INSERT_OUTCOME, *self._pending_rows_by_id.values())
+        elif self._pending_rows_by_id:
+            self._cursor.executemany(_INSERT_OUTCOME, self._pending_rows_by_id.values())
+        self._pending_rows_by_id.clear()
 
     def prune(self, time_ms: int) -> None:
         """Delete the outcomes of proposals that expired more than the grace period ago.
@@ -72,6 +78,6 @@ class Outcomes:
         self.store()
         self._cursor.execute(_DELETE_EXPIRED, (time_ms - OUTCOME_GRACE_MS,))
 
-    def forget_pending(self) -> None:
+    def discard_pending(self) -> None:
         """Discard the buffered outcomes after a rollback."""
-        self._pending.clear()
+        self._pending_rows_by_id.clear()

@@ -43,7 +43,7 @@ def regexp(pattern: str | None, text: object) -> bool | None:
     compiled = re.compile(pattern)
     text = str(text)
     if len(text) >= _safe_text_length(pattern):
-        is_match = _child.search(pattern, text)
+        is_match = _search_process.search(pattern, text)
         if is_match is not None:
             return is_match
     return compiled.search(text) is not None
@@ -58,7 +58,8 @@ def _safe_text_length(pattern: str) -> float:
     # the length of the text, and each alternative doubles it. A single attempt reads the text and
     # the pattern once.
     steps = STEPS_MAX / 2 ** min(pattern.count("|"), 64) / (len(pattern) + 1)
-    return float(steps ** (1 / (2 + sum(map(pattern.count, "*+?{")))))
+    quantifier_count = sum(map(pattern.count, "*+?{"))
+    return float(steps ** (1 / (2 + quantifier_count)))
 
 
 class _SearchProcess:
@@ -76,7 +77,7 @@ class _SearchProcess:
         """
         request = marshal.dumps((pattern, text))
         with self._lock:
-            self._forget_inherited()
+            self._discard_inherited_process()
             with suppress(OSError):
                 process = self._process
                 if process is None:
@@ -98,14 +99,14 @@ class _SearchProcess:
 
     def stop(self) -> None:
         """Kill the child process, if it is running."""
-        self._forget_inherited()
+        self._discard_inherited_process()
         if (process := self._process) is not None:
             self._process = None
             process.kill()
             with suppress(OSError), process:
                 pass  # Exiting the block closes the pipes and waits for the process.
 
-    def _forget_inherited(self) -> None:
+    def _discard_inherited_process(self) -> None:
         # A forked process must start its own child. If it shared the pipes with its parent, the two
         # processes would read each other's responses.
         if self._owner_pid != os.getpid():
@@ -113,5 +114,5 @@ class _SearchProcess:
             self._owner_pid = os.getpid()
 
 
-_child = _SearchProcess()
-atexit.register(_child.stop)
+_search_process = _SearchProcess()
+atexit.register(_search_process.stop)

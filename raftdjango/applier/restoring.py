@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import COPY_STEP_PAGES, open_for_editing
-from raftdjango.applier.digests import user_tables
+from raftdjango.applier.digests import project_tables
 from raftdjango.applier.errors import Locked
 from raftdjango.applier.key_leases import lease_used_keys, sync_with_tables
 from raftdjango.fileio.durable import IncrementalFlusher
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 POLL_INTERVAL_S = 0.005
 
 
-class FileMissing(EnvironmentFault):
+class RestoreFileMissing(EnvironmentFault):
     """This node never received the file that the `Restore` entry at `index` refers to.
 
     The node needs a snapshot from a member that has applied that entry.
@@ -57,58 +57,58 @@ def with_system_tables(
     `schema` is the schema cache of `live`. Keys that were used in the live database remain reserved
     after the restore. This step is idempotent, so it can be repeated after a crash.
     """
-    with open_for_editing(path) as new:
+    with open_for_editing(path) as restored:
         # The file must survive a power failure, because it may be the only remaining copy.
-        new.execute("PRAGMA synchronous = FULL")
-        match_page_size(live, new)
-        new.execute("BEGIN IMMEDIATE")
-        _copy_system_tables(live, new)
-        delete_own_statistics(new)
-        for name in user_tables(live):
-            lease_used_keys(new.cursor(), schema, name)
-        new.execute("COMMIT")
-        yield new
+        restored.execute("PRAGMA synchronous = FULL")
+        match_page_size(live, restored)
+        restored.execute("BEGIN IMMEDIATE")
+        _copy_system_tables(live, restored)
+        delete_own_statistics(restored)
+        for name in project_tables(live):
+            lease_used_keys(restored.cursor(), schema, name)
+        restored.execute("COMMIT")
+        yield restored
 
 
-def match_page_size(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
-    """Set the page size of `new` to that of `live`, as SQLite's backup API requires.
+def match_page_size(live: sqlite3.Connection, restored: sqlite3.Connection) -> None:
+    """Set the page size of `restored` to that of `live`, as SQLite's backup API requires.
 
     If the sizes differ, this rewrites the whole file, so call it before blocking any writers.
     """
-    ((size,),) = live.execute("PRAGMA main.page_size").fetchall()
-    if new.execute("PRAGMA main.page_size").fetchall() != [(size,)]:
-        new.execute(f"PRAGMA page_size = {size}")
-        new.execute("VACUUM")
+    ((page_size,),) = live.execute("PRAGMA main.page_size").fetchall()
+    if restored.execute("PRAGMA main.page_size").fetchall() != [(page_size,)]:
+        restored.execute(f"PRAGMA page_size = {page_size}")
+        restored.execute("VACUUM")
 
 
-def _copy_system_tables(live: sqlite3.Connection, new: sqlite3.Connection) -> None:
+def _copy_system_tables(live: sqlite3.Connection, restored: sqlite3.Connection) -> None:
     for name in TABLES:
-        new.execute(f"DROP TABLE IF EXISTS main.{name}")
+        restored.execute(f"DROP TABLE IF EXISTS main.{name}")
     for schema_object in objects(live):
         if schema_object.table in TABLES and schema_object.sql:
-            new.execute(schema_object.sql)
+            restored.execute(schema_object.sql)
     for name in existing_system_tables(live):
         rows = live.execute(f"SELECT * FROM main.{name}")
         placeholders = ", ".join("?" * len(rows.description))
-        new.executemany(f"INSERT INTO main.{name} VALUES ({placeholders})", rows)
+        restored.executemany(f"INSERT INTO main.{name} VALUES ({placeholders})", rows)
 
 
 def lease_restored_keys(cursor: sqlite3.Cursor, schema: SchemaCache) -> None:
     """Ensure that new keys are higher than all keys used in the restored file or in the cluster."""
-    sync_with_tables(cursor, schema, user_tables(cursor.connection))
+    sync_with_tables(cursor, schema, project_tables(cursor.connection))
 
 
-def copy_into(live: sqlite3.Connection, new: sqlite3.Connection, timeout_s: float) -> None:
-    """Durably replace the contents of `live` with the contents of `new`.
+def copy_into(live: sqlite3.Connection, restored: sqlite3.Connection, timeout_s: float) -> None:
+    """Durably replace the contents of `live` with the contents of `restored`.
 
     Raise `Locked` without changing anything if another process holds SQLite's write lock for longer
     than `timeout_s`.
     """
     started_at = time.monotonic()
-    pacer = IncrementalFlusher()
+    flusher = IncrementalFlusher()
     wal_path = f"{database_path(live)}-wal"
 
-    def step(status: int, remaining: int, total: int) -> None:
+    def after_step(status: int, remaining: int, total: int) -> None:
         if (
             status in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
             and time.monotonic() - started_at > timeout_s
@@ -118,10 +118,10 @@ def copy_into(live: sqlite3.Connection, new: sqlite3.Connection, timeout_s: floa
             # Closing a file releases the process's POSIX locks on it. That is safe here, because
             # SQLite holds no locks on the write-ahead log file.
             with suppress(FileNotFoundError), open(wal_path, "rb") as file:  # noqa: PTH123
-                pacer.flush(file.fileno())
+                flusher.flush(file.fileno())
 
     live.execute("PRAGMA synchronous = FULL")
     try:
-        new.backup(live, pages=COPY_STEP_PAGES, progress=step, sleep=POLL_INTERVAL_S)
+        restored.backup(live, pages=COPY_STEP_PAGES, progress=after_step, sleep=POLL_INTERVAL_S)
     finally:
         live.execute("PRAGMA synchronous = NORMAL")

@@ -47,9 +47,9 @@ def insert_from(
     if HAS_RETURNING or not positions:
         return _execute(cursor, insert, parameters, sql.result_columns(positions))
     count = cursor.execute(insert, parameters).rowcount
-    with closing(cursor.connection.cursor()) as inserted:
-        inserted.row_factory = None
-        keys = map(sql.table.key_of, inserted.execute(query, parameters))
+    with closing(cursor.connection.cursor()) as source_cursor:
+        source_cursor.row_factory = None
+        keys = map(sql.table.key_of, source_cursor.execute(query, parameters))
         return count, _select_by_keys(cursor, sql.select_one(sql.result_columns(positions)), keys)
 
 

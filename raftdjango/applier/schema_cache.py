@@ -52,9 +52,9 @@ class SchemaCache:
         self.is_loaded = False
         """Whether the foreign keys of all tables have been read."""
         self._schema_cookie = -1
-        self._outgoing: dict[str, list[ResolvedForeignKey]] = {}
-        self._incoming: dict[str, list[ResolvedForeignKey]] = {}
-        self._tables: dict[str, TableDefinition | None] = {}
+        self._outgoing_by_table: dict[str, list[ResolvedForeignKey]] = {}
+        self._incoming_by_table: dict[str, list[ResolvedForeignKey]] = {}
+        self._definitions_by_name: dict[str, TableDefinition | None] = {}
         self._has_sequences: bool | None = None
         self._tables_with_triggers: frozenset[str] | None = None
 
@@ -85,16 +85,16 @@ class SchemaCache:
         self._schema_cookie = -1
         self.generation += 1
         self.is_loaded = False
-        self._tables.clear()
+        self._definitions_by_name.clear()
         self._has_sequences = None
         self._tables_with_triggers = None
 
     def table(self, name: str) -> TableDefinition | None:
         """Return the definition of a table, or None if there is no such table."""
-        folded = self.fold(name)
-        if folded not in self._tables:
-            self._tables[folded] = schema.read_table(self.connection, name)
-        return self._tables[folded]
+        folded_name = self.fold(name)
+        if folded_name not in self._definitions_by_name:
+            self._definitions_by_name[folded_name] = schema.read_table(self.connection, name)
+        return self._definitions_by_name[folded_name]
 
     @property
     def has_sequences(self) -> bool:
@@ -120,59 +120,65 @@ class SchemaCache:
     def outgoing(self, name: str) -> Sequence[ResolvedForeignKey]:
         """Return the foreign keys in which the table is the child."""
         self._load_foreign_keys()
-        return self._outgoing.get(self.fold(name), ())
+        return self._outgoing_by_table.get(self.fold(name), ())
 
     def incoming(self, name: str) -> Sequence[ResolvedForeignKey]:
         """Return the foreign keys in which the table is the parent."""
         self._load_foreign_keys()
-        return self._incoming.get(self.fold(name), ())
+        return self._incoming_by_table.get(self.fold(name), ())
 
     def has_update_actions(self) -> bool:
         """Return whether any foreign key changes its children when the parent's key changes."""
         self._load_foreign_keys()
         return any(
             key.on_update in schema.ROW_CHANGING_ACTIONS
-            for keys in self._outgoing.values()
+            for keys in self._outgoing_by_table.values()
             for key in keys
         )
 
     def _load_foreign_keys(self) -> None:
         if self.is_loaded:
             return
-        self._outgoing = defaultdict(list)
-        self._incoming = defaultdict(list)
-        for key in map(self._resolve, schema.foreign_keys(self.connection)):
-            self._outgoing[self.fold(key.child)].append(key)
-            self._incoming[self.fold(key.parent)].append(key)
+        self._outgoing_by_table = defaultdict(list)
+        self._incoming_by_table = defaultdict(list)
+        for foreign_key in map(self._resolve, schema.foreign_keys(self.connection)):
+            self._outgoing_by_table[self.fold(foreign_key.child)].append(foreign_key)
+            self._incoming_by_table[self.fold(foreign_key.parent)].append(foreign_key)
         self.is_loaded = True
 
-    def _resolve(self, key: ForeignKey) -> ResolvedForeignKey:
-        columns = tuple(map(self.fold, key.columns))
-        parent = self.table(key.parent)
-        implied_columns = parent.key_names if parent else key.columns
-        parent_columns = tuple(map(self.fold, key.parent_columns or implied_columns))
+    def _resolve(self, foreign_key: ForeignKey) -> ResolvedForeignKey:
+        columns = tuple(map(self.fold, foreign_key.columns))
+        parent = self.table(foreign_key.parent)
+        implied_columns = parent.key_names if parent else foreign_key.columns
+        parent_columns = tuple(map(self.fold, foreign_key.parent_columns or implied_columns))
         collations = self._collations(parent, parent_columns) if parent else None
         # Both messages are stored in apply results. Rewording them would make nodes diverge.
         error = None
         if parent is None:
-            error = f"no such table: main.{key.parent}"
+            error = f"no such table: main.{foreign_key.parent}"
             collations = ("BINARY",) * len(columns)
         elif collations is None or len(parent_columns) != len(columns):
-            error = f'foreign key mismatch - "{key.child}" referencing "{key.parent}"'
+            error = (
+                f'foreign key mismatch - "{foreign_key.child}" referencing "{foreign_key.parent}"'
+            )
             collations = ("BINARY",) * len(columns)
-        name = parent.name if parent else key.parent
+        parent_name = parent.name if parent else foreign_key.parent
         parent_where = " AND ".join(f"{quote(column)} = ?" for column in parent_columns)
         child_where = _child_condition(columns, collations)
         return ResolvedForeignKey(
-            child=key.child,
+            child=foreign_key.child,
             columns=columns,
-            parent=name,
+            parent=parent_name,
             parent_columns=parent_columns,
-            on_delete=key.on_delete,
-            on_update=key.on_update,
+            on_delete=foreign_key.on_delete,
+            on_update=foreign_key.on_update,
             error=error,
-            parent_exists_sql=f"SELECT 1 FROM main.{quote(name)} WHERE {parent_where} LIMIT 1",
-            child_exists_sql=f"SELECT 1 FROM main.{quote(key.child)} WHERE {child_where} LIMIT 1",
+            parent_exists_sql=(
+                f"SELECT 1 FROM main.{quote(parent_name)} WHERE {parent_where} LIMIT 1"
+            ),
+            child_exists_sql=(
+                f"SELECT 1 FROM main.{quote(foreign_key.child)} WHERE {child_where} LIMIT 1"
+            ),
             child_where=child_where,
         )
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.applier.commit_groups import commit_groups
 from raftdjango.applier.errors import SQL_ERRORS, Rejected
-from raftdjango.applier.outcomes import PRUNE_EVERY
+from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 from raftdjango.entries import (
     BlindDelete,
     BlindInsert,
@@ -69,7 +69,7 @@ def small_batch(
     return SmallBatch(groups[0], existing_rows)
 
 
-def has_long_row(connection: sqlite3.Connection, rows: Sequence[tuple[TableSql, Row]]) -> bool:
+def has_large_row(connection: sqlite3.Connection, rows: Sequence[tuple[TableSql, Row]]) -> bool:
     """Return whether any of the rows is larger than `ROW_BYTES_MAX` or cannot be read."""
     # With this limit, SQLite raises an error instead of loading an oversized value.
     previous_limit = connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, ROW_BYTES_MAX)
@@ -98,7 +98,7 @@ def _count_entry_rows(
 
     Append the rows that the entry updates or deletes to `existing_rows`.
     """
-    if entry.index % PRUNE_EVERY == 0 or len(entry.command or b"") > ROW_BYTES_MAX:
+    if entry.index % PRUNE_INTERVAL_ENTRIES == 0 or len(entry.command or b"") > ROW_BYTES_MAX:
         return inf
     body = None if command is None else command.body
     if type(body) is WriteSet:
@@ -150,10 +150,10 @@ def _may_remove_parent_key(
     """Return whether the operation may remove a value that a foreign key refers to."""
     if isinstance(operation, (Delete, BlindDelete)):
         return True
-    changed = {position for position, _ in operation.changes}
+    changed_positions = {position for position, _ in operation.changes}
     first_generated = len(sql.table.columns)  # Any update may change a generated column.
     return any(
-        position in changed or position >= first_generated
+        position in changed_positions or position >= first_generated
         for reference in sql.incoming
         for position in reference.positions
     )

@@ -23,7 +23,7 @@ from raftdjango.applier.errors import Rejected, TransactionLost, operational_err
 from raftdjango.applier.foreign_key_checks import defer_sqlite_checks
 from raftdjango.applier.log_entries import Applied
 from raftdjango.applier.operations import OperationExecutor
-from raftdjango.applier.outcomes import PRUNE_EVERY, Outcomes
+from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES, Outcomes
 from raftdjango.applier.restoring import lease_restored_keys
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.applier.table_sql import TableSqlCache
@@ -40,7 +40,7 @@ from raftdjango.entries import (
     WriteSet,
 )
 from raftdjango.entries.packed import has_operation
-from raftdjango.system_tables.changes import Changes
+from raftdjango.system_tables.changes import TableChanges
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import (
     AppliedState,
@@ -94,7 +94,7 @@ class StateMachine:
             partial(self.recorder.execute, execute_statement),
         )
         self._outcomes = Outcomes(self._cursor)
-        self._changes = Changes(self._cursor)
+        self._table_changes = TableChanges(self._cursor)
         self._after_write_set = after_write_set
         self._after_command = after_command
         self._foreign_keys_on = False
@@ -137,7 +137,7 @@ class StateMachine:
             if result is None:
                 result = forced_result or self._execute_body(entry, command.body)
                 recorded = self._outcomes.record(entry.index, entry.time_ms, command, result)
-        if entry.index % PRUNE_EVERY == 0:
+        if entry.index % PRUNE_INTERVAL_ENTRIES == 0:
             self._outcomes.prune(entry.time_ms)
             staging.prune(self._cursor, entry.time_ms)
             self.recorder.prune(entry)
@@ -152,15 +152,15 @@ class StateMachine:
             return _EXPIRED
         return result
 
-    def store(self, last: LogEntry) -> None:
+    def store(self, last_entry: LogEntry) -> None:
         """Write the apply results and the new applied state after the transaction's last entry."""
         self._outcomes.store()
-        self._changes.store()
+        self._table_changes.store()
         previous = self.state
         self.state = AppliedState(
-            last.index,
-            last.term,
-            last.time_ms,
+            last_entry.index,
+            last_entry.term,
+            last_entry.time_ms,
             previous.schema_version,
             previous.cluster_id,
             previous.group_name,
@@ -168,11 +168,11 @@ class StateMachine:
         )
         write_state(self._cursor, self.state)
 
-    def forget_uncommitted(self) -> None:
+    def discard_uncommitted(self) -> None:
         """Discard any cached data that a rollback may have invalidated."""
         self._executor.next_keys.clear()
-        self._outcomes.forget_pending()
-        self._changes.forget_pending()
+        self._outcomes.discard_pending()
+        self._table_changes.discard_pending()
 
     def _execute_body(self, entry: LogEntry, body: Body) -> ApplyResult:
         self.schema.set_format_version(self.state.format_version)
@@ -193,8 +193,10 @@ class StateMachine:
             return ApplyResult(ApplyResultKind.APPLIED)
         if isinstance(body, Subscribe):
             tables = [body.table, *(parent for *_, parent in body.parents)]
-            last_change = max(self.state.schema_version, *map(self._changes.last, tables))
-            self.recorder.subscribe(entry, body, last_change)
+            last_change_index = max(
+                self.state.schema_version, *map(self._table_changes.last, tables)
+            )
+            self.recorder.subscribe(entry, body, last_change_index)
             return ApplyResult(ApplyResultKind.APPLIED)
         result = commands.execute(self._cursor, self.schema, body, entry.time_ms)
         if isinstance(body, FormCluster):
@@ -214,10 +216,10 @@ class StateMachine:
             return ApplyResult(ApplyResultKind.CONFLICT, message=conflicts.SCHEMA_CHANGED)
         reads = write_set.reads
         if reads is not None:
-            conflicts.check_snapshot(self._changes, reads)
+            conflicts.check_snapshot(self._table_changes, reads)
             if reads.queries:
                 legacy.check_queries(
-                    self._connection, self._changes, reads, self.state.format_version
+                    self._connection, self._table_changes, reads, self.state.format_version
                 )
         self.recorder.begin(entry)
         if has_statements or self._needs_savepoint(write_set):
@@ -236,7 +238,7 @@ class StateMachine:
         if has_statements:
             self._record_schema_change(entry)
         else:
-            self._changes.record(self._executor.changed_tables, entry.index)
+            self._table_changes.record(self._executor.changed_tables, entry.index)
         return result
 
     def _has_schema_conflict(self, write_set: WriteSet, *, has_statements: bool) -> bool:
@@ -279,9 +281,9 @@ class StateMachine:
             if has_statements:
                 # The authorizer cannot prevent a table from being renamed to a reserved name,
                 # because SQLite does not pass the new name to the authorizer.
-                if reserved := reserved_names_in_use(self._connection):
+                if reserved_names := reserved_names_in_use(self._connection):
                     # This text is stored in apply results. Rewording it would make nodes diverge.
-                    raise operational_error(f"the name {reserved[0]} is reserved")
+                    raise operational_error(f"the name {reserved_names[0]} is reserved")
                 key_leases.sync_with_tables(
                     self._cursor, self.schema, self._executor.changed_tables
                 )
@@ -300,5 +302,5 @@ class StateMachine:
         return result
 
     def _record_schema_change(self, entry: LogEntry) -> None:
-        self._changes.schema_changed()
+        self._table_changes.schema_changed()
         self.state = replace(self.state, schema_version=entry.index)

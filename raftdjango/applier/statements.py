@@ -15,7 +15,7 @@ from raftdjango.system_tables.statistics import analyzes_own_table
 if TYPE_CHECKING:
     from raftdjango.entries import Statement
 
-_DENIED = frozenset(
+_DENIED_ACTIONS = frozenset(
     {
         # These actions would either end the entry's transaction or leave state on one node's
         # connection after the transaction.
@@ -29,13 +29,13 @@ _DENIED = frozenset(
         sqlite3.SQLITE_CREATE_TEMP_VIEW,
     }
 )
-_MAINTENANCE = frozenset({sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE})
+_MAINTENANCE_ACTIONS = frozenset({sqlite3.SQLITE_REINDEX, sqlite3.SQLITE_ANALYZE})
 """Maintenance actions, which are allowed even on system tables.
 
 They change no rows and may cover all tables. They are replicated so that all nodes have the same
 indexes and statistics.
 """
-_READS = frozenset({sqlite3.SQLITE_READ, sqlite3.SQLITE_SELECT, sqlite3.SQLITE_RECURSIVE})
+_READ_ACTIONS = frozenset({sqlite3.SQLITE_READ, sqlite3.SQLITE_SELECT, sqlite3.SQLITE_RECURSIVE})
 _HARMLESS_PRAGMAS = frozenset(
     {
         "foreign_key_check",
@@ -58,15 +58,15 @@ def _authorize(
 
     This is an SQLite authorizer callback. The meaning of `first` and `second` depends on `action`.
     """
-    if action in _READS:
+    if action in _READ_ACTIONS:
         return sqlite3.SQLITE_OK
-    if action in _DENIED or _is_denied_pragma(action, first, second):
+    if action in _DENIED_ACTIONS or _is_denied_pragma(action, first, second):
         return sqlite3.SQLITE_DENY
     if action == sqlite3.SQLITE_FUNCTION:
         return _authorize_function(second)
     if analyzes_own_table(action, first):
         return sqlite3.SQLITE_IGNORE
-    if action in _MAINTENANCE or _is_recorder_action(action, first, trigger):
+    if action in _MAINTENANCE_ACTIONS or _is_recorder_action(action, first, trigger):
         return sqlite3.SQLITE_OK
     # For actions such as DROP INDEX and ALTER TABLE, the table name is the second argument.
     if _is_reserved_name(first) or _is_reserved_name(second):

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Subscribe
     from raftdjango.system_tables.events import Subscription
 
-PRUNED_MAX = 2_000
+PRUNED_ROWS_MAX = 2_000
 """Maximum number of event rows per table that are pruned at a time.
 
 The limit may be exceeded, because the rows of a log entry are always deleted together.
@@ -55,19 +55,19 @@ _STORE_SUBSCRIPTION = f"INSERT OR REPLACE INTO main.{SUBSCRIPTION} VALUES (?, ?,
 
 
 def subscribe(
-    cursor: sqlite3.Cursor, command: Subscribe, entry: LogEntry, last_change: int
+    cursor: sqlite3.Cursor, command: Subscribe, entry: LogEntry, last_change_index: int
 ) -> Subscription | None:
     """Create or renew a subscription, and return its previous state, if any.
 
-    `last_change` is a log index after which no entry has changed the table. A new subscription
-    starts directly after that index.
+    `last_change_index` is a log index after which no entry has changed the table. A new
+    subscription starts directly after that index.
     """
     previous = find_subscription(cursor.connection, command.table, command.reader)
     if previous is None:
         for statement in _CREATE_TABLES:
             cursor.execute(statement)
     if previous is None or not previous.until_ms:
-        position = Position(last_change + 1)
+        position = Position(last_change_index + 1)
         parents = set(command.parents)
     else:
         position = max(previous.position, min(Position(*command.sent), Position(entry.index)))
@@ -111,17 +111,18 @@ def prune(cursor: sqlite3.Cursor, entry: LogEntry) -> bool:
     for table, table_subscriptions in groupby(
         subscriptions, lambda subscription: subscription.table
     ):
-        readers = {
+        subscriptions_by_reader = {
             subscription.reader: subscription
             for subscription in table_subscriptions
             if subscription.until_ms >= entry.time_ms
         }
         before_ms = entry.time_ms
-        watchers = readers.pop(WATCHERS, None)
+        watchers = subscriptions_by_reader.pop(WATCHERS, None)
         if watchers is not None:
             before_ms -= RETENTION_MS
         first_unsent_index = min(
-            (subscription.log_index for subscription in readers.values()), default=entry.index
+            (subscription.log_index for subscription in subscriptions_by_reader.values()),
+            default=entry.index,
         )
         _delete_changes(cursor, table, first_unsent_index, before_ms)
     # Keep the rows of expired subscriptions. If a task subscribes again, it can then be notified of
@@ -131,18 +132,19 @@ def prune(cursor: sqlite3.Cursor, entry: LogEntry) -> bool:
 
 
 def _delete_changes(cursor: sqlite3.Cursor, table: str, before_index: int, before_ms: int) -> None:
-    ((last,),) = cursor.execute(
+    ((last_deleted_index,),) = cursor.execute(
         f"SELECT max(log_index) FROM (SELECT log_index, time_ms FROM main.{EVENT}"
         " WHERE table_name = ? AND log_index < ? ORDER BY log_index LIMIT ?) WHERE time_ms <= ?",
-        (table, before_index, PRUNED_MAX, before_ms),
+        (table, before_index, PRUNED_ROWS_MAX, before_ms),
     ).fetchall()
-    if last is None:
+    if last_deleted_index is None:
         return
     cursor.execute(
-        f"DELETE FROM main.{EVENT} WHERE table_name = ? AND log_index <= ?", (table, last)
+        f"DELETE FROM main.{EVENT} WHERE table_name = ? AND log_index <= ?",
+        (table, last_deleted_index),
     )
     cursor.execute(
         f"UPDATE main.{SUBSCRIPTION} SET log_index = max(log_index, ?)"
         " WHERE table_name = ? AND reader = ?",
-        (last + 1, table, WATCHERS),
+        (last_deleted_index + 1, table, WATCHERS),
     )

@@ -67,8 +67,10 @@ class TableSql:
         self.definition = schema.table(table.name)
         """The table's definition in the database, or None if the table does not exist."""
         self.has_autoincrement = self.definition is not None and self.definition.has_autoincrement
-        declared = self.definition
-        self.has_generated_columns = bool(declared and declared.all_columns != declared.columns)
+        definition = self.definition
+        self.has_generated_columns = bool(
+            definition and definition.all_columns != definition.columns
+        )
         self.has_regexp = schema.has_regexp(table.name)
         self.fold = schema.fold
         self.generated: tuple[str, ...] = ()
@@ -83,19 +85,19 @@ class TableSql:
             schema.is_exact and self.definition and not self.definition.has_conflict_clause
         )
         self._or_abort = "" if omits_or_abort else " OR ABORT"
-        self._where = " AND ".join(
+        self._key_condition = " AND ".join(
             f"{quote(table.columns[position])} IS ?" for position in table.key
         )
-        self._updates: dict[tuple[int, ...], str] = {}
-        self._inserts: dict[tuple[object, ...], BlindInsertSql] = {}
-        self._selected = _raw_columns((*table.columns, *self.generated))
+        self._update_cache: dict[tuple[int, ...], str] = {}
+        self._insert_cache: dict[tuple[object, ...], BlindInsertSql] = {}
+        self._result_columns = _raw_columns((*table.columns, *self.generated))
         self._all_columns = tuple(range(len(table.columns)))
-        self.width = len(self._selected)
+        self.width = len(self._result_columns)
         """Number of columns that the `select` query returns."""
-        self.select = f"SELECT {', '.join(self._selected)} FROM {self.name}"
-        self.select_by_key = f"{self.select} WHERE {self._where}"
-        self.delete_by_key = f"DELETE FROM {self.name} WHERE {self._where}"
-        self.insert_row = self._insert(self._all_columns)
+        self.select = f"SELECT {', '.join(self._result_columns)} FROM {self.name}"
+        self.select_by_key = f"{self.select} WHERE {self._key_condition}"
+        self.delete_by_key = f"DELETE FROM {self.name} WHERE {self._key_condition}"
+        self.insert_row = self._insert_sql(self._all_columns)
 
     def _references(self, schema: SchemaCache) -> tuple[list[Reference], list[Reference]]:
         """Return the table's outgoing and incoming foreign keys, and populate `generated`."""
@@ -129,35 +131,37 @@ class TableSql:
 
     def result_columns(self, columns: Sequence[int]) -> str:
         """Return an SQL select list for the stored values of the given columns."""
-        return ", ".join(self._selected[position] for position in columns)
+        return ", ".join(self._result_columns[position] for position in columns)
 
     def select_one(self, result_columns: str) -> str:
         """Return a query that selects the given columns of one row by primary key."""
-        return f"SELECT {result_columns} FROM {self.name} WHERE {self._where}"
+        return f"SELECT {result_columns} FROM {self.name} WHERE {self._key_condition}"
 
     def update(self, columns: tuple[int, ...]) -> str:
         """Return the SQL to update `columns`. Its parameters are the new values, then the key."""
-        sql = self._updates.get(columns)
+        sql = self._update_cache.get(columns)
         if sql is None:
-            changes = ", ".join(
+            assignments = ", ".join(
                 f"{quote(self.table.columns[position])} = ?" for position in columns
             )
-            sql = f"UPDATE{self._or_abort} {self.name} SET {changes} WHERE {self._where}"
-            _cache(self._updates, columns, sql, STATEMENTS_MAX)
+            sql = (
+                f"UPDATE{self._or_abort} {self.name} SET {assignments} WHERE {self._key_condition}"
+            )
+            _add_to_cache(self._update_cache, columns, sql, STATEMENTS_MAX)
         return sql
 
     def blind_insert(self, operation: BlindInsert) -> BlindInsertSql:
         """Return the SQL for a blind insert, from the cache if possible."""
-        shape = (
+        cache_key = (
             operation.columns,
             operation.returning,
             operation.returning_names,
             operation.without_key,
         )
-        insert = self._inserts.get(shape)
+        insert = self._insert_cache.get(cache_key)
         if insert is None:
             insert = self._build_blind_insert(operation)
-            _cache(self._inserts, shape, insert, STATEMENTS_MAX)
+            _add_to_cache(self._insert_cache, cache_key, insert, STATEMENTS_MAX)
         return insert
 
     def _build_blind_insert(self, operation: BlindInsert) -> BlindInsertSql:
@@ -170,22 +174,26 @@ class TableSql:
             and operation.returning == table.key
             and not operation.returning_names
         )
-        requested: list[str] = []
+        requested_columns: list[str] = []
         if not returns_only_key:
-            requested = [table.columns[position] for position in operation.returning]
-            requested.extend(operation.returning_names)
+            requested_columns = [table.columns[position] for position in operation.returning]
+            requested_columns.extend(operation.returning_names)
         returns_row = any(
             position not in columns
             for reference in self.outgoing
             for position in reference.positions
         )
-        returned = [*requested, *table.columns, *self.generated] if returns_row else requested
+        returned = (
+            [*requested_columns, *table.columns, *self.generated]
+            if returns_row
+            else requested_columns
+        )
         return BlindInsertSql(
-            sql=self._insert(columns),
+            sql=self._insert_sql(columns),
             columns=columns,
             returns_only_key=returns_only_key,
             returned=", ".join(_raw_columns(returned)),
-            returned_count=len(requested),
+            returned_count=len(requested_columns),
             returns_row=returns_row,
         )
 
@@ -194,7 +202,7 @@ class TableSql:
         names = ", ".join(map(quote, self.table.columns))
         return f"INSERT{self._or_abort} INTO {self.name} ({names}) {select}"
 
-    def _insert(self, columns: tuple[int, ...]) -> str:
+    def _insert_sql(self, columns: tuple[int, ...]) -> str:
         names = ", ".join(quote(self.table.columns[position]) for position in columns)
         placeholders = ", ".join("?" * len(columns))
         values = f"({names}) VALUES ({placeholders})" if columns else "DEFAULT VALUES"
@@ -217,7 +225,7 @@ class TableSqlCache:
         sql = self._tables.get(table.name)
         if sql is None or (sql.table is not table and sql.table != table):
             sql = TableSql(table, self._schema)
-            _cache(self._tables, table.name, sql, TABLES_MAX)
+            _add_to_cache(self._tables, table.name, sql, TABLES_MAX)
         return sql
 
     def by_name(self, name: str) -> TableSql | None:
@@ -236,7 +244,7 @@ def _raw_columns(names: Sequence[str]) -> list[str]:
     return [f"+{quote(name)} AS c{number}" for number, name in enumerate(names)]
 
 
-def _cache(cache: dict[K, V], key: K, value: V, size_max: int) -> None:
+def _add_to_cache(cache: dict[K, V], key: K, value: V, size_max: int) -> None:
     if len(cache) >= size_max:
         cache.clear()
     cache[key] = value

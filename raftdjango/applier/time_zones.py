@@ -26,15 +26,19 @@ class TimeZoneErrors:
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._errors: list[Exception] = []
 
-        def create(name: str, count: int, function: Callable[..., Any], **options: Any) -> None:
+        def create_wrapped_function(
+            name: str, argument_count: int, function: Callable[..., Any], **options: Any
+        ) -> None:
             if name.startswith(("django_date", "django_time_")):
                 connection.create_function(
-                    name, count, _recording_errors(function, self._errors), **options
+                    name, argument_count, _with_error_recording(function, self._errors), **options
                 )
 
         django_sqlite3.register_functions(  # type: ignore[attr-defined]
             SimpleNamespace(
-                create_function=create, create_aggregate=lambda *_: None, execute=connection.execute
+                create_function=create_wrapped_function,
+                create_aggregate=lambda *_: None,
+                execute=connection.execute,
             )
         )
 
@@ -53,12 +57,14 @@ class TimeZoneErrors:
             ) from error
 
 
-def _recording_errors(function: Callable[..., Any], errors: list[Exception]) -> Callable[..., Any]:
-    def call(*arguments: Any) -> Any:
+def _with_error_recording(
+    function: Callable[..., Any], errors: list[Exception]
+) -> Callable[..., Any]:
+    def wrapper(*arguments: Any) -> Any:
         try:
             return function(*arguments)
         except (OSError, ZoneInfoNotFoundError) as error:
             errors.append(error)
             raise
 
-    return call
+    return wrapper

@@ -40,6 +40,9 @@ RESTORE = "restore"
 
 SEGMENT_BYTES = 8 * 1024 * 1024
 """Target size of a segment. A segment ends as soon as it reaches this size."""
+UNKNOWN_TIME_MS = -1
+"""Stored in place of the cluster time of a segment's preceding entry if that time is unknown."""
+
 GZIP_LEVEL = 1
 """Compression level. Higher levels save about 10% of the space but triple the CPU time."""
 

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from raftdjango.archive.errors import ArchiveError
-from raftdjango.archive.time_index import SKEW_MS, TimeIndex
+from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS, TimeIndex
 from raftdjango.archive.timeline import PointInTimeUnreachable, Timeline, local_time
 from raftdjango.conf import get_settings
 from raftdjango.entries import MalformedCommand, Restore, WriteSet, decode_command
@@ -33,7 +33,7 @@ class Archive:
 
     def timeline_names(self) -> list[str]:
         """Return the names of the timelines without listing their files."""
-        directories = self.location.list(self.group)[0]
+        directories, _ = self.location.list(self.group)
         return [name for name in directories if _TIMELINE_NAME_PATTERN.fullmatch(name)]
 
     def timeline(self, name: str) -> Timeline:
@@ -69,14 +69,14 @@ class Archive:
 class TimelineSelector:
     """Resolves a time or a log index to a point in one of several candidate timelines."""
 
-    def __init__(self, timelines: list[Timeline], *, is_one_site: bool = False) -> None:
+    def __init__(self, timelines: list[Timeline], *, is_single_site: bool = False) -> None:
         """`timelines` must be sorted from oldest to newest.
 
-        If `is_one_site` is true, each timeline is treated as a continuation of the previous
+        If `is_single_site` is true, each timeline is treated as a continuation of the previous
         timeline. Where two timelines overlap, the entries of the older timeline are ignored.
         """
         self.timelines = timelines
-        self._is_one_site = is_one_site
+        self._is_one_site = is_single_site
 
     def last_index_of(self, timeline: Timeline) -> int:
         """Return the index of a timeline's last entry, even if that entry was never archived."""
@@ -87,8 +87,10 @@ class TimelineSelector:
 
     def running_at(self, time_ms: int) -> Timeline:
         """Return the newest timeline that had started by `time_ms`, or the oldest if none had."""
-        started = [timeline for timeline in self.timelines if timeline.times()[0] <= time_ms]
-        selected = started[-1] if started else self.timelines[0]
+        started_timelines = [
+            timeline for timeline in self.timelines if timeline.times()[0] <= time_ms
+        ]
+        selected = started_timelines[-1] if started_timelines else self.timelines[0]
         self._check_no_concurrent_writers(selected)
         return selected
 
@@ -109,13 +111,15 @@ class TimelineSelector:
 
     def at_index(self, index: int) -> PointInTime:
         """Return the point just after an entry, using the newest timeline that can reach it."""
-        reaching = [
+        reaching_timelines = [
             timeline
             for timeline in self.timelines
             if timeline.bases_for(index) and index <= self.last_index_of(timeline)
         ]
-        started = [timeline for timeline in self.timelines if timeline.start.first <= index]
-        candidates = reaching or started
+        started_timelines = [
+            timeline for timeline in self.timelines if timeline.start.first <= index
+        ]
+        candidates = reaching_timelines or started_timelines
         selected = candidates[-1] if candidates else self.timelines[0]
         self._check_no_concurrent_writers(selected)
         return selected.at_index(index)
@@ -130,13 +134,15 @@ class TimelineSelector:
         """Raise `ArchiveError` if an older timeline was still active after `selected` started."""
         if self._is_one_site:
             return
-        older = self.timelines[: self.timelines.index(selected)]
-        concurrent = [timeline for timeline in older if is_after_start(timeline.end, selected)]
-        if concurrent:
+        older_timelines = self.timelines[: self.timelines.index(selected)]
+        concurrent_timelines = [
+            timeline for timeline in older_timelines if is_after_start(timeline.end, selected)
+        ]
+        if concurrent_timelines:
             raise ArchiveError(
                 f"Several clusters wrote to {selected.location.label} at the same time. Use "
                 "--timeline to select one of these timelines: "
-                f"{describe_timelines([*concurrent, selected])}."
+                f"{describe_timelines([*concurrent_timelines, selected])}."
             )
 
 
@@ -145,7 +151,7 @@ def is_after_start(file: ArchiveFile, timeline: Timeline) -> bool:
     # Use the first base backup as the start, because a forked timeline begins with entries that
     # predate the fork.
     started_ms = (timeline.bases or timeline.segments)[0].earliest_ms
-    return file.latest_ms > started_ms + SKEW_MS
+    return file.latest_ms > started_ms + CLOCK_SKEW_MAX_MS
 
 
 def main_group(groups: Iterable[str]) -> str:

@@ -29,11 +29,11 @@ def is_recent(segment: ArchiveFile) -> bool:
     return segment.name.rsplit("/", 2)[1] == files.RECENT
 
 
-def unmerged(timeline: Timeline) -> list[ArchiveFile]:
+def unmerged_segments(timeline: Timeline) -> list[ArchiveFile]:
     """Return the recent segments that are not fully covered by merged segments."""
     merged = _merged_segments(timeline)
     recent = filter(is_recent, timeline.segments)
-    return [segment for segment in recent if _find_covering(segment, merged) is None]
+    return [segment for segment in recent if _find_covering_segments(segment, merged) is None]
 
 
 def _merged_segments(timeline: Timeline) -> list[ArchiveFile]:
@@ -93,21 +93,23 @@ def delete_merged(timeline: Timeline, check_stop: Callable[[], object]) -> None:
     """Delete the recent segments that are fully covered by intact merged segments."""
     merged = _merged_segments(timeline)
     recent = sorted(filter(is_recent, timeline.segments), key=lambda segment: segment.last)
-    is_intact: dict[ArchiveFile, bool] = {}
+    is_intact_by_file: dict[ArchiveFile, bool] = {}
     # Keep the newest segment, which writers use to find the end of the timeline.
     for segment in recent[:-1]:
         check_stop()
-        replacements = _find_covering(segment, merged)
+        replacements = _find_covering_segments(segment, merged)
         if replacements is None:
             continue
         for replacement in replacements:
-            if replacement not in is_intact:
-                is_intact[replacement] = timeline.is_intact(replacement)
-        if all(is_intact[replacement] for replacement in replacements):
+            if replacement not in is_intact_by_file:
+                is_intact_by_file[replacement] = timeline.is_intact(replacement)
+        if all(is_intact_by_file[replacement] for replacement in replacements):
             timeline.location.delete(segment.name)
 
 
-def _find_covering(segment: ArchiveFile, merged: Iterable[ArchiveFile]) -> list[ArchiveFile] | None:
+def _find_covering_segments(
+    segment: ArchiveFile, merged: Iterable[ArchiveFile]
+) -> list[ArchiveFile] | None:
     """Return merged segments that together contain every entry of `segment`, or None."""
     covering = []
     next_index = segment.first
@@ -140,12 +142,12 @@ def prune(
             check_stop()
             timeline.location.delete(file.name)
             timeline.unusable.pop(file, None)
-        _forget_files_before(timeline, base.last)
+        _remove_from_listing(timeline, base.last)
         return base
     return None
 
 
-def _forget_files_before(timeline: Timeline, index: int) -> None:
+def _remove_from_listing(timeline: Timeline, index: int) -> None:
     """Remove the files that end before `index` from the timeline's cached listing."""
     timeline.bases = [base for base in timeline.bases if base.last >= index]
     timeline.segments = [segment for segment in timeline.segments if segment.last >= index]

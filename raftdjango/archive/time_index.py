@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from raftdjango.archive.files import ArchiveFile
     from raftdjango.archive.timeline import Timeline
 
-SKEW_MS = 2000
+CLOCK_SKEW_MAX_MS = 2000
 """Maximum difference between two clocks that are considered to be in sync."""
-DRIFT = 2e-4
+CLOCK_DRIFT_MAX = 2e-4
 """Maximum relative difference between the rates of two correct clocks."""
 UNCONFIRMED_JUMP_WAIT_MS = 10 * 60_000
 """How long a writer waits before accepting a clock jump that a majority has not confirmed."""
-SETTLED_MS = 24 * 3_600_000
+JUMP_SETTLE_TIME_MS = 24 * 3_600_000
 """A backward jump that has not been reversed after this long is treated as a clock correction."""
 SMALL_JUMP_MS = 60_000
 """Offset changes up to this size are attributed to delays on a busy node, unless the timestamps
@@ -57,7 +57,7 @@ class Jump(NamedTuple):
 
     before: EntryTime
     after: EntryTime
-    held_ms: int = 0
+    stalled_ms: int = 0
     """The amount of cluster time during which timestamps did not advance after `before`."""
 
     @property
@@ -69,7 +69,10 @@ class Jump(NamedTuple):
     def is_significant(self) -> bool:
         """Whether the jump is too large to be explained by normal clock skew and drift."""
         elapsed_ms = self.after.cluster_ms - self.before.cluster_ms
-        return max(abs(self.size_ms), self.held_ms) > SKEW_MS + DRIFT * elapsed_ms
+        return (
+            max(abs(self.size_ms), self.stalled_ms)
+            > CLOCK_SKEW_MAX_MS + CLOCK_DRIFT_MAX * elapsed_ms
+        )
 
 
 class AmbiguousRange(NamedTuple):
@@ -147,31 +150,31 @@ class TimeIndex:
         """Return every entry that could have been the latest at a Unix time."""
         last, next_index = self._find_by_timestamp(time_ms)
         ranges = [
-            ambiguous
-            for ambiguous in self._ambiguous_ranges
-            if ambiguous.since_ms <= time_ms <= ambiguous.until_ms
+            ambiguous_range
+            for ambiguous_range in self._ambiguous_ranges
+            if ambiguous_range.since_ms <= time_ms <= ambiguous_range.until_ms
         ]
-        by_timestamp = {last.log_index} if last else set()
-        by_offset = {
+        indexes_from_timestamp = {last.log_index} if last else set()
+        indexes_from_offsets = {
             self._find_by_cluster_time(time_ms - offset_ms)
-            for ambiguous in ranges
-            for offset_ms in ambiguous.offsets
+            for ambiguous_range in ranges
+            for offset_ms in ambiguous_range.offsets
         }
-        indexes = by_timestamp | (by_offset - {0})
-        ambiguity = ranges[0].reason if indexes != by_timestamp else None
+        indexes = indexes_from_timestamp | (indexes_from_offsets - {0})
+        ambiguity = ranges[0].reason if indexes != indexes_from_timestamp else None
         return LookupResult(last, next_index, sorted(indexes), ambiguity)
 
     def _find_by_timestamp(self, time_ms: int) -> tuple[EntryTime | None, int]:
         """Return `last` and `next_index` for a `LookupResult`, assuming no clock has jumped."""
         last = None
         end_index = self._timeline.end.last
-        for file, first in self._timeline.without_overlaps():
+        for file, first_index in self._timeline.without_overlaps():
             entry_times = []
             if file.earliest_ms <= time_ms < file.latest_ms:
-                entry_times = self._read_entry_times(file, first)
+                entry_times = self._read_entry_times(file, first_index)
             if not entry_times:
                 # Fall back to the first and last timestamps, which are part of the file name.
-                entry_times = [EntryTime(first, 0, file.earliest_ms), _last_entry_time(file)]
+                entry_times = [EntryTime(first_index, 0, file.earliest_ms), _last_entry_time(file)]
             for entry_time in entry_times:
                 if entry_time.time_ms > time_ms:
                     return last, entry_time.log_index
@@ -181,23 +184,23 @@ class TimeIndex:
     def _find_by_cluster_time(self, cluster_ms: int) -> int:
         """Return the index of the last entry at or before a cluster time, or 0 if there is none."""
         index = 0
-        for file, first in self._timeline.without_overlaps():
+        for file, first_index in self._timeline.without_overlaps():
             if file.cluster_ms > cluster_ms:
                 indexes = [
                     entry_time.log_index
-                    for entry_time in self._read_entry_times(file, first)
+                    for entry_time in self._read_entry_times(file, first_index)
                     if entry_time.cluster_ms <= cluster_ms
                 ]
                 return max([index, *indexes])
             index = file.last
         return index
 
-    def _read_entry_times(self, file: ArchiveFile, first: int) -> list[EntryTime]:
-        """Return the times of a file's entries from index `first`, or [] if it is unreadable."""
-        if first == file.last == file.first:
+    def _read_entry_times(self, file: ArchiveFile, first_index: int) -> list[EntryTime]:
+        """Return the times of a file's entries from `first_index`, or [] if it is unreadable."""
+        if first_index == file.last == file.first:
             return [_last_entry_time(file)]
         try:
-            entries = self._timeline.entries(first, file.last)
+            entries = self._timeline.entries(first_index, file.last)
             return [EntryTime(entry.index, entry.cluster_ms, entry.time_ms) for entry in entries]
         except PointInTimeUnreachable:
             return []
@@ -210,14 +213,14 @@ class TimeIndex:
         For files that contain a lookup time or may contain a jump, yield the time of every entry.
         """
         previous = None
-        for file, first in self._timeline.without_overlaps():
-            may_contain_jump = previous is None or not _follows_smoothly(previous, file)
+        for file, first_index in self._timeline.without_overlaps():
+            may_contain_jump = previous is None or not _follows_without_jump(previous, file)
             contains_lookup_time = any(
                 file.earliest_ms <= time_ms < file.latest_ms for time_ms in lookup_times_ms
             )
             entry_times = []
             if contains_lookup_time or may_contain_jump:
-                entry_times = self._read_entry_times(file, first)
+                entry_times = self._read_entry_times(file, first_index)
             if not entry_times:
                 entry_times = [_last_entry_time(file)]
             yield from entry_times
@@ -240,15 +243,20 @@ class TimeIndex:
 
     def _is_clock_jump(self, jump: Jump) -> bool:
         """Return whether a jump was caused by a clock rather than by a busy node or an outage."""
-        before, after, held_ms = jump
-        if jump.size_ms < -SMALL_JUMP_MS or max(held_ms, before.time_ms - after.time_ms) > SKEW_MS:
+        before, after, stalled_ms = jump
+        if (
+            jump.size_ms < -SMALL_JUMP_MS
+            or max(stalled_ms, before.time_ms - after.time_ms) > CLOCK_SKEW_MAX_MS
+        ):
             return True
         if jump.size_ms > SMALL_JUMP_MS:
             with suppress(PointInTimeUnreachable):
                 # An outage can also appear as a jump just after the first entry of a term, because
                 # that entry has no command and may have been given the previous term's offset.
-                first, *_, last = self._timeline.entries(before.log_index, after.log_index)
-                return first.term == last.term and first.command is not None
+                first_entry, *_, last_entry = self._timeline.entries(
+                    before.log_index, after.log_index
+                )
+                return first_entry.term == last_entry.term and first_entry.command is not None
         return False
 
     def _ambiguous_range(
@@ -281,7 +289,7 @@ class TimeIndex:
         return AmbiguousRange(since_ms, until_ms, offsets, reason)
 
     def _has_settled(self, jump: Jump) -> bool:
-        return self._timeline.end.cluster_ms - jump.after.cluster_ms >= SETTLED_MS
+        return self._timeline.end.cluster_ms - jump.after.cluster_ms >= JUMP_SETTLE_TIME_MS
 
     def _check_local_clock(self, local_clock: LocalClock) -> None:
         """Mark all past times as ambiguous if the local clock disagrees with the archive.
@@ -305,18 +313,18 @@ def _last_entry_time(file: ArchiveFile) -> EntryTime:
     return EntryTime(file.last, file.cluster_ms, file.latest_ms)
 
 
-def _follows_smoothly(previous: EntryTime, file: ArchiveFile) -> bool:
+def _follows_without_jump(previous: EntryTime, file: ArchiveFile) -> bool:
     """Return whether a file's name alone shows that no new jump occurred after `previous`."""
     if previous.time_ms == file.earliest_ms == file.latest_ms:
         return True
     return (
-        file.earliest_ms >= previous.time_ms - SKEW_MS
+        file.earliest_ms >= previous.time_ms - CLOCK_SKEW_MAX_MS
         and not Jump(previous, _last_entry_time(file)).is_significant
     )
 
 
 def _matching_forward_jump(candidate: Jump | None, backward_jump: Jump) -> Jump | None:
     """Return `candidate` if it is large enough to cancel out `backward_jump`, otherwise None."""
-    if candidate and candidate.size_ms >= -backward_jump.size_ms - 2 * SKEW_MS:
+    if candidate and candidate.size_ms >= -backward_jump.size_ms - 2 * CLOCK_SKEW_MAX_MS:
         return candidate
     return None

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from raftdjango.archive.files import ArchiveFile
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.fileio.locations import Location
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
-SITE = "site"
+SITE_DIRECTORY = "site"
 """Subdirectory for marker files that are named after the cluster id of the site's main database."""
 
 
@@ -100,7 +100,8 @@ class Timeline:
     def list_files(self, directory: str) -> list[ArchiveFile]:
         """List a subdirectory in sorted order, skipping files that are known to be unusable."""
         path = f"{self.path}/{directory}"
-        parsed = (files.parse_name(f"{path}/{name}") for name in self.location.list(path)[1])
+        _, file_names = self.location.list(path)
+        parsed = (files.parse_name(f"{path}/{name}") for name in file_names)
         return sorted(file for file in parsed if file and file not in self.unusable)
 
     def refresh(self) -> None:
@@ -112,12 +113,12 @@ class Timeline:
 
     def marks(self) -> set[bytes]:
         """Return the cluster ids that writers have recorded with `mark()`."""
-        names = self.location.list(f"{self.path}/{SITE}")[1]
+        _, names = self.location.list(f"{self.path}/{SITE_DIRECTORY}")
         return {bytes.fromhex(name) for name in names if re.fullmatch("[0-9a-f]{32}", name)}
 
     def mark(self, cluster_id: bytes) -> None:
         """Record that the timeline belongs to the site whose main database has this cluster id."""
-        name = f"{self.path}/{SITE}/{cluster_id.hex()}"
+        name = f"{self.path}/{SITE_DIRECTORY}/{cluster_id.hex()}"
         if not self.location.exists(name):
             self.location.save(name, io.BytesIO(b"\n"))
 
@@ -271,7 +272,8 @@ class Timeline:
 
         Raise `PointInTimeUnreachable` on reaching an entry that is missing or unreadable.
         """
-        after_ms = next((base.cluster_ms for base in self.bases if base.last == first - 1), -1)
+        base_times = (base.cluster_ms for base in self.bases if base.last == first - 1)
+        after_ms = next(base_times, files.UNKNOWN_TIME_MS)
         while first <= last:
             entries = self._read_from(first, after_ms)[: last - first + 1]
             first = entries[-1].index + 1
@@ -284,11 +286,13 @@ class Timeline:
         `after_ms` is the cluster time of the preceding entry, or -1 if it is unknown. Segments
         that record a different time for that entry belong to a different history and are skipped.
         """
-        foreign: list[ArchiveFile] = []
+        foreign_segments: list[ArchiveFile] = []
         while True:
-            candidates = [file for file in self._segments_containing(index) if file not in foreign]
+            candidates = [
+                file for file in self._segments_containing(index) if file not in foreign_segments
+            ]
             if not candidates:
-                raise self._no_segment_error(index, foreign)
+                raise self._no_segment_error(index, foreign_segments)
             segment = max(candidates, key=lambda file: file.last)
             try:
                 entries, previous_ms = self.read_segment(segment)
@@ -300,16 +304,18 @@ class Timeline:
             offset = index - segment.first
             if offset:
                 previous_ms = entries[offset - 1].cluster_ms
-            if -1 in {previous_ms, after_ms} or previous_ms == after_ms:
+            if files.UNKNOWN_TIME_MS in {previous_ms, after_ms} or previous_ms == after_ms:
                 return entries[offset:]
-            foreign.append(segment)
+            foreign_segments.append(segment)
 
-    def _no_segment_error(self, index: int, foreign: list[ArchiveFile]) -> PointInTimeUnreachable:
-        if not foreign:
+    def _no_segment_error(
+        self, index: int, foreign_segments: list[ArchiveFile]
+    ) -> PointInTimeUnreachable:
+        if not foreign_segments:
             return self.unreachable_error(index)
         return PointInTimeUnreachable(
-            f"The archive file {foreign[0].name} belongs to a different history than the entries "
-            "that precede it.",
+            f"The archive file {foreign_segments[0].name} belongs to a different history than the "
+            "entries that precede it.",
             self.latest(index - 1),
         )
 
@@ -323,7 +329,7 @@ class Timeline:
             self._mark_unusable(segment, error)
             raise
 
-    def fetch_base(self, index: int, path: Path, progress: Progress = no_progress) -> int:
+    def fetch_base(self, index: int, path: Path, progress: ProgressCallback = no_progress) -> int:
         """Extract the newest intact base backup from which `index` is reachable.
 
         Write the database to `path` and return the log index of the base backup.
@@ -372,7 +378,7 @@ class Timeline:
         self.bases = [base for base in self.bases if base != file]
 
 
-def _decompress(compressed: IO[bytes], path: Path, progress: Progress) -> None:
+def _decompress(compressed: IO[bytes], path: Path, progress: ProgressCallback) -> None:
     size = compressed.tell()
     compressed.seek(0)
     path.touch(PRIVATE_MODE)

@@ -34,9 +34,9 @@ from raftdjango.conf import (
 )
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.on_demand_files import (
-    POLL_S,
+    POLL_INTERVAL_S,
     FileLock,
-    Report,
+    OnDemandReport,
     claim,
     is_locked,
     read_report,
@@ -152,7 +152,7 @@ class Starter:
                     f"See {self.log} for details."
                 )
             has_waited = True
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
         return has_waited
 
     def _stop_running_node(self) -> None:
@@ -160,7 +160,7 @@ class Starter:
         if claim_lock := claim(self._directory):
             claim_lock.release()
 
-    def _raise_if_failed(self, report: Report) -> None:
+    def _raise_if_failed(self, report: OnDemandReport) -> None:
         if report.phase == "failed":
             raise _start_error(report.failure)
         if report.phase == "starting":
@@ -181,7 +181,7 @@ class Starter:
         if lock is None:
             return False
         try:
-            write_report(lock, Report("starting"))
+            write_report(lock, OnDemandReport("starting"))
             config = {
                 "settings": asdict(self._settings),
                 "databases": databases,

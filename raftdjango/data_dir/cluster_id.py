@@ -25,16 +25,16 @@ def recovered_id(previous_id: bytes) -> bytes:
     If `previous_id` is empty, the new id has a random origin.
     """
     count = min(recovery_count(previous_id) + 1, 255)
-    head = os.urandom(4) + bytes([count])
+    prefix = os.urandom(4) + bytes([count])
     origin = (previous_id or os.urandom(ID_BYTES))[-ORIGIN_BYTES:]
-    return head + _checksum(head) + origin
+    return prefix + _checksum(prefix) + origin
 
 
 def recovery_count(cluster_id: bytes) -> int:
     """Return the number of recoveries encoded in a cluster id, or 0 if the id is purely random."""
-    head = cluster_id[:5]
-    return head[-1] if cluster_id[5:8] == _checksum(head) else 0
+    prefix = cluster_id[:5]
+    return prefix[-1] if cluster_id[5:8] == _checksum(prefix) else 0
 
 
-def _checksum(head: bytes) -> bytes:
-    return hashlib.sha256(head).digest()[:3]
+def _checksum(prefix: bytes) -> bytes:
+    return hashlib.sha256(prefix).digest()[:3]

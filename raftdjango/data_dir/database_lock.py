@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir.errors import StartupError
-from raftdjango.data_dir.on_demand_files import POLL_S, FileLock, is_locked
+from raftdjango.data_dir.on_demand_files import POLL_INTERVAL_S, FileLock, is_locked
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -42,7 +42,7 @@ class DatabaseLock:
             if is_locked(self._path):
                 raise _in_use_error(database, _read_holder(database))
             # The conflict was transient. For example, another process was testing the lock.
-            time.sleep(POLL_S)
+            time.sleep(POLL_INTERVAL_S)
         holder = {"node": node_id, "process": os.getpid(), "dir": str(data_dir)}
         with suppress(OSError):  # If the disk is full, the lock still works without these details.
             os.ftruncate(self._lock.descriptor, 0)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-FORKED_IN_0_3 = ("its cluster was recovered", "its cluster has gone back to an earlier state")
+FORK_REASONS_IN_0_3 = ("its cluster was recovered", "its cluster has gone back to an earlier state")
 """Values of `differs` that imply `has_forked` in markers written by release 0.3.
 
 That release did not store `has_forked`. These strings are matched exactly, so do not reword them.
@@ -70,7 +70,7 @@ def read_marker(group_dir: Path) -> DivergenceMarker:
             differs=str(fields["differs"]),
             copied_at=tuple(map(int, fields["copied_at"])),
             has_lost_commits=bool(fields.get("has_lost_commits")),
-            has_forked=bool(fields.get("has_forked", fields["differs"] in FORKED_IN_0_3)),
+            has_forked=bool(fields.get("has_forked", fields["differs"] in FORK_REASONS_IN_0_3)),
         )
     except FileNotFoundError:
         return DivergenceMarker()
@@ -99,5 +99,5 @@ def mark_replaced(group_dir: Path) -> None:
     """
     marker = read_marker(group_dir)
     if marker.differs or marker.has_lost_commits:
-        replaced = replace(marker, is_suspect=True, differs="", has_lost_commits=False)
-        write_marker(group_dir, replaced)
+        updated_marker = replace(marker, is_suspect=True, differs="", has_lost_commits=False)
+        write_marker(group_dir, updated_marker)

@@ -35,9 +35,9 @@ class DataDirLock:
         """
         self._path = data_dir / layout.LOCK
         self._takes_over = takes_over
-        self._claim: FileLock | None = None
+        self._claim_lock: FileLock | None = None
         self._descriptor = -1
-        self._databases: list[DatabaseLock] = []
+        self._database_locks: list[DatabaseLock] = []
 
     def acquire(self) -> None:
         """Acquire the lock, or raise `DataDirInUse` if another process holds it."""
@@ -47,15 +47,15 @@ class DataDirLock:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            self._claim = claim(self._path.parent) if self._takes_over else None
+            self._claim_lock = claim(self._path.parent) if self._takes_over else None
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            holder = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
+            holder_pid = os.pread(descriptor, 32, 0).decode("ascii", "replace").strip()
             os.close(descriptor)
             self.release()
             if not isinstance(error, BlockingIOError):
                 raise
-            process = f" (process {holder})" if holder else ""
+            process = f" (process {holder_pid})" if holder_pid else ""
             raise DataDirInUse(
                 f"Another raftnode{process} is already using the data directory "
                 f"{self._path.parent}. Stop that raftnode first, or use a different DATA_DIR."
@@ -68,7 +68,7 @@ class DataDirLock:
     def add_databases(self, node_id: str, databases: Iterable[Path]) -> None:
         """Lock the given database files, or raise `DatabaseInUse`. Call `acquire()` first."""
         for database in databases:
-            self._databases.append(DatabaseLock(database, node_id, self._path.parent))
+            self._database_locks.append(DatabaseLock(database, node_id, self._path.parent))
 
     def release(self, reason: str = "") -> None:
         """Release the lock. If the raftnode failed, pass a `reason` for `raftctl status` to show.
@@ -77,8 +77,8 @@ class DataDirLock:
         same path.
         """
         # Release the database locks first, so that the next holder of this lock can acquire them.
-        while self._databases:
-            self._databases.pop().release()
+        while self._database_locks:
+            self._database_locks.pop().release()
         if self._descriptor >= 0:
             if reason:
                 with suppress(OSError):  # Most likely the disk is full.
@@ -89,9 +89,9 @@ class DataDirLock:
                 os.utime(self._descriptor)
             os.close(self._descriptor)
             self._descriptor = -1
-        if self._claim is not None:
-            self._claim.release()
-            self._claim = None
+        if self._claim_lock is not None:
+            self._claim_lock.release()
+            self._claim_lock = None
 
 
 def last_exit_reason(data_dir: Path) -> str | None:

@@ -1,6 +1,7 @@
 """Lock files that coordinate the starting and stopping of an on-demand raftnode.
 
-* `layout.ON_DEMAND` is locked while an on-demand raftnode is running, and contains its `Report`.
+* `layout.ON_DEMAND` is locked while an on-demand raftnode is running, and contains its
+  `OnDemandReport`.
 * `layout.CLAIM` is locked by a process that needs exclusive use of `DATA_DIR`, such as `manage.py
   raftnode`. The on-demand raftnode then exits and is not restarted while the lock is held.
 
@@ -23,13 +24,13 @@ from raftdjango.data_dir import layout
 if TYPE_CHECKING:
     from pathlib import Path
 
-POLL_S = 0.02
+POLL_INTERVAL_S = 0.02
 EXIT_TIMEOUT_S = 60.0
 """Maximum time that `claim()` waits for the on-demand raftnode to exit."""
 
 
 @dataclass(frozen=True)
-class Report:
+class OnDemandReport:
     """The status of the most recent on-demand raftnode. A clean shutdown leaves an empty report.
 
     The field names are used as JSON keys in the file, so they must not be renamed.
@@ -109,10 +110,10 @@ def claim(data_dir: Path) -> FileLock | None:
             return lock
         if time.monotonic() > deadline:
             return lock
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def write_report(lock: FileLock, report: Report) -> None:
+def write_report(lock: FileLock, report: OnDemandReport) -> None:
     """Overwrite the report in the locked file.
 
     Errors are ignored. The write can fail on a full disk, which the raftnode logs separately.
@@ -123,12 +124,12 @@ def write_report(lock: FileLock, report: Report) -> None:
         os.ftruncate(lock.descriptor, len(data))
 
 
-def read_report(data_dir: Path) -> Report:
+def read_report(data_dir: Path) -> OnDemandReport:
     """Read the report. Return an empty report if the file is missing or only partially written."""
     try:
-        return Report(**json.loads((data_dir / layout.ON_DEMAND).read_bytes()))
+        return OnDemandReport(**json.loads((data_dir / layout.ON_DEMAND).read_bytes()))
     except (OSError, ValueError, TypeError):
-        return Report()
+        return OnDemandReport()
 
 
 def on_demand_port(data_dir: Path) -> int:

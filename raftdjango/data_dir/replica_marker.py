@@ -11,7 +11,7 @@ from raftdjango.data_dir.errors import StartupError
 if TYPE_CHECKING:
     from pathlib import Path
 
-TEXT = "This is the DATA_DIR of a replica: manage.py raftnode --follow URL\n"
+MARKER_TEXT = "This is the DATA_DIR of a replica: manage.py raftnode --follow URL\n"
 
 
 def is_replica(data_dir: Path) -> bool:
@@ -23,7 +23,7 @@ def is_replica(data_dir: Path) -> bool:
 def mark_as_replica(data_dir: Path) -> None:
     """Record that the data directory belongs to a replica."""
     if not is_replica(data_dir):
-        (data_dir / layout.REPLICA_MARKER).write_text(TEXT, encoding="ascii")
+        (data_dir / layout.REPLICA_MARKER).write_text(MARKER_TEXT, encoding="ascii")
 
 
 def check_not_replica(data_dir: Path) -> None:

@@ -58,7 +58,7 @@ from raftdjango.entries.commands import (
     member_name,
 )
 from raftdjango.entries.errors import MalformedCommand
-from raftdjango.entries.locked_rows import LockedRow, Wanted
+from raftdjango.entries.locked_rows import LockedRow, WaitPolicy
 from raftdjango.entries.rows import pack_row, row_digest, unpack_row
 from raftdjango.sql.values import Row, Value
 
@@ -107,7 +107,7 @@ __all__ = [
     "Update",
     "ValidatedRead",
     "Value",
-    "Wanted",
+    "WaitPolicy",
     "WriteSet",
     "decode_apply_result",
     "decode_command",

@@ -12,7 +12,7 @@ from raftdjango.entries.commands import Operation, Table, ValidatedRead
 
 ALLOCATOR = "raftdjango_key"
 """The system table that stores the first unleased key of each table."""
-_TABLE = Table(ALLOCATOR, ("table_name", "next_key"), (0, 1))
+_ALLOCATOR_TABLE = Table(ALLOCATOR, ("table_name", "next_key"), (0, 1))
 
 
 NO_KEYS_LEFT = "has no keys left"
@@ -36,7 +36,11 @@ def with_advice(message: str) -> str:
 
 def keys_chosen_by(operation: Operation) -> tuple[str, int] | None:
     """Return the table and first key of a chosen-keys marker, or None for other operations."""
-    if not isinstance(operation, ValidatedRead) or operation.table != _TABLE or operation.before:
+    if (
+        not isinstance(operation, ValidatedRead)
+        or operation.table != _ALLOCATOR_TABLE
+        or operation.before
+    ):
         return None
-    table, first = operation.key
-    return (table, first) if isinstance(table, str) and isinstance(first, int) else None
+    table, first_key = operation.key
+    return (table, first_key) if isinstance(table, str) and isinstance(first_key, int) else None

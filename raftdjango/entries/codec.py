@@ -67,7 +67,7 @@ Smaller messages are checked by re-encoding them and comparing the bytes. For a 
 method is slower and blocks all other threads.
 """
 FILE_DIGEST_BYTES = 32
-PLAIN_BYTES_MAX = 13
+PLAIN_RESULT_BYTES_MAX = 13
 """Maximum encoded size of a plain apply result, which has only a kind and a row count."""
 
 
@@ -78,7 +78,7 @@ def encode_command(command: Command, *, format_version: int = 0) -> bytes:
     message = pb.Command(proposal_id=command.proposal_id, expires_at_ms=command.expires_at_ms)
     body = command.body
     if not isinstance(body, WriteSet):
-        _encode_other(body, message)
+        _encode_non_write_set(body, message)
     elif type(body.operations) is PackedOperations:
         header = pb.WriteSet()
         _encode_without_operations(body, header, body.operations.tables)
@@ -88,10 +88,14 @@ def encode_command(command: Command, *, format_version: int = 0) -> bytes:
             body.operations.parts,
         )
     else:
-        positions: dict[Table, int] = {}
-        rows_min = operations.RUN_LENGTH_MIN if format_version >= WHERE_FORMAT_VERSION else None
-        operations.encode_all(body.operations, message.write_set, positions, rows_min=rows_min)
-        _encode_without_operations(body, message.write_set, positions)
+        positions_by_table: dict[Table, int] = {}
+        run_length_min = (
+            operations.RUN_LENGTH_MIN if format_version >= WHERE_FORMAT_VERSION else None
+        )
+        operations.encode_all(
+            body.operations, message.write_set, positions_by_table, run_length_min=run_length_min
+        )
+        _encode_without_operations(body, message.write_set, positions_by_table)
     return message.SerializeToString(deterministic=True)
 
 
@@ -122,7 +126,7 @@ def _decode(data: bytes) -> Command:
     if kind == "write_set":
         write_set = _decode_write_set(message.write_set, parts)
         return Command(proposal_id, message.expires_at_ms, write_set)
-    return Command(proposal_id, message.expires_at_ms, _decode_other(kind, message))
+    return Command(proposal_id, message.expires_at_ms, _decode_non_write_set(kind, message))
 
 
 _decode_cached = lru_cache(maxsize=CACHED_COMMANDS_MAX)(_decode)
@@ -175,16 +179,16 @@ def _scan_for_unknown_fields(message: Message) -> bool:
 
 
 @lru_cache(maxsize=64)
-def _message_fields(kind: Descriptor) -> tuple[tuple[str, bool], ...]:
+def _message_fields(descriptor: Descriptor) -> tuple[tuple[str, bool], ...]:
     """Return the name of each message-typed field, and whether the field is singular."""
     return tuple(
         (field.name, field.has_presence)
-        for field in kind.fields
+        for field in descriptor.fields
         if field.message_type is not None and not field.message_type.GetOptions().map_entry
     )
 
 
-def _encode_other(body: Body, message: pb.Command) -> None:
+def _encode_non_write_set(body: Body, message: pb.Command) -> None:
     if isinstance(body, KeyLease):
         message.key_lease.table = body.table
         message.key_lease.count = body.count
@@ -254,7 +258,7 @@ _BODIES_WITHOUT_FIELDS: dict[str | None, type[Barrier | Compare]] = {
 }
 
 
-def _decode_other(kind: str | None, message: pb.Command) -> Body:
+def _decode_non_write_set(kind: str | None, message: pb.Command) -> Body:
     if kind == "key_lease":
         lease = message.key_lease
         if not (lease.table and 0 < lease.count <= INTEGER_MAX):
@@ -415,7 +419,7 @@ def _decode_write_set(message: pb.WriteSet, parts: Sequence[memoryview]) -> Writ
 
 def _decode_parts(parts: Sequence[memoryview], tables: Sequence[Table]) -> Sequence[Operation]:
     """Validate all operations by decoding them, but keep the objects only for small write-sets."""
-    objects: list[Operation] = []
+    retained_operations: list[Operation] = []
     validated_parts: list[Part] = []
     for data in parts:
         message = _parse(pb.WriteSet, bytes(data), "command")
@@ -425,12 +429,12 @@ def _decode_parts(parts: Sequence[memoryview], tables: Sequence[Table]) -> Seque
         while batch := list(islice(decoded, operations.RUN_LENGTH_MIN)):
             length += len(batch)
             kinds.update(map(type, batch))
-            if len(objects) <= packed.OBJECTS_MAX:
-                objects += batch
+            if len(retained_operations) <= packed.OBJECTS_MAX:
+                retained_operations += batch
         validated_parts.append(Part(data, length, frozenset(kinds)))
     return (
-        tuple(objects)
-        if len(objects) <= packed.OBJECTS_MAX
+        tuple(retained_operations)
+        if len(retained_operations) <= packed.OBJECTS_MAX
         else PackedOperations(validated_parts, tables)
     )
 
@@ -464,7 +468,7 @@ def _encode_plain_result(kind: ApplyResultKind, row_count: int) -> bytes:
 _ROW_TAG = bytes([pb.ApplyResult.ROWS_FIELD_NUMBER << 3 | 2])
 _ONE_ROW_PREFIX = _encode_plain_result(ApplyResultKind.APPLIED, 1) + _ROW_TAG
 """The encoded result of `create()` consists of this prefix, a length byte and the returned row."""
-_ONE_BYTE_MAX = 127
+_ONE_BYTE_VARINT_MAX = 127
 
 
 def encode_apply_result(result: ApplyResult) -> bytes:
@@ -475,7 +479,7 @@ def encode_apply_result(result: ApplyResult) -> bytes:
             return plain
         if len(result.rows) == 1:
             packed_row = pack_row(result.rows[0])
-            if len(packed_row) <= _ONE_BYTE_MAX:
+            if len(packed_row) <= _ONE_BYTE_VARINT_MAX:
                 return b"%b%b%c%b" % (plain, _ROW_TAG, len(packed_row), packed_row)
     return pb.ApplyResult(
         kind=int(result.kind),  # type: ignore[arg-type]
@@ -501,11 +505,11 @@ def decode_apply_result(data: bytes) -> ApplyResult:
     if (
         data.startswith(_ONE_ROW_PREFIX)
         and length_offset < len(data)
-        and data[length_offset] == len(data) - row_offset <= _ONE_BYTE_MAX
+        and data[length_offset] == len(data) - row_offset <= _ONE_BYTE_VARINT_MAX
     ):
         row = unpack_row(data[row_offset:])
         return ApplyResult(ApplyResultKind.APPLIED, row_count=1, rows=(row,))
-    if len(data) <= PLAIN_BYTES_MAX:
+    if len(data) <= PLAIN_RESULT_BYTES_MAX:
         return _decode_plain_result(data)
     return _decode_result(data)
 

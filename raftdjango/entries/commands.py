@@ -166,7 +166,10 @@ class ChangeWhere:
     columns: tuple[int, ...]
     """The positions in `table.columns` of the columns that an UPDATE sets. Empty for a DELETE."""
     sql: str
-    """The SQL after the table name (`SET ... WHERE ...`), as accepted by `repeatable_change()`."""
+    """The SQL after the table name (`SET ... WHERE ...`).
+
+    It must be accepted by `parse_deterministic_change()`.
+    """
     parameters: Row
     expected_rows: int | None = None
 
@@ -199,7 +202,7 @@ class Query:
     """A query that a legacy serializable transaction ran before writing to the queried tables."""
 
     sql: str
-    """The SQL text, with positional parameters. It must be accepted by `is_repeatable()`."""
+    """The SQL text, with positional parameters, as accepted by `is_deterministic_query()`."""
     parameters: Row
     columns: int
     """The number of columns in the result."""

@@ -46,7 +46,7 @@ class LockedRow(NamedTuple):
     """The storage values of the primary key."""
 
 
-class Wanted(Enum):
+class WaitPolicy(Enum):
     """How a lock request handles rows that another transaction has already locked."""
 
     WAIT = 0
@@ -56,35 +56,35 @@ class Wanted(Enum):
     """Lock only the rows that are not already locked."""
 
 
-PackedRowName = tuple[str, bytes]
+PackedRowId = tuple[str, bytes]
 """A `LockedRow` with its key encoded by `pack_row()`. The leader compares rows in this form."""
 
 
-def pack_row_name(row: LockedRow) -> PackedRowName:
+def pack_row_id(row: LockedRow) -> PackedRowId:
     """Convert a row to the form in which the leader compares locked rows."""
     return row.table, pack_row(row.key)
 
 
 def encode_locked_rows(rows: Iterable[LockedRow]) -> bytes:
     """Encode rows as MessagePack, grouping consecutive rows of a table as `[table, [], keys]`."""
-    groups = groupby(map(pack_row_name, rows), key=itemgetter(0))
+    groups = groupby(map(pack_row_id, rows), key=itemgetter(0))
     packed: bytes = msgpack.packb([[table, [], [key for _, key in run]] for table, run in groups])
     return packed
 
 
-def decode_locked_rows(data: bytes) -> list[PackedRowName]:
+def decode_locked_rows(data: bytes) -> list[PackedRowId]:
     """Decode the result of `encode_locked_rows()`, in order, or raise `MalformedCommand`."""
-    names: list[PackedRowName] = []
+    row_ids: list[PackedRowId] = []
     try:
         for table, reserved, keys in msgpack.unpackb(data, use_list=False, max_map_len=0):
             if type(table) is not str or reserved != () or set(map(type, keys)) != {bytes}:
                 raise TypeError("Expected a table name, an empty list and a list of encoded keys.")
-            names += [(table, key) for key in keys]
+            row_ids += [(table, key) for key in keys]
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise MalformedCommand(
             f"Could not decode {len(data)} bytes as a list of locked rows: {error!r}."
         ) from None
-    return names
+    return row_ids
 
 
 def is_write(command: bytes) -> bool:
@@ -114,8 +114,8 @@ def body_field(command: bytes) -> int | None:
         return None
 
 
-def written_rows(command: bytes, locked: Collection[str]) -> list[PackedRowName] | None:
-    """Return the identifiers of the rows that a command writes in the `locked` tables.
+def written_rows(command: bytes, locked_tables: Collection[str]) -> list[PackedRowId] | None:
+    """Return the identifiers of the rows that a command writes in the `locked_tables` tables.
 
     Return None if the command contains a `ChangeWhere` on any of these tables, because the affected
     rows are then unknown. The result omits rows written by a `Statement`. It also omits new keys
@@ -125,42 +125,42 @@ def written_rows(command: bytes, locked: Collection[str]) -> list[PackedRowName]
     try:
         # For other kinds of command, protobuf returns an empty write-set.
         write_set = pb.Command.FromString(command).write_set
-        tables = [table if table.name in locked else None for table in write_set.tables]
+        tables = [table if table.name in locked_tables else None for table in write_set.tables]
         if not any(tables):
             return []
-        names: list[PackedRowName] = []
+        row_ids: list[PackedRowId] = []
         for operation in write_set.operations:
             if operation.kind != STATEMENT and (table := tables[operation.table]):
                 if operation.kind == CHANGE_WHERE:
                     return None
-                names += zip(repeat(table.name), _written_keys(table, operation))
+                row_ids += zip(repeat(table.name), _written_keys(table, operation))
     except (DecodeError, MalformedCommand, IndexError):
         return []  # The applier will report the malformed command.
-    return names
+    return row_ids
 
 
 def _written_keys(table: pb.Table, operation: pb.Operation) -> Iterator[bytes]:
     """Yield the encoded primary keys of the rows that an operation writes."""
     kind = operation.kind
     key = operation.key
-    new = operation.new
-    if not new and kind in _READ_KINDS:
+    new_values = operation.new
+    if not new_values and kind in _READ_KINDS:
         return
     if key:
         if kind in _MULTI_KEY_KINDS or operation.rows:
             yield from map(pack_row, unpack_rows(key, len(table.key)))
         else:
             yield key
-    if new and not operation.rows:
-        new_key = _assigned_key(table, operation.columns, new)
+    if new_values and not operation.rows:
+        new_key = _assigned_key(table, operation.columns, new_values)
         if new_key is not None:
             yield new_key
 
 
 def _assigned_key(table: pb.Table, columns: Iterable[int], values: bytes) -> bytes | None:
     """Return the encoded primary key in `values`, or None if a key column is not assigned."""
-    assigned = list(columns) or range(len(table.columns))
-    if not all(position in assigned for position in table.key):
+    assigned_positions = list(columns) or range(len(table.columns))
+    if not all(position in assigned_positions for position in table.key):
         return None
     row = unpack_row(values, len(table.columns))
-    return pack_row([row[assigned.index(position)] for position in table.key])
+    return pack_row([row[assigned_positions.index(position)] for position in table.key])

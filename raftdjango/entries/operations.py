@@ -68,18 +68,18 @@ NOW_LENGTH = len("2026-01-01 00:00:00.000")
 def encode_all(
     operations: Sequence[Operation],
     message: pb.WriteSet,
-    positions: dict[Table, int],
+    positions_by_table: dict[Table, int],
     *,
-    rows_min: int | None,
+    run_length_min: int | None,
 ) -> None:
-    """Append operations to `message`, and add their tables to `positions`.
+    """Append operations to `message`, and add their tables to `positions_by_table`.
 
-    `rows_min` is the minimum length of a run, or None if the cluster's format version does not
-    support runs.
+    `run_length_min` is the minimum length of a run, or None if the cluster's format version does
+    not support runs.
     """
     groups: Iterable[Sequence[Operation]]
-    if rows_min and len(operations) >= rows_min:
-        groups = _group_into_runs(operations, rows_min)
+    if run_length_min and len(operations) >= run_length_min:
+        groups = _group_into_runs(operations, run_length_min)
     else:
         groups = zip(operations)  # Put each operation in a group of its own.
     encoded_operations = message.operations
@@ -91,7 +91,7 @@ def encode_all(
             _ENCODERS[type(group[0])](group[0], encoded)
         table = getattr(group[0], "table", None)
         if table is not None:
-            position = positions.setdefault(table, len(positions))
+            position = positions_by_table.setdefault(table, len(positions_by_table))
             if position:
                 encoded.table = position
 
@@ -106,12 +106,12 @@ def decode_all(messages: Iterable[pb.Operation], tables: Sequence[Table]) -> Ite
 
 
 def _group_into_runs(
-    operations: Sequence[Operation], rows_min: int
+    operations: Sequence[Operation], run_length_min: int
 ) -> Iterator[Sequence[Operation]]:
     """Split the operations into groups, each of which is either a run or a single operation."""
     for run_key, run in groupby(operations, _run_key):
         candidates = list(run)
-        if run_key[0] in _RUN_KINDS and len(candidates) >= rows_min:
+        if run_key[0] in _RUN_KINDS and len(candidates) >= run_length_min:
             yield candidates
         else:
             yield from ((operation,) for operation in candidates)

@@ -23,10 +23,10 @@ OBJECTS_MAX = 100_000
 PART_BYTES = 64 * 1024
 """Target size of a part. A part is closed as soon as it reaches this size."""
 # Commands use only these two protobuf wire types.
-_VARINT = 0
-_BYTES = 2
-_WRITE_SET_TAG = pb.Command.WRITE_SET_FIELD_NUMBER << 3 | _BYTES
-_OPERATION_TAG = pb.WriteSet.OPERATIONS_FIELD_NUMBER << 3 | _BYTES
+_WIRE_TYPE_VARINT = 0
+_WIRE_TYPE_BYTES = 2
+_WRITE_SET_TAG = pb.Command.WRITE_SET_FIELD_NUMBER << 3 | _WIRE_TYPE_BYTES
+_OPERATION_TAG = pb.WriteSet.OPERATIONS_FIELD_NUMBER << 3 | _WIRE_TYPE_BYTES
 
 
 class Part(NamedTuple):
@@ -77,13 +77,15 @@ def has_operation(write_set: WriteSet, kind: type) -> bool:
     return kind in map(type, all_operations)
 
 
-def pack(batch: Sequence[Operation], positions: dict[Table, int], format_version: int) -> Part:
-    """Encode operations for the given format version, and add their tables to `positions`."""
+def pack(
+    batch: Sequence[Operation], positions_by_table: dict[Table, int], format_version: int
+) -> Part:
+    """Encode operations for a format version, and add their tables to `positions_by_table`."""
     message = pb.WriteSet()
     # Use the run encoding even for short runs, so that splitting a long run across parts adds
     # almost no overhead.
-    rows_min = 2 if format_version >= WHERE_FORMAT_VERSION else None
-    operations.encode_all(batch, message, positions, rows_min=rows_min)
+    run_length_min = 2 if format_version >= WHERE_FORMAT_VERSION else None
+    operations.encode_all(batch, message, positions_by_table, run_length_min=run_length_min)
     data = message.SerializeToString(deterministic=True)
     return Part(data, len(batch), frozenset(map(type, batch)))
 
@@ -95,11 +97,11 @@ def collect_operations(source: Iterable[Operation], format_version: int) -> Sequ
     if len(batch) < OBJECTS_MAX:
         return batch
     parts: list[Part] = []
-    positions: dict[Table, int] = {}
+    positions_by_table: dict[Table, int] = {}
     while batch:
-        parts.append(pack(batch, positions, format_version))
+        parts.append(pack(batch, positions_by_table, format_version))
         batch = tuple(islice(remaining, OBJECTS_MAX))
-    return PackedOperations(parts, positions)
+    return PackedOperations(parts, positions_by_table)
 
 
 # The protobuf library would allocate a 150-byte message for each operation. To avoid that, the
@@ -163,10 +165,10 @@ def _scan_fields(data: memoryview) -> Iterator[tuple[int, int, int, int]]:
         start = end
         tag, value_start = _read_varint(data, start)
         number, end = _read_varint(data, value_start)
-        if tag & 7 == _BYTES:
+        if tag & 7 == _WIRE_TYPE_BYTES:
             value_start = end
             end += number
-        if tag & 7 not in {_VARINT, _BYTES} or end > len(data):
+        if tag & 7 not in {_WIRE_TYPE_VARINT, _WIRE_TYPE_BYTES} or end > len(data):
             raise ValueError("A field is truncated or has an unsupported wire type.")
         yield tag, start, value_start, end
 

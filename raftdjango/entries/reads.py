@@ -12,7 +12,7 @@ from raftdjango.entries.rows import (
     pack_row,
     unpack_row,
 )
-from raftdjango.sql.determinism import is_repeatable
+from raftdjango.sql.determinism import is_deterministic_query
 from raftdjango.sql.values import INTEGER_MAX
 
 
@@ -41,7 +41,7 @@ def decode(message: pb.Reads) -> Reads:
 
 
 def _decode_query(message: pb.Query) -> Query:
-    if not is_repeatable(message.sql):
+    if not is_deterministic_query(message.sql):
         # Executing such a query could give this node a different result from its peers.
         raise MalformedCommand(
             "A serializable transaction contains a query that this release of raftdjango cannot "

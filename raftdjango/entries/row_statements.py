@@ -22,21 +22,21 @@ if TYPE_CHECKING:
     from raftdjango.sql.values import Value
 
 
-def row_statement(change: Insert | Update | Delete, conflict: str, pins: Pins) -> Statement:
-    """Return a statement that performs the change. `conflict` is either "" or " OR REPLACE"."""
+def row_statement(change: Insert | Update | Delete, conflict_clause: str, pins: Pins) -> Statement:
+    """Return a statement that performs the change. `conflict_clause` is "" or " OR REPLACE"."""
     table = change.table
     name = f"main.{quote(table.name)}"
     if isinstance(change, Insert):
         columns = ", ".join(map(quote, table.columns))
         placeholders = ", ".join(map(_placeholder, change.row))
-        sql = f"INSERT{conflict} INTO {name} ({columns}) VALUES ({placeholders})"
+        sql = f"INSERT{conflict_clause} INTO {name} ({columns}) VALUES ({placeholders})"
         return Statement(sql, change.row, pins)
     where = " AND ".join(_column_clauses(table, zip(table.key, change.key, strict=True), "IS"))
     if isinstance(change, Update):
         # If nothing changed, assign the key to itself. No trigger watches the key column.
         changes = change.changes or ((table.key[0], change.key[0]),)
         assignments = ", ".join(_column_clauses(table, changes, "="))
-        sql = f"UPDATE{conflict} {name} SET {assignments} WHERE {where}"
+        sql = f"UPDATE{conflict_clause} {name} SET {assignments} WHERE {where}"
         return Statement(sql, (*[value for _, value in changes], *change.key), pins)
     return Statement(f"DELETE FROM {name} WHERE {where}", change.key, pins)
 

@@ -30,7 +30,7 @@ PARAMETERS_MAX = 250_000
 DIGEST_BYTES = 16
 
 _UNPACK_ERRORS = (ValueError, TypeError, RecursionError, msgpack.UnpackException)
-_UINT64 = re.compile(rb"\xcf[\x80-\xff]")
+_OVERSIZED_INTEGER_PATTERN = re.compile(rb"\xcf[\x80-\xff]")
 """Matches the first bytes of a MessagePack integer greater than `INTEGER_MAX`.
 
 A row needs to be checked value by value only if its encoding contains these bytes.
@@ -46,7 +46,7 @@ def pack_row(row: Sequence[Value]) -> bytes:
     if not STORAGE_TYPES.issuperset(map(type, row)):
         row = storage_row(row)
     packed: bytes = msgpack.Packer(buf_size=_BUFFER_BYTES).pack(row)
-    if _UINT64.search(packed) and _has_oversized_integer(row):
+    if _OVERSIZED_INTEGER_PATTERN.search(packed) and _has_oversized_integer(row):
         raise OverflowError("An integer does not fit in 64 bits.")
     return packed
 
@@ -56,7 +56,9 @@ def pack_rows(rows: Sequence[Sequence[Value]]) -> bytes:
     if not STORAGE_TYPES.issuperset(map(type, chain.from_iterable(rows))):
         rows = list(map(storage_row, rows))
     packed = list(map(msgpack.Packer().pack, rows))
-    if any(map(_has_oversized_integer, compress(rows, map(_UINT64.search, packed)))):
+    if any(
+        map(_has_oversized_integer, compress(rows, map(_OVERSIZED_INTEGER_PATTERN.search, packed)))
+    ):
         raise OverflowError("An integer does not fit in 64 bits.")
     return b"".join(packed)
 
@@ -126,7 +128,7 @@ def _has_oversized_integer(row: Sequence[Any]) -> bool:
 def _validate_values(values: Sequence[Any], packed: bytes) -> None:
     if not STORAGE_TYPES.issuperset(map(type, values)):
         raise MalformedCommand("A row contains a value of a type that SQLite cannot store.")
-    if _UINT64.search(packed) and _has_oversized_integer(values):
+    if _OVERSIZED_INTEGER_PATTERN.search(packed) and _has_oversized_integer(values):
         raise MalformedCommand("A row contains an integer that does not fit in 64 bits.")
 
 

@@ -17,7 +17,7 @@ from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.entries import EVENTS_FORMAT_VERSION, ApplyResultKind, Subscribe
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.sql.schema import describe, find_table_or_view, fold_case
+from raftdjango.sql.schema import describe_table, find_table_or_view, fold_case
 from raftdjango.system_tables.events import (
     LEASE_MS,
     Action,
@@ -121,7 +121,7 @@ class ChangeSource:
                     f"model from the database {self.alias!r}. Omit the 'using' argument, or "
                     "specify a database that contains the model."
                 )
-            table_key = describe(database, table).key_names
+            table_key = describe_table(database, table).key_names
         model_key = [str(field.column) for field in self._key_fields]
         keys_match = list(map(fold_case, table_key)) == list(map(fold_case, model_key))
         if table.is_virtual_table or not keys_match:

@@ -28,20 +28,22 @@ if TYPE_CHECKING:
 
     from django.core.files.storage import Storage
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 Names = list[str]
 
 CHUNK_BYTES = 1024 * 1024
 PRIVATE_MODE = 0o600
-ABANDONED_S = 24 * 3600
+ABANDONED_AGE_S = 24 * 3600
 """A partial file is considered abandoned if it has not been modified for this many seconds."""
-_NOT_ATOMIC = "{backend} exposes partially written files and lets concurrent writers corrupt them."
+_NOT_ATOMIC_MESSAGE = (
+    "{backend} exposes partially written files and lets concurrent writers corrupt them."
+)
 _UNSAFE_BACKENDS = {
     "storages.backends.apache_libcloud": "{backend} does not list directories.",
     "storages.backends.dropbox": "{backend} does not list all of the files in a large directory.",
-    "storages.backends.ftp": _NOT_ATOMIC,
-    "storages.backends.sftpstorage": _NOT_ATOMIC,
+    "storages.backends.ftp": _NOT_ATOMIC_MESSAGE,
+    "storages.backends.sftpstorage": _NOT_ATOMIC_MESSAGE,
 }
 """Maps each unsafe django-storages backend to a message template that explains the problem.
 
@@ -74,19 +76,19 @@ class Location(ABC):
 
         Both lists are empty if the directory does not exist.
         """
-        with self._errors("list", directory):
+        with self._translate_errors("list", directory):
             return self._list(directory)
 
-    def save(self, name: str, file: IO[bytes], progress: Progress = no_progress) -> str:
+    def save(self, name: str, file: IO[bytes], progress: ProgressCallback = no_progress) -> str:
         """Store a file durably and return the name under which it was stored."""
-        with self._errors("write", name):
+        with self._translate_errors("write", name):
             return self._save(name, _Upload(file, name, progress))
 
     def read(
         self,
         name: str,
         into: IO[bytes] | None = None,
-        progress: Progress = no_progress,
+        progress: ProgressCallback = no_progress,
         size: int = 0,
     ) -> bytes:
         """Read a stored file and return its SHA-256 digest, optionally copying the data to `into`.
@@ -95,7 +97,7 @@ class Location(ABC):
         """
         digest = hashlib.sha256()
         bytes_read = 0
-        with self._errors("read", name):
+        with self._translate_errors("read", name):
             try:
                 with self._open(name) as file:
                     while data := file.read(CHUNK_BYTES):
@@ -115,16 +117,16 @@ class Location(ABC):
 
         In some storages, this can return True before the file appears in directory listings.
         """
-        with self._errors("find", name):
+        with self._translate_errors("find", name):
             return self._exists(name)
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
-        with self._errors("delete", name), suppress(FileNotFoundError):
+        with self._translate_errors("delete", name), suppress(FileNotFoundError):
             self._delete(name)
 
     @contextmanager
-    def _errors(self, action: str, name: str) -> Iterator[None]:
+    def _translate_errors(self, action: str, name: str) -> Iterator[None]:
         """Convert any exception raised in the block to `LocationError`."""
         try:
             yield
@@ -164,7 +166,7 @@ class DirectoryLocation(Location):
         """Delete partial files left behind by processes that were killed while writing."""
         for path in (self.root / directory).glob("*/*.part"):
             with suppress(OSError):
-                if time.time() - path.stat().st_mtime > ABANDONED_S:  # noqa: TID251
+                if time.time() - path.stat().st_mtime > ABANDONED_AGE_S:  # noqa: TID251
                     path.unlink()
 
     def _list(self, directory: str) -> tuple[Names, Names]:
@@ -232,7 +234,7 @@ class StorageLocation(Location):
 
     def size(self, name: str) -> int:
         """Return the size of a stored file in bytes."""
-        with self._errors("find", name):
+        with self._translate_errors("find", name):
             return self._storage.size(name)
 
     @contextmanager
@@ -326,7 +328,7 @@ class LocalStorageLocation(StorageLocation):
 class _Upload(File):  # type: ignore[type-arg]
     """A file wrapper that reports read progress and prevents the storage from closing the file."""
 
-    def __init__(self, file: IO[bytes], name: str, progress: Progress) -> None:
+    def __init__(self, file: IO[bytes], name: str, progress: ProgressCallback) -> None:
         super().__init__(file, name)
         self._source = file
         self._progress = progress

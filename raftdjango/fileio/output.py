@@ -13,13 +13,13 @@ from typing import TextIO
 STDOUT = 1
 STDERR = 2
 
-_reserved: list[TextIO] = []
+_reserved_streams: list[TextIO] = []
 """Holds the original standard output stream while the redirection is active."""
 
 
 def command_output() -> TextIO:
     """Return the stream to which a command writes its result."""
-    return _reserved[0] if _reserved else sys.stdout
+    return _reserved_streams[0] if _reserved_streams else sys.stdout
 
 
 def reserve_output() -> None:
@@ -31,13 +31,13 @@ def reserve_output() -> None:
         return  # The process was started without standard output or standard error.
     encoding = sys.__stdout__.encoding
     errors = sys.__stdout__.errors
-    _reserved.append(os.fdopen(os.dup(STDOUT), "w", encoding=encoding, errors=errors))
+    _reserved_streams.append(os.fdopen(os.dup(STDOUT), "w", encoding=encoding, errors=errors))
     os.dup2(STDERR, STDOUT)
 
 
 def release_output() -> None:
     """Undo `reserve_output()`."""
-    if _reserved:
+    if _reserved_streams:
         sys.stdout.flush()
-        with _reserved.pop() as stream:
+        with _reserved_streams.pop() as stream:
             os.dup2(stream.fileno(), STDOUT)

@@ -112,7 +112,7 @@ def _bucket_exposure_reason(storage: Storage, name: str) -> str | None:
     for alias, public_storage in _public_storages():
         if not bucket_id or _bucket_id(public_storage) != bucket_id:
             continue
-        if _path(storage, name).is_relative_to(_path(public_storage)):
+        if _bucket_path(storage, name).is_relative_to(_bucket_path(public_storage)):
             message = gettext(
                 "Files would be written inside the location of %(alias)s, which is public."
             )
@@ -152,7 +152,7 @@ def _is_google_storage(storage: Storage) -> bool:
     return hasattr(storage, "blob_chunk_size")
 
 
-def _path(storage: Storage, name: str = "") -> PurePosixPath:
+def _bucket_path(storage: Storage, name: str = "") -> PurePosixPath:
     """Return the normalized absolute path of a file within the storage's bucket or server."""
     root = getattr(storage, "root_path", None) or getattr(storage, "location", None) or ""
     path = f"{root}/{name}".replace("\\", "/").lstrip("/")
@@ -164,7 +164,7 @@ def _public_acl_option(storage: Storage, name: str) -> str | None:
     parameters = getattr(storage, "object_parameters", None) or {}
     # A subclass may override get_object_parameters() and fail on a file name it does not expect.
     with suppress(Exception):
-        key = str(_path(storage, name))[1:]
+        key = str(_bucket_path(storage, name))[1:]
         parameters = storage.get_object_parameters(key)  # type: ignore[attr-defined]
     grants = [
         ("object_parameters", value)

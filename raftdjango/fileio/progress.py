@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-Progress = Callable[[int, int], None]
+ProgressCallback = Callable[[int, int], None]
 """A callback that receives the completed and total amounts of work.
 
 The callback may raise an exception to cancel the operation.
@@ -15,7 +15,9 @@ def no_progress(done: int, total: int) -> None:
     """Discard a progress update."""
 
 
-def copying_and_checking(progress: Progress) -> tuple[Progress, Progress]:
+def split_copy_and_check_progress(
+    progress: ProgressCallback,
+) -> tuple[ProgressCallback, ProgressCallback]:
     """Split a progress callback into two: one for copying a file and one for checking the copy.
 
     Checking takes about twice as long as copying, so it accounts for two thirds of the total.

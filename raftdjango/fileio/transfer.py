@@ -12,7 +12,7 @@ from raftdjango.fileio.modes import private_opener
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 CHUNK_BYTES = 1024 * 1024
 CHUNKS_IN_FLIGHT_MAX = 4
@@ -21,7 +21,7 @@ UNSYNCED_BYTES = SYNC_BYTES + CHUNK_BYTES
 """Number of bytes at the end of a partial file that cannot be trusted after a power failure."""
 
 
-def digest_of(path: Path, progress: Progress) -> bytes:
+def digest_of(path: Path, progress: ProgressCallback) -> bytes:
     """Return the SHA-256 digest of a file, reporting progress in bytes."""
     digest = hashlib.sha256()
     size = path.stat().st_size

@@ -15,7 +15,7 @@ from raftdjango.ops.subcommands.operation import Dialog
 if TYPE_CHECKING:
     from django.core.management.base import BaseCommand
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 UPDATE_INTERVAL_S = 0.2
 ESTIMATE_DELAY_S = 1.0
@@ -99,7 +99,7 @@ class Terminal(Dialog):
         if answer.strip().lower() not in {"y", "yes"}:
             raise OperationAborted("Nothing was changed.")
 
-    def step(self, label: str) -> Progress:
+    def step(self, label: str) -> ProgressCallback:
         return (
             partial(self._record_progress, label) if self._shows_progress else super().step(label)
         )

@@ -26,7 +26,7 @@ from raftdjango.client.starter import CONFIG_VARIABLE
 from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.lock import DataDirInUse
-from raftdjango.data_dir.on_demand_files import FileLock, Report, is_locked, write_report
+from raftdjango.data_dir.on_demand_files import FileLock, OnDemandReport, is_locked, write_report
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.node.errors import StartupError
 from raftdjango.node.interpreter import log_to, run_node
@@ -94,7 +94,9 @@ class OnDemandNode(RaftNode):
         self._phase = phase
         port = self.http.address[1]
         groups = list(self.databases)
-        write_report(self._running_lock, Report(phase, port, groups, secret=self.settings.secret))
+        write_report(
+            self._running_lock, OnDemandReport(phase, port, groups, secret=self.settings.secret)
+        )
 
     async def _announce(self) -> None:
         """Unblock waiting processes once the node is ready and uses the latest format version."""
@@ -165,5 +167,7 @@ def main() -> None:
     except StartupError as error:
         failure = str(error)
         logger.error("%s", failure)
-    write_report(running_lock, Report("failed", failure=failure) if failure else Report())
+    write_report(
+        running_lock, OnDemandReport("failed", failure=failure) if failure else OnDemandReport()
+    )
     running_lock.release()

@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 QUARANTINE_LABEL = "before-clone"
 INTERRUPTED_MESSAGE = (
@@ -186,7 +186,7 @@ def work_directory() -> Iterator[Path]:
 
 
 def copy_cloned_database(
-    alias: str, cloned_database: Path | None, destination: Path, progress: Progress
+    alias: str, cloned_database: Path | None, destination: Path, progress: ProgressCallback
 ) -> str | None:
     """Copy a cloned database to `destination`, and apply the log entries that it is missing.
 
@@ -209,7 +209,12 @@ def copy_cloned_database(
 
 
 def make_database(
-    alias: str, source: Path, directory: Path, progress: Progress, *, is_same_site: bool = False
+    alias: str,
+    source: Path,
+    directory: Path,
+    progress: ProgressCallback,
+    *,
+    is_same_site: bool = False,
 ) -> Path:
     """Build a database for a new cluster from the rows of `source`, and return its path.
 

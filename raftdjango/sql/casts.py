@@ -14,9 +14,9 @@ from raftdjango.sql.tokenizer import Token, TokenKind, tokenize
 BY_COLUMN = "by column"
 """Marks a parameter that is converted according to the affinity of the corresponding column."""
 _NAME = "name"
-_IN_ARITHMETIC = ARITHMETIC | {_NAME, "?", "(", ")", "."}
-_BEFORE_COMPARISON = frozenset({"", "(", "AND", "OR", "WHEN"})
-_AFTER_COMPARISON = frozenset({"", ")", "AND", "OR", "THEN"})
+_ARITHMETIC_SYMBOLS = ARITHMETIC | {_NAME, "?", "(", ")", "."}
+_SYMBOLS_BEFORE_COMPARISON = frozenset({"", "(", "AND", "OR", "WHEN"})
+_SYMBOLS_AFTER_COMPARISON = frozenset({"", ")", "AND", "OR", "THEN"})
 
 
 def without_casts(sql: str) -> str:
@@ -27,7 +27,7 @@ def without_casts(sql: str) -> str:
     if "CAST" not in sql:
         return sql
     tokens = list(tokenize(sql))
-    shapes = [_shape(token) for token in tokens]
+    symbols = [_pattern_symbol(token) for token in tokens]
     characters = list(sql)
 
     def replace(first: int, last: int, replacement: str) -> None:
@@ -35,7 +35,7 @@ def without_casts(sql: str) -> str:
         characters[start:end] = replacement.ljust(end - start)
 
     for position in range(len(tokens)):
-        match shapes[position : position + 6]:
+        match symbols[position : position + 6]:
             case ["CAST", "(", "?", "AS", "NUMERIC" | "REAL", ")"]:
                 replace(position, position + 5, "?")
             case ["CAST", "(", "(", *_]:
@@ -51,24 +51,24 @@ def parameter_conversions(sql: str) -> tuple[str, ...]:
     Each item is the name of the type that the parameter is cast to, `BY_COLUMN`, or an empty string
     if the conversion is unknown.
     """
-    shapes = ["", *map(_shape, tokenize(sql)), ""]
-    if shapes == ["", "?", ""]:
+    symbols = ["", *map(_pattern_symbol, tokenize(sql)), ""]
+    if symbols == ["", "?", ""]:
         return (BY_COLUMN,)
-    conversions = {position: "" for position, shape in enumerate(shapes) if shape == "?"}
-    for position, shape in enumerate(shapes):
-        if shape == _NAME:
-            conversions.update(dict.fromkeys(_compared_parameters(shapes, position), BY_COLUMN))
-        elif shape == "CAST" and shapes[position + 1 : position + 4] == ["(", "?", "AS"]:
-            conversions[position + 2] = shapes[position + 4]
+    conversions = {position: "" for position, symbol in enumerate(symbols) if symbol == "?"}
+    for position, symbol in enumerate(symbols):
+        if symbol == _NAME:
+            conversions.update(dict.fromkeys(_compared_parameters(symbols, position), BY_COLUMN))
+        elif symbol == "CAST" and symbols[position + 1 : position + 4] == ["(", "?", "AS"]:
+            conversions[position + 2] = symbols[position + 4]
     return tuple(conversions.values())
 
 
-def _compared_parameters(shapes: list[str], column: int) -> range:
+def _compared_parameters(symbols: list[str], column: int) -> range:
     """Return the positions of the parameters that are compared directly with a column.
 
     Return an empty range if the comparison is an operand of anything other than AND, OR or WHEN.
     """
-    match shapes[column + 1 : column + 5]:
+    match symbols[column + 1 : column + 5]:
         case ["=" | "<" | "<=" | ">" | ">=", "?", *_]:
             parameters = range(column + 2, column + 3)
             end = column + 3
@@ -77,23 +77,27 @@ def _compared_parameters(shapes: list[str], column: int) -> range:
             end = column + 5
         case ["IN", "(", "?", _]:
             last = column + 3
-            while shapes[last + 1 : last + 3] == [",", "?"]:
+            while symbols[last + 1 : last + 3] == [",", "?"]:
                 last += 2
-            if shapes[last + 1] != ")":
+            if symbols[last + 1] != ")":
                 return range(0)
             parameters = range(column + 3, last + 1, 2)
             end = last + 2
         case _:
             return range(0)
-    start = column - 2 if shapes[column - 2 : column] == [_NAME, "."] else column
-    stands_alone = shapes[start - 1] in _BEFORE_COMPARISON and shapes[end] in _AFTER_COMPARISON
+    start = column - 2 if symbols[column - 2 : column] == [_NAME, "."] else column
+    stands_alone = (
+        symbols[start - 1] in _SYMBOLS_BEFORE_COMPARISON
+        and symbols[end] in _SYMBOLS_AFTER_COMPARISON
+    )
     return parameters if stands_alone else range(0)
 
 
 def is_arithmetic(sql: str) -> bool:
     """Return whether `sql` contains only columns, numbers, `?`, parentheses, `+`, `-` and `*`."""
     return all(
-        token.kind is TokenKind.NUMBER or _shape(token) in _IN_ARITHMETIC for token in tokenize(sql)
+        token.kind is TokenKind.NUMBER or _pattern_symbol(token) in _ARITHMETIC_SYMBOLS
+        for token in tokenize(sql)
     )
 
 
@@ -119,7 +123,7 @@ def yields_number(sql: str) -> bool:
     return bool(operator_depths) and min(operator_depths) <= min(operand_depths, default=0)
 
 
-def _shape(token: Token) -> str:
+def _pattern_symbol(token: Token) -> str:
     """Return the string that represents a token in patterns. All quoted names map to `_NAME`."""
     if token.kind is TokenKind.QUOTED_NAME:
         return _NAME

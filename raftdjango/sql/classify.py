@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftdjango.sql.tokenizer import Token
 
 
-class Kind(Enum):
+class StatementKind(Enum):
     """The kind of a statement, which determines how the backend executes it."""
 
     READ = "read"
@@ -44,42 +44,44 @@ class Kind(Enum):
     __hash__ = object.__hash__
 
 
-SAVEPOINTS = frozenset({Kind.SAVEPOINT, Kind.RELEASE, Kind.ROLLBACK_TO})
-WRITES = frozenset({Kind.WRITE, Kind.SEQUENCE, Kind.SCHEMA})
+SAVEPOINT_KINDS = frozenset(
+    {StatementKind.SAVEPOINT, StatementKind.RELEASE, StatementKind.ROLLBACK_TO}
+)
+WRITE_KINDS = frozenset({StatementKind.WRITE, StatementKind.SEQUENCE, StatementKind.SCHEMA})
 
 _KINDS_BY_KEYWORD = {
-    "SELECT": Kind.READ,
-    "VALUES": Kind.READ,
-    "EXPLAIN": Kind.READ,
-    "INSERT": Kind.WRITE,
-    "REPLACE": Kind.WRITE,
-    "UPDATE": Kind.WRITE,
-    "DELETE": Kind.WRITE,
-    "CREATE": Kind.SCHEMA,
-    "DROP": Kind.SCHEMA,
-    "ALTER": Kind.SCHEMA,
-    "REINDEX": Kind.SCHEMA,
-    "ANALYZE": Kind.SCHEMA,
-    "PRAGMA": Kind.PRAGMA,
-    "SAVEPOINT": Kind.SAVEPOINT,
-    "RELEASE": Kind.RELEASE,
-    "BEGIN": Kind.TRANSACTION,
-    "COMMIT": Kind.TRANSACTION,
-    "END": Kind.TRANSACTION,
-    "ROLLBACK": Kind.TRANSACTION,
-    "ATTACH": Kind.UNSUPPORTED,
-    "DETACH": Kind.UNSUPPORTED,
-    "VACUUM": Kind.UNSUPPORTED,
+    "SELECT": StatementKind.READ,
+    "VALUES": StatementKind.READ,
+    "EXPLAIN": StatementKind.READ,
+    "INSERT": StatementKind.WRITE,
+    "REPLACE": StatementKind.WRITE,
+    "UPDATE": StatementKind.WRITE,
+    "DELETE": StatementKind.WRITE,
+    "CREATE": StatementKind.SCHEMA,
+    "DROP": StatementKind.SCHEMA,
+    "ALTER": StatementKind.SCHEMA,
+    "REINDEX": StatementKind.SCHEMA,
+    "ANALYZE": StatementKind.SCHEMA,
+    "PRAGMA": StatementKind.PRAGMA,
+    "SAVEPOINT": StatementKind.SAVEPOINT,
+    "RELEASE": StatementKind.RELEASE,
+    "BEGIN": StatementKind.TRANSACTION,
+    "COMMIT": StatementKind.TRANSACTION,
+    "END": StatementKind.TRANSACTION,
+    "ROLLBACK": StatementKind.TRANSACTION,
+    "ATTACH": StatementKind.UNSUPPORTED,
+    "DETACH": StatementKind.UNSUPPORTED,
+    "VACUUM": StatementKind.UNSUPPORTED,
 }
 _KEYWORDS_AFTER_WITH = frozenset({"SELECT", "VALUES", "INSERT", "REPLACE", "UPDATE", "DELETE"})
 _BEGIN_MODES = frozenset({"DEFERRED", "IMMEDIATE", "EXCLUSIVE"})
-_TARGET = re.compile(rf"(?:INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})")
+_TARGET_TABLE_PATTERN = re.compile(rf"(?:INSERT INTO|UPDATE|DELETE FROM) ({QUOTED_NAME_PATTERN})")
 
 
 class ParsedStatement(NamedTuple):
     """The information that `parse()` extracts from the beginning of a statement."""
 
-    kind: Kind
+    kind: StatementKind
     keyword: str
     """The statement's first keyword in uppercase, not counting a leading WITH clause."""
     table: str = ""
@@ -100,8 +102,8 @@ def parse(sql: str) -> ParsedStatement:
     if keyword == "WITH":
         keyword = _keyword_after_with(tokens)
         return ParsedStatement(_KINDS_BY_KEYWORD[keyword], keyword)
-    kind = _KINDS_BY_KEYWORD.get(keyword, Kind.READ)
-    if kind is Kind.WRITE:
+    kind = _KINDS_BY_KEYWORD.get(keyword, StatementKind.READ)
+    if kind is StatementKind.WRITE:
         return _parse_write(sql, keyword, tokens)
     if keyword == "CREATE":
         return ParsedStatement(kind, keyword, name=next(tokens, NO_TOKEN).symbol)
@@ -109,13 +111,13 @@ def parse(sql: str) -> ParsedStatement:
         mode = next(tokens, NO_TOKEN).symbol
         return ParsedStatement(kind, keyword, name=mode if mode in _BEGIN_MODES else "")
     if keyword == "ROLLBACK" and any(token.symbol == "TO" for token in tokens):
-        kind = Kind.ROLLBACK_TO
-    if kind in SAVEPOINTS:
+        kind = StatementKind.ROLLBACK_TO
+    if kind in SAVEPOINT_KINDS:
         return ParsedStatement(kind, keyword, name=_savepoint_name(tokens))
     return ParsedStatement(kind, keyword)
 
 
-def classify(sql: str) -> Kind:
+def classify(sql: str) -> StatementKind:
     """Return the kind of an SQL statement."""
     return parse(sql).kind
 
@@ -143,8 +145,8 @@ def _keyword_after_with(tokens: Iterator[Token]) -> str:
 
 def _parse_write(sql: str, keyword: str, tokens: Iterator[Token]) -> ParsedStatement:
     """Parse a write statement whose first keyword has already been consumed from `tokens`."""
-    kind = Kind.SEQUENCE if _writes_sqlite_sequence(tokens) else Kind.WRITE
-    target = _TARGET.match(sql)
+    kind = StatementKind.SEQUENCE if _writes_sqlite_sequence(tokens) else StatementKind.WRITE
+    target = _TARGET_TABLE_PATTERN.match(sql)
     return ParsedStatement(kind, keyword, table=unquote(target[1]) if target else "")
 
 

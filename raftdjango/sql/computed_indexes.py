@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 # In index_xinfo, `cid` is -2 for an expression. In table_xinfo, `hidden` is 2 for a virtual
 # generated column. Stored generated columns are excluded because SQLite indexes their stored value
 # without recomputing it.
-_COMPUTED_INDEXES = """
+_COMPUTED_INDEXES_SQL = """
 SELECT i.name FROM main.sqlite_master AS t, pragma_index_list(t.name, 'main') AS i
 WHERE t.type = 'table' AND t.rootpage > 0 AND (i.partial OR EXISTS (
     SELECT 1 FROM pragma_index_xinfo(i.name, 'main') AS term
@@ -43,7 +43,7 @@ _DATA_ERROR_CODES = frozenset(
 
 def computed_indexes(connection: sqlite3.Connection) -> list[str]:
     """Return the names of the indexes that can become stale after a software upgrade."""
-    return [name for (name,) in fetch_all(connection, _COMPUTED_INDEXES)]
+    return [name for (name,) in fetch_all(connection, _COMPUTED_INDEXES_SQL)]
 
 
 def reindex(connection: sqlite3.Connection, names: Iterable[str]) -> dict[str, str]:
@@ -55,15 +55,15 @@ def reindex(connection: sqlite3.Connection, names: Iterable[str]) -> dict[str, s
     raised.
     """
     existing = fetch_all(connection, "SELECT name FROM main.sqlite_master WHERE type = 'index'")
-    failures = {}
+    errors_by_index = {}
     for name in sorted({name for (name,) in existing}.intersection(names)):
         try:
             connection.execute(f"REINDEX main.{quote(name)}")
         except sqlite3.Error as error:
             if getattr(error, "sqlite_errorcode", 0) & 0xFF not in _DATA_ERROR_CODES:
                 raise
-            failures[name] = str(error)
-    return failures
+            errors_by_index[name] = str(error)
+    return errors_by_index
 
 
 def is_index_mismatch(error: BaseException) -> bool:

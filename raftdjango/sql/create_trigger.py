@@ -58,22 +58,23 @@ class CreateTrigger:
     def with_condition(self, condition: str) -> str:
         """Return the statement with `condition` added to its WHEN clause."""
         sql = self.sql
-        begin = self._body_offset
+        body_offset = self._body_offset
         table_position = self._skip_database_name(self._symbols.index("ON") + 1)
         when = self._token(self._skip(table_position + 1, "FOR", "EACH", "ROW"))
         if when.symbol != "WHEN":
-            return f"{sql[:begin]}WHEN {condition} {sql[begin:]}"
+            return f"{sql[:body_offset]}WHEN {condition} {sql[body_offset:]}"
         # Put the closing parenthesis on a new line in case the existing condition ends with a
         # comment.
-        return f"{sql[: when.end]} {condition} AND ({sql[when.end : begin]}\n) {sql[begin:]}"
+        old_condition = sql[when.end : body_offset]
+        return f"{sql[: when.end]} {condition} AND ({old_condition}\n) {sql[body_offset:]}"
 
     def without_condition(self, condition: str) -> str:
         """Undo `with_condition()`. The result may differ from the original in whitespace."""
-        begin = self._body_offset
-        head, _, rest = self.sql[:begin].partition(f" {condition} ")
+        body_offset = self._body_offset
+        head, _, rest = self.sql[:body_offset].partition(f" {condition} ")
         if not rest:
-            return head.removesuffix("WHEN") + self.sql[begin:]
-        return head + rest.removeprefix("AND (").removesuffix(") ") + self.sql[begin:]
+            return head.removesuffix("WHEN") + self.sql[body_offset:]
+        return head + rest.removeprefix("AND (").removesuffix(") ") + self.sql[body_offset:]
 
     @property
     def _body_offset(self) -> int:

@@ -1,4 +1,4 @@
-"""Decides whether SQL is repeatable, meaning that it gives the same result on every node.
+"""Decides whether SQL is deterministic, meaning that it gives the same result on every node.
 
 The applier on every node evaluates the condition of a large UPDATE or DELETE, as well as the
 queries in legacy entries. Given the same rows, the results must not depend on SQLite's query plan,
@@ -13,9 +13,9 @@ Such SQL must not stall the applier either, so it may scan only one table, and o
 of a join or subquery can vary greatly with the data. Both requirements are enforced by accepting
 only SQL that is built from a short allowlist of tokens.
 
-The set of queries that `is_repeatable()` accepts is part of the log format. A node stops applying
-entries when it reaches a query that it does not accept, so any change to that set requires a new
-format version.
+The set of queries that `is_deterministic_query()` accepts is part of the log format. A node stops
+applying entries when it reaches a query that it does not accept, so any change to that set requires
+a new format version.
 """
 
 from __future__ import annotations
@@ -34,7 +34,15 @@ if TYPE_CHECKING:
     from raftdjango.sql.values import Row
 
 _Clause = tuple[str, list[Token]]
-"""A quoted column name and the tokens of its new value. The name is empty for a WHERE clause."""
+"""A quoted column name and the tokens of its new value. For a condition, see `WHERE_CLAUSE`."""
+
+WHERE_CLAUSE = ""
+"""Takes the place of the column name in the clause that holds the WHERE condition.
+
+Callers rely on this value being falsy.
+"""
+
+_POSITION_AFTER_SELECT = 1
 
 SQL_LENGTH_MAX = 64 * 1024
 _DIGITS_MAX = 18
@@ -79,15 +87,15 @@ _FORBIDDEN_NAMES = frozenset(
     }
 )
 _FORBIDDEN_PREFIXES = ("raftdjango_", "sqlite_", "pragma_")
-_FUNCTIONS = frozenset({"COALESCE", "IFNULL", "NULLIF"})
-_WORDS_IN_EXPRESSIONS = (_ALLOWED_WORDS | _FUNCTIONS) - _words("AS FROM LIMIT ORDER WHERE")
-_BEFORE_PARENTHESIS = _FUNCTIONS | _words(
+_ALLOWED_FUNCTIONS = frozenset({"COALESCE", "IFNULL", "NULLIF"})
+_WORDS_IN_EXPRESSIONS = (_ALLOWED_WORDS | _ALLOWED_FUNCTIONS) - _words("AS FROM LIMIT ORDER WHERE")
+_WORDS_BEFORE_PARENTHESIS = _ALLOWED_FUNCTIONS | _words(
     "AND BETWEEN BY CASE ELSE IN IS NOT OR SELECT THEN WHEN WHERE"
 )
-_AFTER_TABLE = ("WHERE", "ORDER", "LIMIT")
+_WORDS_AFTER_TABLE = ("WHERE", "ORDER", "LIMIT")
 
 
-def are_repeatable_parameters(parameters: Row) -> bool:
+def are_deterministic_parameters(parameters: Row) -> bool:
     """Return whether all SQLite versions convert the given parameters identically."""
     return all(
         type(value) is not float and (type(value) is not str or converts_exactly(value))
@@ -112,33 +120,33 @@ def is_literal(sql: str) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def is_repeatable(sql: str) -> bool:
+def is_deterministic_query(sql: str) -> bool:
     """Return whether a query gives the same result on every node and is safe for the applier."""
     tokens = _allowed_tokens(sql)
     if not tokens or tokens[0].symbol != "SELECT":
         return False
-    return _Grammar(tokens, allows_arithmetic=False).accepts(_after_count(tokens))
+    return _TokenValidator(tokens, allows_arithmetic=False).accepts(_position_after_count(tokens))
 
 
 @lru_cache(maxsize=1024)
-def storage_sql(sql: str, columns: int) -> str:
+def without_converters(sql: str, column_count: int) -> str:
     """Wrap a query so that it returns raw storage values, bypassing the driver's converters.
 
     Converters are selected by declared type. A UNION takes its declared types from its first
     SELECT, and the SELECT that is prepended here has none.
     """
-    nulls = ", ".join(["NULL"] * columns)
+    nulls = ", ".join(["NULL"] * column_count)
     return f"SELECT {nulls} WHERE 0 UNION ALL SELECT * FROM ({sql})"
 
 
-def _after_count(tokens: list[Token]) -> int:
-    """Return the position of FROM in `SELECT COUNT(...) [AS name] FROM`, or 1 for other queries.
+def _position_after_count(tokens: list[Token]) -> int:
+    """Return the position of FROM in `SELECT COUNT(...) [AS name] FROM`.
 
-    COUNT must be the only result column, because SQLite would take the value of any other column
-    from an arbitrary row.
+    For any other query, return the position after SELECT. COUNT must be the only result column,
+    because SQLite would take the value of any other column from an arbitrary row.
     """
     if len(tokens) < 5 or tokens[1].symbol != "COUNT" or tokens[2].symbol != "(":
-        return 1
+        return _POSITION_AFTER_SELECT
     end = 3
     while end < len(tokens) and (tokens[end].is_identifier or tokens[end].symbol in {".", "*"}):
         end += 1
@@ -147,7 +155,7 @@ def _after_count(tokens: list[Token]) -> int:
             return end + 1
         case [")", "AS", _, "FROM"]:
             return end + 3
-    return 1
+    return _POSITION_AFTER_SELECT
 
 
 # UPDATE and DELETE with a condition --------------------------------------------------------------
@@ -172,11 +180,11 @@ class RowExpression:
 
 
 @lru_cache(maxsize=4096)
-def repeatable_change(sql: str) -> tuple[tuple[str, RowExpression], ...] | None:
+def parse_deterministic_change(sql: str) -> tuple[tuple[str, RowExpression], ...] | None:
     """Parse the part of an UPDATE or DELETE statement that follows the table name.
 
     For example, `SET "a" = ?, "b" = ("b" + ?) WHERE "c" > ?` produces a `(quoted column, value)`
-    pair for each assignment, followed by `("", condition)`. Both clauses are optional.
+    pair for each assignment, followed by `(WHERE_CLAUSE, condition)`. Both clauses are optional.
 
     Return None if the statement's effect may depend on anything other than the table's rows. The
     caller must ensure that the effect does not depend on the order in which rows are modified, as
@@ -189,24 +197,24 @@ def repeatable_change(sql: str) -> tuple[tuple[str, RowExpression], ...] | None:
     clauses = _split_clauses(tokens, is_update=is_update)
     if clauses is None:
         return None
-    if not all(_is_repeatable_expression(expression) for _, expression in clauses):
+    if not all(_is_deterministic_expression(expression) for _, expression in clauses):
         return None
-    return tuple((column, _describe(sql, expression)) for column, expression in clauses)
+    return tuple((column, _describe_expression(sql, expression)) for column, expression in clauses)
 
 
 def _split_clauses(tokens: list[Token], *, is_update: bool) -> list[_Clause] | None:
     """Split the tokens into assignments and a condition, or return None if that is not possible."""
-    where = _find_where(tokens)
+    where_position = _find_where(tokens)
     clauses: list[_Clause] = []
     if is_update:
-        for assignment in _split_at_commas(tokens[:where]):
+        for assignment in _split_at_commas(tokens[:where_position]):
             if not _is_assignment(assignment):
                 return None
             clauses.append((assignment[0].text, assignment[2:]))
-    elif where > 0:
+    elif where_position > 0:
         return None  # The DELETE has some other clause, such as LIMIT.
-    if where < len(tokens):
-        clauses.append(("", tokens[where + 1 :]))
+    if where_position < len(tokens):
+        clauses.append((WHERE_CLAUSE, tokens[where_position + 1 :]))
     return clauses
 
 
@@ -238,7 +246,7 @@ def _split_at_commas(tokens: list[Token]) -> list[list[Token]]:
     return parts
 
 
-def _is_repeatable_expression(tokens: list[Token]) -> bool:
+def _is_deterministic_expression(tokens: list[Token]) -> bool:
     words = {token.symbol for token in tokens if token.kind is TokenKind.WORD}
     if not tokens or not words <= _WORDS_IN_EXPRESSIONS:
         return False
@@ -246,10 +254,10 @@ def _is_repeatable_expression(tokens: list[Token]) -> bool:
         # The expression could yield a computed number for some rows and another value for others.
         return False
     query = [*tokenize("SELECT"), *tokens, *tokenize('FROM "t"')]
-    return _Grammar(query, allows_arithmetic=True).accepts(1)
+    return _TokenValidator(query, allows_arithmetic=True).accepts(_POSITION_AFTER_SELECT)
 
 
-def _describe(sql: str, tokens: list[Token]) -> RowExpression:
+def _describe_expression(sql: str, tokens: list[Token]) -> RowExpression:
     compares_columns = any(
         token.symbol in _COMPARISONS
         and (following.kind is TokenKind.QUOTED_NAME or following.symbol == "(")
@@ -327,7 +335,7 @@ def _is_allowed_name(name: str) -> bool:
     return name not in _FORBIDDEN_NAMES and not name.startswith(_FORBIDDEN_PREFIXES)
 
 
-class _Grammar:
+class _TokenValidator:
     """Checks that each token of a query appears in a position where it is allowed.
 
     Queries in legacy entries must not use arithmetic, which was added to the allowlist later.
@@ -336,73 +344,73 @@ class _Grammar:
     def __init__(self, tokens: list[Token], *, allows_arithmetic: bool) -> None:
         self._tokens = tokens
         self._allows_arithmetic = allows_arithmetic
-        self._open_parentheses = 0
+        self._parenthesis_depth = 0
         self._table_count = 0
-        self._rules: dict[str, Callable[[int], bool]] = {
-            "(": self._open,
-            ")": self._close,
-            "*": self._star,
+        self._rules_by_symbol: dict[str, Callable[[int], bool]] = {
+            "(": self._accepts_opening_parenthesis,
+            ")": self._accepts_closing_parenthesis,
+            "*": self._accepts_asterisk,
             "+": lambda position: allows_arithmetic,
             "-": lambda position: allows_arithmetic,
-            ".": self._dot,
+            ".": self._accepts_dot,
             "SELECT": lambda position: False,
-            "FROM": self._from,
-            "IN": lambda position: self._at(position + 1).symbol == "(",
-            "LIMIT": self._limit,
+            "FROM": self._accepts_from,
+            "IN": lambda position: self._token_at(position + 1).symbol == "(",
+            "LIMIT": self._accepts_limit,
         }
 
     def accepts(self, start: int) -> bool:
         """Return whether the tokens from `start` onward are valid and read exactly one table."""
         for position in range(start, len(self._tokens)):
-            rule = self._rules.get(self._tokens[position].symbol)
+            rule = self._rules_by_symbol.get(self._tokens[position].symbol)
             if rule is not None and not rule(position):
                 return False
-        return not self._open_parentheses and self._table_count == 1
+        return not self._parenthesis_depth and self._table_count == 1
 
-    def _at(self, position: int) -> Token:
+    def _token_at(self, position: int) -> Token:
         return self._tokens[position] if position < len(self._tokens) else NO_TOKEN
 
-    def _open(self, position: int) -> bool:
+    def _accepts_opening_parenthesis(self, position: int) -> bool:
         """Accept an opening parenthesis unless it calls a function that is not on the allowlist."""
-        self._open_parentheses += 1
-        previous = self._at(position - 1)
+        self._parenthesis_depth += 1
+        previous = self._token_at(position - 1)
         if previous.symbol == "*":
             return self._allows_arithmetic
         if previous.kind is TokenKind.OPERATOR:
             return previous.symbol not in {")", "."}
-        return previous.symbol in _BEFORE_PARENTHESIS
+        return previous.symbol in _WORDS_BEFORE_PARENTHESIS
 
-    def _close(self, position: int) -> bool:
-        self._open_parentheses -= 1
-        return self._open_parentheses >= 0
+    def _accepts_closing_parenthesis(self, position: int) -> bool:
+        self._parenthesis_depth -= 1
+        return self._parenthesis_depth >= 0
 
-    def _from(self, position: int) -> bool:
+    def _accepts_from(self, position: int) -> bool:
         """Accept a FROM clause that names exactly one table, optionally with an alias."""
         self._table_count += 1
-        if self._open_parentheses or not self._at(position + 1).is_identifier:
+        if self._parenthesis_depth or not self._token_at(position + 1).is_identifier:
             return False
         position += 2
-        if self._at(position).symbol == ".":
+        if self._token_at(position).symbol == ".":
             position += 2
-        if self._at(position).symbol == "AS":
+        if self._token_at(position).symbol == "AS":
             position += 1
-        following = self._at(position)
-        if following.is_identifier and following.symbol not in _AFTER_TABLE:
-            following = self._at(position + 1)
-        return following is NO_TOKEN or following.symbol in _AFTER_TABLE
+        following = self._token_at(position)
+        if following.is_identifier and following.symbol not in _WORDS_AFTER_TABLE:
+            following = self._token_at(position + 1)
+        return following is NO_TOKEN or following.symbol in _WORDS_AFTER_TABLE
 
-    def _star(self, position: int) -> bool:
+    def _accepts_asterisk(self, position: int) -> bool:
         """Accept `*` as a column wildcard, or as multiplication if arithmetic is allowed."""
-        previous = self._at(position - 1).symbol
-        following = self._at(position + 1).symbol
+        previous = self._token_at(position - 1).symbol
+        following = self._token_at(position + 1).symbol
         is_all_columns = previous in {"SELECT", ",", "."} and following in {"FROM", ","}
         return is_all_columns or self._allows_arithmetic
 
-    def _dot(self, position: int) -> bool:
-        following = self._at(position + 1)
+    def _accepts_dot(self, position: int) -> bool:
+        following = self._token_at(position + 1)
         return following.is_identifier or following.symbol == "*"
 
-    def _limit(self, position: int) -> bool:
+    def _accepts_limit(self, position: int) -> bool:
         """Accept a LIMIT clause only if it has a literal number and is at the end of the query."""
-        is_last = self._at(position + 2) is NO_TOKEN and not self._open_parentheses
-        return is_last and self._at(position + 1).kind is TokenKind.NUMBER
+        is_last = self._token_at(position + 2) is NO_TOKEN and not self._parenthesis_depth
+        return is_last and self._token_at(position + 1).kind is TokenKind.NUMBER

@@ -11,7 +11,7 @@ from raftdjango.sql.quoting import quote
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-CHECK_STEPS = 2
+CHECK_STEPS_PER_VALUE = 2
 """Measured number of SQLite virtual machine steps that an integrity check needs per value."""
 REPORT_STEPS_MIN = 10_000
 """Minimum number of virtual machine steps between two progress reports."""
@@ -29,7 +29,7 @@ class ProgressEstimator:
         self,
         connection: sqlite3.Connection,
         progress: Callable[[int, int], None],
-        steps_per_value: int = CHECK_STEPS,
+        steps_per_value: int = CHECK_STEPS_PER_VALUE,
     ) -> None:
         self._connection = connection
         self._progress = progress

@@ -67,15 +67,15 @@ def find_corruption(
         # The check looks up every row in every index, which takes twice as long with SQLite's
         # default cache size of 2 MB.
         connection.execute("PRAGMA cache_size = -65536")
-        computed = set(computed_indexes(connection))
-        plain = set(names(connection, "index")) - computed
+        computed_names = set(computed_indexes(connection))
+        ordinary_names = set(names(connection, "index")) - computed_names
         for finding in _findings(connection):
             if finding.startswith(_PAGE_FINDING_PREFIX):
                 return finding.splitlines()[1]
             index = index_named_in(finding)
-            if index in computed:
+            if index in computed_names:
                 on_stale(index)
-            elif index in plain or finding.startswith(_KEY_ORDER_FINDING_PREFIX):
+            elif index in ordinary_names or finding.startswith(_KEY_ORDER_FINDING_PREFIX):
                 return finding
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not may_be_corruption(error):

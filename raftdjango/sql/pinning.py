@@ -32,9 +32,9 @@ RANDOM_BYTES_MAX = 1_000_000_000
 _RANDOM_BLOCK_BYTES = 64
 _NOW = "now"
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-_SUBSECOND = frozenset({"subsec", "subsecond"})
-_LOCAL_TIME = frozenset({"localtime", "utc"})
-_TIME_ARGUMENTS = {
+_SUBSECOND_MODIFIERS = frozenset({"subsec", "subsecond"})
+_LOCAL_TIME_MODIFIERS = frozenset({"localtime", "utc"})
+_TIME_POSITIONS_BY_FUNCTION = {
     # Maps each date and time function to the positions of its time value arguments.
     "date": (0,),
     "time": (0,),
@@ -44,20 +44,20 @@ _TIME_ARGUMENTS = {
     "strftime": (1,),
     "timediff": (0, 1),
 }
-_CURRENT = {
+_TIMESTAMP_SLICES_BY_FUNCTION = {
     "current_timestamp": slice(0, 19),
     "current_date": slice(0, 10),
     "current_time": slice(11, 19),
 }
 
 TIME_AND_RANDOM_FUNCTIONS = frozenset(
-    {*_TIME_ARGUMENTS, "random", "randomblob", "rand", "uuidv4", "uuidv7"}
+    {*_TIME_POSITIONS_BY_FUNCTION, "random", "randomblob", "rand", "uuidv4", "uuidv7"}
 )
 """SQL functions that may read the clock or generate random numbers.
 
 The applier allows such calls only in statements with pinned values, never in row changes.
 """
-PINNED_FUNCTIONS = TIME_AND_RANDOM_FUNCTIONS | _CURRENT.keys()
+PINNED_FUNCTIONS = TIME_AND_RANDOM_FUNCTIONS | _TIMESTAMP_SLICES_BY_FUNCTION.keys()
 
 _DEPENDS_ON_CONNECTION = "The result of {name} depends on the state of the database connection."
 _DEPENDS_ON_BUILD = "The result of {name} depends on SQLite's compile-time options."
@@ -158,11 +158,11 @@ class Pinning:
         if self._installed:
             return
         create = self._connection.create_function
-        for name in _CURRENT:
+        for name in _TIMESTAMP_SLICES_BY_FUNCTION:
             create(name, 0, self._current_time_function(name), deterministic=True)
-        built_in = str(evaluate("group_concat(name, ' ') FROM pragma_function_list")).split()
-        for name in _TIME_ARGUMENTS:
-            if name in built_in:
+        built_in_names = str(evaluate("group_concat(name, ' ') FROM pragma_function_list")).split()
+        for name in _TIME_POSITIONS_BY_FUNCTION:
+            if name in built_in_names:
                 create(name, -1, self._time_function(name), deterministic=True)
         create("random", 0, self._random_integer)
         create("randomblob", 1, self._random_blob)
@@ -179,18 +179,18 @@ class Pinning:
             raise ValueError(f"{expression} would return a different value on each node.")
 
     def _current_time_function(self, name: str) -> Any:
-        part = _CURRENT[name]
+        timestamp_slice = _TIMESTAMP_SLICES_BY_FUNCTION[name]
 
         def current() -> Any:
             if self._now is not None:
-                return self._now[part]
+                return self._now[timestamp_slice]
             self._check_unpinned_allowed(name)
             return evaluate(name)
 
         return current
 
     def _time_function(self, name: str) -> Any:
-        positions = _TIME_ARGUMENTS[name]
+        positions = _TIME_POSITIONS_BY_FUNCTION[name]
 
         def compute(*arguments: Any) -> Any:
             values = [_as_time_argument(argument) for argument in arguments]
@@ -219,17 +219,17 @@ class Pinning:
             raise ValueError(f"The modifier '{modifier}' depends on the machine's time zone.")
 
     def _random_integer(self) -> int:
-        return int.from_bytes(self._bytes("random()", 8), "big", signed=True)
+        return int.from_bytes(self._random_bytes("random()", 8), "big", signed=True)
 
     def _random_blob(self, count: Any) -> bytes:
         # Like SQLite, return at least one byte.
-        return self._bytes("randomblob()", min(max(int(count or 0), 1), RANDOM_BYTES_MAX))
+        return self._random_bytes("randomblob()", min(max(int(count or 0), 1), RANDOM_BYTES_MAX))
 
     def _random_fraction(self) -> float:
-        return (int.from_bytes(self._bytes("RAND()", 7), "big") >> 3) / 2**53
+        return (int.from_bytes(self._random_bytes("RAND()", 7), "big") >> 3) / 2**53
 
     def _uuid4(self) -> str:
-        return uuid.UUID(bytes=self._bytes("UUID4()", 16), version=4).hex
+        return uuid.UUID(bytes=self._random_bytes("UUID4()", 16), version=4).hex
 
     def _uuid7(self) -> str:
         """Return a version 7 UUID (RFC 9562, section 5.7) based on the pinned time and seed."""
@@ -241,7 +241,7 @@ class Pinning:
         timestamp_ms = since_epoch // dt.timedelta(milliseconds=1)
         return f"{timestamp_ms:012x}7{random_digits}"
 
-    def _bytes(self, expression: str, count: int) -> bytes:
+    def _random_bytes(self, expression: str, count: int) -> bytes:
         if self._random is not None:
             return self._random.read(count)
         self._check_unpinned_allowed(expression)
@@ -258,12 +258,12 @@ def _insert_implicit_now(arguments: list[Any], positions: tuple[int, ...]) -> No
         arguments.append(_NOW)
     elif len(arguments) > position and len(positions) == 1:
         value = arguments[position]
-        if isinstance(value, str) and value.lower() in _SUBSECOND:
+        if isinstance(value, str) and value.lower() in _SUBSECOND_MODIFIERS:
             arguments.insert(position, _NOW)
 
 
 def _is_local_time(modifier: str) -> bool:
-    return modifier.strip().lower() in _LOCAL_TIME
+    return modifier.strip().lower() in _LOCAL_TIME_MODIFIERS
 
 
 def _as_time_argument(argument: Any) -> Any:
@@ -276,10 +276,10 @@ def _as_time_argument(argument: Any) -> Any:
     return argument.partition("\0")[0] if isinstance(argument, str) else argument
 
 
-def nondeterminism_reason(sql: str, *, in_time_zone: bool = False) -> str | None:
+def nondeterminism_reason(sql: str, *, allow_time_zone: bool = False) -> str | None:
     """Explain why a statement could give different results on different nodes, or return None.
 
-    If `in_time_zone` is true, the statement is allowed to depend on the machine's time zone.
+    If `allow_time_zone` is true, the statement is allowed to depend on the machine's time zone.
 
     The check is purely textual and errs on the side of caution. It also rejects a column that has
     the same name as one of SQLite's diagnostic tables, and it cannot be bypassed by quoting a name.
@@ -288,7 +288,7 @@ def nondeterminism_reason(sql: str, *, in_time_zone: bool = False) -> str | None
     for previous, token in pairwise(chain([NO_TOKEN], tokenize(sql))):
         reason = None
         if token.kind is TokenKind.STRING:
-            if in_time_function[-1] and not in_time_zone:
+            if in_time_function[-1] and not allow_time_zone:
                 reason = _time_modifier_reason(token)
         elif token.is_identifier:
             reason = _forbidden_table_reason(token.unquoted.lower())
@@ -313,7 +313,7 @@ def _accepts_time_modifiers(function: str, *, nested: bool) -> bool:
 
     `nested` indicates whether the call is itself inside the arguments of a date or time function.
     """
-    if function in _TIME_ARGUMENTS:
+    if function in _TIME_POSITIONS_BY_FUNCTION:
         return True
     # In the arguments of Django's SQL functions, 'UTC' is a time zone name rather than a modifier.
     return nested and not function.startswith("django_")

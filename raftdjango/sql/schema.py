@@ -201,16 +201,16 @@ def has_table(connection: sqlite3.Connection, name: str) -> bool:
     return bool(fetch_all(connection, sql, (name,)))
 
 
-def describe(
+def describe_table(
     connection: sqlite3.Connection, table: SchemaObject, *, database: str = "main"
 ) -> TableDefinition:
     """Return the definition of a table returned by `objects()` or `find_table_or_view()`."""
     rows = fetch_all(connection, f"PRAGMA {database}.table_xinfo({quote(table.name)})")
-    return _definition(table.name, table.sql, tuple(rows))
+    return _build_definition(table.name, table.sql, tuple(rows))
 
 
 @lru_cache(maxsize=1024)
-def _definition(name: str, sql: str, rows: tuple[tuple[Any, ...], ...]) -> TableDefinition:
+def _build_definition(name: str, sql: str, rows: tuple[tuple[Any, ...], ...]) -> TableDefinition:
     """Build a table definition from the rows of `PRAGMA table_xinfo`.
 
     The result is cached because every new connection reads the same definitions.
@@ -220,8 +220,10 @@ def _definition(name: str, sql: str, rows: tuple[tuple[Any, ...], ...]) -> Table
         for _, column, declared_type, _, default, key_rank, hidden in rows
     )
     columns = tuple(column for column in all_columns if not column.is_generated)
-    ranked = sorted((column.key_rank, position) for position, column in enumerate(columns))
-    key = tuple(position for key_rank, position in ranked if key_rank)
+    ranked_positions = sorted(
+        (column.key_rank, position) for position, column in enumerate(columns)
+    )
+    key = tuple(position for key_rank, position in ranked_positions if key_rank)
     return TableDefinition(name, sql, all_columns, columns, key)
 
 
@@ -232,7 +234,7 @@ def read_table(
     table = find_table_or_view(connection, name, database=database)
     if table is None or table.type != "table":
         return None
-    return describe(connection, table, database=database)
+    return describe_table(connection, table, database=database)
 
 
 def unique_indexes(connection: sqlite3.Connection, table: str) -> list[UniqueIndex]:
@@ -270,7 +272,7 @@ def foreign_keys(
     return keys
 
 
-def orphans(connection: sqlite3.Connection, table: str) -> list[int | None]:
+def orphan_rowids(connection: sqlite3.Connection, table: str) -> list[int | None]:
     """Return the rowids of the rows that violate a foreign key. This scans the whole table."""
     violations = fetch_all(connection, f"PRAGMA main.foreign_key_check({quote(table)})")
     return [rowid for _, rowid, _, _ in violations]

@@ -80,7 +80,7 @@ QUOTED_NAME_PATTERN = r'"[^"]*+(?>""[^"]*+)*+"'
 
 # Any non-ASCII character can be part of an identifier. These character classes are negated because
 # a range that extends to U+10FFFF takes 50 times as long to compile.
-_FIRST = r"[^\x00-@\[-^`{-\x7f]"
+_IDENTIFIER_START = r"[^\x00-@\[-^`{-\x7f]"
 _REST = r"[^\x00-\#%-/:-@\[-^`{-\x7f]"
 _NUMBER = r"""(?>0[xX][0-9a-fA-F][0-9a-fA-F_]*
     | (?:\d[\d_]*(?:\.[\d_]*)? | \.\d[\d_]*) (?:[eE][+-]?\d[\d_]*)?)"""
@@ -88,7 +88,7 @@ _NAMED_PARAMETER = rf"[$@:\#](?>::)*+{_REST}(?>{_REST}|::)*+"
 _TOKEN = re.compile(
     rf"""
     (?>[ \t\n\f\r]\s*+ | \ufeff | --[^\n]*+ | /\*(?:.*?\*/|.+))*+
-    (?: (?P<word>(?![xX]'){_FIRST}{_REST}*+)
+    (?: (?P<word>(?![xX]'){_IDENTIFIER_START}{_REST}*+)
       | (?P<quoted_name>{QUOTED_NAME_PATTERN} | `[^`]*+(?>``[^`]*+)*+` | \[[^\]]*+\])
       | (?P<operator>->>? | <[=><] | >[=>] | [=!]= | \|\| | [-(),;+*/%=<>|&~] | \.(?!\d))
       | (?P<string>'[^']*+(?>''[^']*+)*+')
@@ -101,7 +101,7 @@ _TOKEN = re.compile(
     )""",
     re.VERBOSE | re.DOTALL | re.ASCII,
 )
-_KINDS = {kind.value: kind for kind in TokenKind}
+_KINDS_BY_GROUP = {kind.value: kind for kind in TokenKind}
 
 
 def tokenize(sql: str, start: int = 0) -> Iterator[Token]:
@@ -116,7 +116,7 @@ def tokenize(sql: str, start: int = 0) -> Iterator[Token]:
         else:
             symbol = text if group == "operator" else ""
         # For speed, bypass the named tuple's constructor, which is implemented in Python.
-        yield tuple.__new__(Token, (_KINDS[group], text, match.start(group), symbol))
+        yield tuple.__new__(Token, (_KINDS_BY_GROUP[group], text, match.start(group), symbol))
 
 
 def functions_and_collations(sql: str) -> Iterator[tuple[Token, bool]]:

@@ -24,11 +24,13 @@ STORAGE_TYPES = frozenset({type(None), int, float, str, bytes})
 """The Python types of SQLite's five storage classes."""
 INTEGER_MIN = -(2**63)
 INTEGER_MAX = 2**63 - 1
-_ALWAYS_BINDABLE = STORAGE_TYPES - {int, float}
+_ALWAYS_BINDABLE_TYPES = STORAGE_TYPES - {int, float}
 
 # Possessive quantifiers prevent quadratic backtracking on a long run of digits.
-_NUMBER = re.compile(r"\s*[+-]?(?:\d++\.?\d*+|\.\d+)(?:e[+-]?\d+)?\s*", re.IGNORECASE | re.ASCII)
-_INTEGER = re.compile(r"\s*[+-]?\d{1,18}\s*", re.ASCII)
+_NUMBER_PATTERN = re.compile(
+    r"\s*[+-]?(?:\d++\.?\d*+|\.\d+)(?:e[+-]?\d+)?\s*", re.IGNORECASE | re.ASCII
+)
+_INTEGER_PATTERN = re.compile(r"\s*[+-]?\d{1,18}\s*", re.ASCII)
 
 
 # Conversion from Python to SQLite ----------------------------------------------------------------
@@ -65,7 +67,7 @@ def bound_row(values: Sequence[Any]) -> Row:
     return tuple(
         [
             value
-            if type(value) in _ALWAYS_BINDABLE
+            if type(value) in _ALWAYS_BINDABLE_TYPES
             or (type(value) is int and INTEGER_MIN <= value <= INTEGER_MAX)
             or (type(value) is float and value == value)
             else _bound_value(value)
@@ -138,7 +140,7 @@ def fetched_value(value: Value, declared_type: str) -> Any:
 
 def is_number(text: str) -> bool:
     """Return whether a column with numeric affinity would convert `text` to a number."""
-    return _NUMBER.fullmatch(text) is not None
+    return _NUMBER_PATTERN.fullmatch(text) is not None
 
 
 def converts_exactly(text: str) -> bool:
@@ -147,7 +149,7 @@ def converts_exactly(text: str) -> bool:
     This holds for non-numeric text and for integers of up to 18 digits. For other numeric text,
     different versions may produce floats that differ in the last bit.
     """
-    return not is_number(text) or _INTEGER.fullmatch(text) is not None
+    return not is_number(text) or _INTEGER_PATTERN.fullmatch(text) is not None
 
 
 def to_number(value: Value) -> Value:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fetch_all
 
-MODULES = frozenset({"fts3", "fts4", "fts4aux", "fts5", "fts5vocab"})
+DETERMINISTIC_MODULES = frozenset({"fts3", "fts4", "fts4aux", "fts5", "fts5vocab"})
 """Virtual table modules that produce the same rows on every node, given the same statements."""
 _CONTENT_SUFFIXES = frozenset({"content", "config"})
 _INDEX_SUFFIXES = frozenset({"data", "idx", "docsize", "segments", "segdir", "stat"})
@@ -27,14 +27,14 @@ def virtual_tables(connection: sqlite3.Connection, schema: str = "main") -> froz
     return frozenset(name for (name,) in fetch_all(connection, sql))
 
 
-def shadow_tables(virtual: frozenset[str], *, layout_only: bool = False) -> frozenset[str]:
+def shadow_tables(virtual_names: frozenset[str], *, index_only: bool = False) -> frozenset[str]:
     """Return all possible shadow table names for the given virtual tables.
 
-    If `layout_only` is true, include only the shadow tables that store index data, whose contents
+    If `index_only` is true, include only the shadow tables that store index data, whose contents
     may differ between nodes.
     """
-    suffixes = _INDEX_SUFFIXES if layout_only else _INDEX_SUFFIXES | _CONTENT_SUFFIXES
-    return frozenset(f"{name}_{suffix}" for name in virtual for suffix in suffixes)
+    suffixes = _INDEX_SUFFIXES if index_only else _INDEX_SUFFIXES | _CONTENT_SUFFIXES
+    return frozenset(f"{name}_{suffix}" for name in virtual_names for suffix in suffixes)
 
 
 def rebuild_indexes(connection: sqlite3.Connection) -> None:

@@ -22,17 +22,17 @@ _UPDATE = f"UPDATE main.{CHANGES} SET log_index = ? WHERE name = ?"
 _DELETE_ALL = f"DELETE FROM main.{CHANGES}"
 
 
-class Changes:
+class TableChanges:
     """Access to the `raftdjango_changes` table, with a write buffer for the open transaction."""
 
     def __init__(self, cursor: sqlite3.Cursor) -> None:
         self._cursor = cursor
-        self._pending: dict[str, int] = {}
+        self._pending_index_by_table: dict[str, int] = {}
 
     def record(self, names: Iterable[str], index: int) -> None:
         """Record that the entry at `index` changed these tables. `store()` saves the record."""
         for name in names:
-            self._pending[fold_case(name)] = index
+            self._pending_index_by_table[fold_case(name)] = index
 
     def schema_changed(self) -> None:
         """Clear all recorded changes after applying an entry that contains SQL statements.
@@ -40,7 +40,7 @@ class Changes:
         Such an entry advances the schema version, which invalidates all older snapshots anyway.
         Renamed and dropped tables therefore need no special handling.
         """
-        self._pending.clear()
+        self._pending_index_by_table.clear()
         self._cursor.execute(_DELETE_ALL)
 
     def last(self, name: str) -> int:
@@ -49,7 +49,7 @@ class Changes:
         An empty `name` matches any table. Return 0 if there has been no such entry since the last
         schema change.
         """
-        pending = self._pending
+        pending = self._pending_index_by_table
         if name:
             name = fold_case(name)
             pending_index = pending.get(name)
@@ -57,16 +57,16 @@ class Changes:
                 return pending_index
             row = self._cursor.execute(_SELECT_INDEX, (name,)).fetchone()
             return 0 if row is None else int(row[0])
-        (stored,) = self._cursor.execute(_SELECT_MAX_INDEX).fetchone()
-        return max([stored or 0, *pending.values()])
+        (stored_index,) = self._cursor.execute(_SELECT_MAX_INDEX).fetchone()
+        return max([stored_index or 0, *pending.values()])
 
     def store(self) -> None:
         """Write the buffered changes to the table."""
-        for name, index in self._pending.items():
+        for name, index in self._pending_index_by_table.items():
             if not self._cursor.execute(_UPDATE, (index, name)).rowcount:
                 self._cursor.execute(_INSERT, (index, name))
-        self._pending.clear()
+        self._pending_index_by_table.clear()
 
-    def forget_pending(self) -> None:
+    def discard_pending(self) -> None:
         """Discard the buffered changes after a rollback."""
-        self._pending.clear()
+        self._pending_index_by_table.clear()

@@ -119,9 +119,9 @@ def read_changes(
     changes: list[RowChange] = []
     with closing(connection.execute(sql, (fold_case(table), *start))) as cursor:
         cursor.row_factory = None
-        for index, last, packed in cursor:
-            rows = unpack_rows(packed, COLUMNS_MAX)
-            for number, row in enumerate(rows, last + 1 - len(rows)):
+        for index, last_number, packed_changes in cursor:
+            rows = unpack_rows(packed_changes, COLUMNS_MAX)
+            for number, row in enumerate(rows, last_number + 1 - len(rows)):
                 position = Position(index, number)
                 if position < start:
                     continue

@@ -108,11 +108,11 @@ def existing_system_tables(connection: sqlite3.Connection) -> list[str]:
 
 def reserved_names_in_use(connection: sqlite3.Connection) -> list[str]:
     """Return the names of objects that use the reserved prefix but do not belong to raftdjango."""
-    known = {*TABLES, f"{OUTCOME}_expires"}
+    own_names = {*TABLES, f"{OUTCOME}_expires"}
     return [
         name
         for name in names(connection)
-        if fold_case(name).startswith(PREFIX) and name not in known
+        if fold_case(name).startswith(PREFIX) and name not in own_names
     ]
 
 

@@ -38,7 +38,7 @@ They are listed explicitly because a project's table names may also start with `
 """
 
 _STATISTICS_TABLES = ("sqlite_stat1", "sqlite_stat4")
-_IS_OWN_TABLE = f"tbl IN ({', '.join('?' * len(OWN_TABLES))})"
+_OWN_TABLE_CONDITION = f"tbl IN ({', '.join('?' * len(OWN_TABLES))})"
 
 
 def analyzes_own_table(action: int, table: str | None) -> bool:
@@ -49,7 +49,7 @@ def analyzes_own_table(action: int, table: str | None) -> bool:
 def has_own_statistics(connection: sqlite3.Connection) -> bool:
     """Return whether the database contains statistics for any of raftdjango's tables."""
     return any(
-        fetch_all(connection, f"SELECT 1 FROM main.{name} WHERE {_IS_OWN_TABLE}", OWN_TABLES)
+        fetch_all(connection, f"SELECT 1 FROM main.{name} WHERE {_OWN_TABLE_CONDITION}", OWN_TABLES)
         for name in _STATISTICS_TABLES
         if has_table(connection, name)
     )
@@ -62,4 +62,4 @@ def delete_own_statistics(connection: sqlite3.Connection) -> None:
     """
     for name in _STATISTICS_TABLES:
         if has_table(connection, name):
-            connection.execute(f"DELETE FROM main.{name} WHERE {_IS_OWN_TABLE}", OWN_TABLES)
+            connection.execute(f"DELETE FROM main.{name} WHERE {_OWN_TABLE_CONDITION}", OWN_TABLES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.applier.digests import tables_digest, user_tables
+from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.applier.state_machine import StateMachine
 from raftdjango.applier.statements import execute_pinned
 from raftdjango.entries import Statement, decode_command
@@ -49,7 +49,7 @@ class NestedApplier:
         # The test may have rolled back since the previous entry, so discard all cached state.
         machine.begin(machine.load_state(), foreign_keys_on=True)
         machine.schema.refresh()
-        machine.forget_uncommitted()
+        machine.discard_uncommitted()
         self._connection.execute(f"SAVEPOINT {_SAVEPOINT}")
         try:
             result = machine.apply(entry, command).result
@@ -78,7 +78,7 @@ def expected_digest(connection: sqlite3.Connection, write_set: WriteSet) -> byte
         if not isinstance(operation, Statement)
     ]
     if len(tables) < len(write_set.operations):
-        return tables_digest(connection, user_tables(connection))
+        return tables_digest(connection, project_tables(connection))
     # Skip system tables. A legacy write-set may refer to `raftdjango_key`, which is modified only
     # by the applier.
     return tables_digest(connection, {name for name in tables if not name.startswith(PREFIX)})

@@ -32,7 +32,7 @@ from raftdjango.client import Outcome
 from raftdjango.client.own_writes import record_commit
 from raftdjango.entries import Statement, WriteSet, decode_command, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
-from raftdjango.sql.classify import WRITES, Kind
+from raftdjango.sql.classify import WRITE_KINDS, StatementKind
 from raftdjango.system_tables.events import read_subscriptions
 from raftdjango.testing import injection
 from raftdjango.testing.applier import NestedApplier, expected_digest
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.client.consistency_levels import Level
-    from raftdjango.entries import Wanted
+    from raftdjango.entries import WaitPolicy
 
 SAVEPOINT = "raftdjango_nested"
 FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
@@ -138,7 +138,7 @@ class CommitterUnderTest(committer.Committer):
             and self._transaction_savepoint() is None
         )
 
-    def _execute_savepoint(self, kind: Kind, name: str) -> None:
+    def _execute_savepoint(self, kind: StatementKind, name: str) -> None:
         # If no transaction is open, SQLite has already rolled back and discarded all savepoints.
         if self.local.connection.in_transaction:
             self.local.connection.execute(f'{kind.value} "{name}"')
@@ -146,7 +146,7 @@ class CommitterUnderTest(committer.Committer):
 
     # -- executing statements -------------------------------------------------------------------
 
-    def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
+    def execute(self, statement: UserStatement, for_update: WaitPolicy | None) -> None:
         """Execute a statement that is part of a transaction.
 
         In a `TestCase`, acquire no locks, and commit when the outermost savepoint is released.
@@ -158,10 +158,10 @@ class CommitterUnderTest(committer.Committer):
         if statement.is_row_write and self._keeps_rows:
             self._execute_uncaptured(statement)
             return
-        if statement.kind in WRITES:
+        if statement.kind in WRITE_KINDS:
             self._prepare_capture()
         elif (
-            statement.kind is Kind.RELEASE
+            statement.kind is StatementKind.RELEASE
             and statement.parsed.name == self._transaction_savepoint()
         ):
             # If the commit fails, the savepoint remains open so that Django can roll back to it.
@@ -175,7 +175,7 @@ class CommitterUnderTest(committer.Committer):
         self.local.capture.invalidate_statement_cache()
         if self._transaction_savepoint() is None:
             # Committing involves rolling back to a savepoint, so create one if Django has not.
-            self._execute_savepoint(Kind.SAVEPOINT, SAVEPOINT)
+            self._execute_savepoint(StatementKind.SAVEPOINT, SAVEPOINT)
             blocks = self.django.wrapper.atomic_blocks
             self._savepoint_owner = blocks[self._count_test_case_blocks()]
 
@@ -219,7 +219,7 @@ class CommitterUnderTest(committer.Committer):
 
     # -- committing -----------------------------------------------------------------------------
 
-    def commit_pending_block(self, kind: Kind | None = None) -> None:
+    def commit_pending_block(self, kind: StatementKind | None = None) -> None:
         """Commit the writes of an `atomic(savepoint=False)` block if the block has exited.
 
         Django does not notify the backend when such a block exits, so the commit is deferred until
@@ -229,15 +229,15 @@ class CommitterUnderTest(committer.Committer):
         if owner is None or owner in self.django.wrapper.atomic_blocks:
             return
         self._savepoint_owner = None
-        if kind is Kind.ROLLBACK_TO:
+        if kind is StatementKind.ROLLBACK_TO:
             return
         try:
             self._commit_savepoint(SAVEPOINT)
         except BaseException:
-            self._execute_savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
+            self._execute_savepoint(StatementKind.ROLLBACK_TO, SAVEPOINT)
             raise
         finally:
-            self._execute_savepoint(Kind.RELEASE, SAVEPOINT)
+            self._execute_savepoint(StatementKind.RELEASE, SAVEPOINT)
 
     def _commit_statement(self, statement: UserStatement) -> None:
         """Commit a statement in its own transaction, retrying after each injected conflict."""
@@ -257,7 +257,7 @@ class CommitterUnderTest(committer.Committer):
         integrity_error = None
         self.start_writing()
         self.local.capture.invalidate_statement_cache()
-        self._execute_savepoint(Kind.SAVEPOINT, SAVEPOINT)
+        self._execute_savepoint(StatementKind.SAVEPOINT, SAVEPOINT)
         try:
             try:
                 execute_write(self.local, statement, self.executor.planner)
@@ -266,10 +266,10 @@ class CommitterUnderTest(committer.Committer):
                 integrity_error = error
             self._commit_savepoint(SAVEPOINT)
         except BaseException:
-            self._execute_savepoint(Kind.ROLLBACK_TO, SAVEPOINT)
+            self._execute_savepoint(StatementKind.ROLLBACK_TO, SAVEPOINT)
             raise
         finally:
-            self._execute_savepoint(Kind.RELEASE, SAVEPOINT)
+            self._execute_savepoint(StatementKind.RELEASE, SAVEPOINT)
         return integrity_error
 
     def _commit_kept_rows(self) -> None:
@@ -295,7 +295,7 @@ class CommitterUnderTest(committer.Committer):
         # Earlier entries were applied inside the test's transaction, so its snapshot has advanced.
         self.executor.progress.history.snapshot = local.snapshot()
         write_set = self.collect(local.capture.read_journal())
-        self._execute_savepoint(Kind.ROLLBACK_TO, name)
+        self._execute_savepoint(StatementKind.ROLLBACK_TO, name)
         if write_set is None:
             return
         if Statement in map(type, write_set.operations):
@@ -306,8 +306,8 @@ class CommitterUnderTest(committer.Committer):
         except CommitUncertain:
             # The injected fault may have applied the write. Recreate the savepoint so that Django's
             # rollback does not undo that write.
-            self._execute_savepoint(Kind.RELEASE, name)
-            self._execute_savepoint(Kind.SAVEPOINT, name)
+            self._execute_savepoint(StatementKind.RELEASE, name)
+            self._execute_savepoint(StatementKind.SAVEPOINT, name)
             raise
 
     def collect(self, journal: Journal) -> WriteSet | None:

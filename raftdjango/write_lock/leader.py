@@ -18,8 +18,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.entries import MalformedCommand, Wanted, member_name
-from raftdjango.entries.locked_rows import PackedRowName, decode_locked_rows, is_write
+from raftdjango.entries import MalformedCommand, WaitPolicy, member_name
+from raftdjango.entries.locked_rows import PackedRowId, decode_locked_rows, is_write
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.wire.placement import NotAppended
 from raftdjango.write_lock.limits import (
@@ -270,16 +270,16 @@ class LockManager:
             )
             self._send(self._requester_by_token[self.holder].node_id, notice)
 
-    def _accept(self, sender: str, message: LockMessage, rows: list[PackedRowName]) -> None:
+    def _accept(self, sender: str, message: LockMessage, rows: list[PackedRowId]) -> None:
         token = message.token
         self._deferred_by_token.pop(token, None)
         requester = self._find_or_add(token, sender)
         requester.request_number = message.request_number
         requester.response = None
         wait_policy = (
-            Wanted(message.wait_policy)
+            WaitPolicy(message.wait_policy)
             if message.wait_policy in (LockMessage.NOWAIT, LockMessage.SKIP)
-            else Wanted.WAIT
+            else WaitPolicy.WAIT
         )
         if message.rows:
             self._request_rows(token, rows, wait_policy)
@@ -290,15 +290,15 @@ class LockManager:
         # saves a message.
         requester.is_acknowledged = False
 
-    def _request_write_lock(self, token: bytes, wait_policy: Wanted) -> None:
+    def _request_write_lock(self, token: bytes, wait_policy: WaitPolicy) -> None:
         self._unlock(token)
-        if wait_policy is Wanted.NOWAIT and (self.holder is not None or self._queue):
+        if wait_policy is WaitPolicy.NOWAIT and (self.holder is not None or self._queue):
             self._respond(token, LockMessage.DENIED)
         else:
             self._queue[token] = None
             self._advance()
 
-    def _request_rows(self, token: bytes, rows: list[PackedRowName], wait_policy: Wanted) -> None:
+    def _request_rows(self, token: bytes, rows: list[PackedRowId], wait_policy: WaitPolicy) -> None:
         self._queue.pop(token, None)
         self.rows.withdraw_request(token)
         result, unavailable_positions = self.rows.request(token, rows, wait_policy)

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import Wanted
-from raftdjango.entries.locked_rows import PackedRowName, written_rows
+from raftdjango.entries import WaitPolicy
+from raftdjango.entries.locked_rows import PackedRowId, written_rows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -29,7 +29,7 @@ class RowsResult(Enum):
 
 @dataclass(slots=True, eq=False)
 class _WaitingRequest:
-    rows: Sequence[PackedRowName]
+    rows: Sequence[PackedRowId]
     blocked_by: set[bytes] = field(default_factory=set)
     """The tokens of the transactions that must finish before this request can be granted."""
 
@@ -38,11 +38,11 @@ class RowLocks:
     """The row locks of one group. Each transaction is identified by its token."""
 
     def __init__(self) -> None:
-        self._holder_by_row: dict[PackedRowName, bytes] = {}
-        self._rows_by_token: dict[bytes, set[PackedRowName]] = {}
+        self._holder_by_row: dict[PackedRowId, bytes] = {}
+        self._rows_by_token: dict[bytes, set[PackedRowId]] = {}
         self._request_by_token: dict[bytes, _WaitingRequest] = {}
         """The waiting request of each transaction, in order of arrival."""
-        self._waiters_by_row: dict[PackedRowName, set[bytes]] = {}
+        self._waiters_by_row: dict[PackedRowId, set[bytes]] = {}
         self._row_count_by_table: Counter[str] = Counter()
         """The number of locked rows per table. Tables without locked rows are omitted."""
 
@@ -71,7 +71,7 @@ class RowLocks:
         """Return the tables with locked rows, or [] if no other transaction holds row locks."""
         return list(self._row_count_by_table) if self.others_hold_rows(token) else []
 
-    def blocking_rows(self, token: bytes, command: bytes) -> list[PackedRowName] | None:
+    def blocking_rows(self, token: bytes, command: bytes) -> list[PackedRowId] | None:
         """Return the rows written by the command that are locked by other transactions.
 
         Return None if the affected rows cannot be determined without applying the command.
@@ -84,7 +84,7 @@ class RowLocks:
         return [row for row in rows if self._holder_by_row.get(row, token) != token]
 
     def request(
-        self, token: bytes, rows: Sequence[PackedRowName], wait_policy: Wanted = Wanted.WAIT
+        self, token: bytes, rows: Sequence[PackedRowId], wait_policy: WaitPolicy = WaitPolicy.WAIT
     ) -> tuple[RowsResult, tuple[int, ...]]:
         """Request additional row locks. The transaction must have no other request in the queue.
 
@@ -93,9 +93,9 @@ class RowLocks:
         """
         dependents = self._dependents(token)
         unavailable_positions: tuple[int, ...] = ()
-        if wait_policy is not Wanted.WAIT:
+        if wait_policy is not WaitPolicy.WAIT:
             unavailable_positions = self._unavailable_positions(token, rows, dependents)
-            if unavailable_positions and wait_policy is Wanted.NOWAIT:
+            if unavailable_positions and wait_policy is WaitPolicy.NOWAIT:
                 return RowsResult.REJECTED, unavailable_positions
             skipped = set(unavailable_positions)
             rows = [row for position, row in enumerate(rows) if position not in skipped]
@@ -112,7 +112,7 @@ class RowLocks:
         self._lock(token, rows)
         return RowsResult.GRANTED, unavailable_positions
 
-    def reclaim(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
+    def reclaim(self, token: bytes, rows: Sequence[PackedRowId]) -> None:
         """Lock all free rows in `rows` for the transaction, ahead of any waiting requests."""
         free_rows = [row for row in rows if row not in self._holder_by_row]
         if token not in self._request_by_token:
@@ -153,7 +153,7 @@ class RowLocks:
         return unblocked
 
     def _unavailable_positions(
-        self, token: bytes, rows: Sequence[PackedRowName], dependents: set[bytes]
+        self, token: bytes, rows: Sequence[PackedRowId], dependents: set[bytes]
     ) -> tuple[int, ...]:
         """Return the positions of the rows that the transaction cannot lock without waiting."""
         return tuple(
@@ -162,7 +162,7 @@ class RowLocks:
             if not self._is_available(token, row, dependents)
         )
 
-    def _is_available(self, token: bytes, row: PackedRowName, dependents: set[bytes]) -> bool:
+    def _is_available(self, token: bytes, row: PackedRowId, dependents: set[bytes]) -> bool:
         """Return whether the transaction can lock a row without waiting."""
         if row in self._holder_by_row:
             return self._holder_by_row[row] == token
@@ -170,7 +170,7 @@ class RowLocks:
         return row not in self._waiters_by_row or self._waiters_by_row[row] <= dependents
 
     def _holders_and_waiters(
-        self, token: bytes, rows: Sequence[PackedRowName]
+        self, token: bytes, rows: Sequence[PackedRowId]
     ) -> tuple[set[bytes], set[bytes]]:
         """Return the other transactions that hold the given rows, and those waiting for them."""
         holders = {self._holder_by_row[row] for row in rows if row in self._holder_by_row}
@@ -188,19 +188,19 @@ class RowLocks:
                     reached.add(other)
         return reached - {token}
 
-    def _lock(self, token: bytes, rows: Sequence[PackedRowName]) -> None:
+    def _lock(self, token: bytes, rows: Sequence[PackedRowId]) -> None:
         for row in rows:
             if row not in self._holder_by_row:
                 self._holder_by_row[row] = token
                 self._rows_by_token.setdefault(token, set()).add(row)
                 self._row_count_by_table[row[0]] += 1
 
-    def _enqueue(self, token: bytes, rows: Sequence[PackedRowName], blocked_by: set[bytes]) -> None:
+    def _enqueue(self, token: bytes, rows: Sequence[PackedRowId], blocked_by: set[bytes]) -> None:
         self._request_by_token[token] = _WaitingRequest(rows, blocked_by)
         for row in rows:
             self._waiters_by_row.setdefault(row, set()).add(token)
 
-    def _dequeue(self, token: bytes) -> Sequence[PackedRowName]:
+    def _dequeue(self, token: bytes) -> Sequence[PackedRowId]:
         rows = self._request_by_token.pop(token).rows
         for row in set(rows):
             self._waiters_by_row[row].discard(token)

@@ -41,7 +41,7 @@ from raftdjango.backends.sqlite3.replication import (
 from raftdjango.backends.sqlite3.reuse import ProxyCursor, ReusableConnection, idle_connections
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
 from raftdjango.conf import database_directory_problem
-from raftdjango.sql.classify import Kind, classify
+from raftdjango.sql.classify import StatementKind, classify
 
 
 class ReplicatedDatabaseWrapperMixin:
@@ -132,7 +132,9 @@ class ReplicatedDatabaseWrapperMixin:
             self.init_commands = commands
 
     def _init_pragmas(self) -> list[str]:
-        return [command for command in self.init_commands if classify(command) is Kind.PRAGMA]
+        return [
+            command for command in self.init_commands if classify(command) is StatementKind.PRAGMA
+        ]
 
     def create_cursor(self, name: str | None = None) -> ReplicatedCursor:
         """Return a cursor whose writes are replicated."""

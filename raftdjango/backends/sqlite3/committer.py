@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.executor import Executor
     from raftdjango.client import Outcome
-    from raftdjango.entries import ApplyResult, Operation, Wanted
-    from raftdjango.sql.classify import Kind
+    from raftdjango.entries import ApplyResult, Operation, WaitPolicy
+    from raftdjango.sql.classify import StatementKind
 
 ATTEMPTS_MAX = 50
 """Maximum number of commit attempts for a transaction that keeps losing the write lock."""
@@ -81,7 +81,7 @@ class Committer:
         """Call `wait` to wait for newer data, then move the transaction to a new snapshot."""
         self.executor.renew(wait)
 
-    def commit_pending_block(self, kind: Kind | None = None) -> None:
+    def commit_pending_block(self, kind: StatementKind | None = None) -> None:
         """Commit an `atomic()` block that has exited without Django notifying the backend.
 
         This hook is only needed for test databases. `kind` is the kind of the next statement.
@@ -152,7 +152,7 @@ class Committer:
         """Return whether the next statement starts a `delete()` or `bulk_create()` transaction."""
         return self.django.in_implicit_block() and not self.executor.progress.history.count
 
-    def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
+    def execute(self, statement: UserStatement, for_update: WaitPolicy | None) -> None:
         """Execute a statement in a transaction.
 
         A large `delete()` is deferred as a blind write, and this method only counts the matching

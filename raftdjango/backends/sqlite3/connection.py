@@ -20,7 +20,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import Kind, classify
+from raftdjango.sql.classify import StatementKind, classify
 from raftdjango.sql.pinning import PINNED_FUNCTIONS
 from raftdjango.sql.schema import objects_of
 from raftdjango.sql.tokenizer import TokenKind, functions_and_collations
@@ -254,7 +254,7 @@ class LockedConnection(sqlite3.Connection):
         guard = self.guard
         if guard is None or guard.expects_changes or not isinstance(sql, str):
             return
-        if classify(sql) is Kind.WRITE:
+        if classify(sql) is StatementKind.WRITE:
             raise NotReplicable(
                 "A replicated database cannot be modified through a raw sqlite3 cursor. "
                 "Use django.db.connection.cursor() instead."

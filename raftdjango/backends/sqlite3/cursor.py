@@ -16,7 +16,7 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from raftdjango.backends.sqlite3.history import HistoryStep, ResultDigest, StatementResult
 from raftdjango.backends.sqlite3.parameters import copy_param_sets, copy_params
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import Kind, parse
+from raftdjango.sql.classify import StatementKind, parse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -64,7 +64,7 @@ class UserStatement:
     @property
     def is_row_write(self) -> bool:
         """Whether this is a write that is replicated as the rows that it changes."""
-        return self.kind is Kind.WRITE and not self.as_statement
+        return self.kind is StatementKind.WRITE and not self.as_statement
 
     def run(self) -> None:
         """Execute the statement on the local database."""

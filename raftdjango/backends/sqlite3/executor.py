@@ -27,9 +27,9 @@ from raftdjango.backends.sqlite3.modes import DEFERRED, Mode
 from raftdjango.backends.sqlite3.planner import Planner
 from raftdjango.backends.sqlite3.replay import replay
 from raftdjango.backends.sqlite3.writes import execute_write
-from raftdjango.entries import Wanted
+from raftdjango.entries import WaitPolicy
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionTooLarge
-from raftdjango.sql.classify import SAVEPOINTS, WRITES, Kind
+from raftdjango.sql.classify import SAVEPOINT_KINDS, WRITE_KINDS, StatementKind
 from raftdjango.sql.row_names import row_name
 from raftdjango.wire.application_pb2 import LockEvent
 
@@ -97,17 +97,17 @@ class Executor:
 
     # -- Statements -------------------------------------------------------------------------------
 
-    def execute(self, statement: UserStatement, for_update: Wanted | None) -> None:
+    def execute(self, statement: UserStatement, for_update: WaitPolicy | None) -> None:
         """Execute a statement and add it to the history, restarting the statement after a yield."""
         kind = statement.kind
-        if kind in SAVEPOINTS and self._defer_savepoint(statement):
+        if kind in SAVEPOINT_KINDS and self._defer_savepoint(statement):
             return
         has_waited = False
         while True:
             self._prepare_statement(kind, for_update)
             hold = self.lock.hold
             locked_tables: frozenset[str] = frozenset()
-            if hold and kind is Kind.WRITE and not has_waited:
+            if hold and kind is StatementKind.WRITE and not has_waited:
                 locked_tables = hold.locked_tables
             journal_start = self.local.capture.length() if locked_tables else 0
             if not self._try_perform(statement):
@@ -131,12 +131,17 @@ class Executor:
         progress.history.add(statement.step(StatementResult(None)))
         return True
 
-    def _prepare_statement(self, kind: Kind, for_update: Wanted | None) -> None:
+    def _prepare_statement(self, kind: StatementKind, for_update: WaitPolicy | None) -> None:
         progress = self.progress
-        if kind in SAVEPOINTS and progress.is_caught_up:
+        if kind in SAVEPOINT_KINDS and progress.is_caught_up:
             return
-        may_lock = for_update in (None, Wanted.WAIT)  # `skip_locked` and `nowait` only lock rows.
-        self.prepare(writes=kind in WRITES, needs_lock=for_update is Wanted.WAIT, may_lock=may_lock)
+        may_lock = for_update in (
+            None,
+            WaitPolicy.WAIT,
+        )  # `skip_locked` and `nowait` only lock rows.
+        self.prepare(
+            writes=kind in WRITE_KINDS, needs_lock=for_update is WaitPolicy.WAIT, may_lock=may_lock
+        )
         if may_lock:
             progress.lock_at_next_query = False
 
@@ -158,20 +163,20 @@ class Executor:
         if not tables:
             return True
         rows = changed_rows(self.local.capture, journal_start, tables)
-        return self.lock_rows(rows, Wanted.WAIT) is not None
+        return self.lock_rows(rows, WaitPolicy.WAIT) is not None
 
     def perform(self, statement: UserStatement) -> None:
         """Run a statement in the local transaction, either for the first time or in a replay."""
         kind = statement.kind
-        if kind in WRITES:
+        if kind in WRITE_KINDS:
             history = self.progress.history
             history.has_writes = True
-            if kind is Kind.SCHEMA or statement.as_statement:
+            if kind is StatementKind.SCHEMA or statement.as_statement:
                 history.changes_schema = True
             self._write(statement)
         else:
             self.local.run(statement.run)
-            if kind in SAVEPOINTS:
+            if kind in SAVEPOINT_KINDS:
                 self.track_savepoint(kind, statement.parsed.name)
 
     def _write(self, statement: UserStatement) -> None:
@@ -191,10 +196,10 @@ class Executor:
                 self.finish(conflicts.packing_failed(cause))
             raise cause from None
 
-    def track_savepoint(self, kind: Kind, name: str) -> bool:
+    def track_savepoint(self, kind: StatementKind, name: str) -> bool:
         """Update the savepoint stack for a statement. Return False if the savepoint is unknown."""
         is_known = self.progress.history.track_savepoint(kind, name)
-        if is_known and kind is Kind.ROLLBACK_TO:
+        if is_known and kind is StatementKind.ROLLBACK_TO:
             self.local.capture.sync_after_rollback()
         return is_known
 
@@ -282,7 +287,7 @@ class Executor:
                 self._abort(conflicts.held_too_long(limit_s))
         self.yield_lock()
 
-    def lock_rows(self, rows: list[LockedRow], wanted: Wanted) -> list[LockedRow] | None:
+    def lock_rows(self, rows: list[LockedRow], wanted: WaitPolicy) -> list[LockedRow] | None:
         """Lock rows, and return the rows that other transactions have already locked.
 
         Return None if the rows may have changed since they were read.
@@ -291,14 +296,16 @@ class Executor:
         is_writing = self.local.state is LocalState.WRITING
         # Never wait for rows while holding the write lock, because the transaction that has locked
         # the rows needs the write lock to finish.
-        first_attempt = Wanted.NOWAIT if lock.hold is not None and wanted is Wanted.WAIT else wanted
+        first_attempt = (
+            WaitPolicy.NOWAIT if lock.hold is not None and wanted is WaitPolicy.WAIT else wanted
+        )
         index, unavailable_rows = lock.acquire_rows(rows, first_attempt, at_once=is_writing)
         if unavailable_rows:
-            if wanted is Wanted.NOWAIT:
+            if wanted is WaitPolicy.NOWAIT:
                 raise _row_locked_error(unavailable_rows[0])
-            if wanted is Wanted.WAIT:
+            if wanted is WaitPolicy.WAIT:
                 self.yield_lock()
-                lock.acquire_rows(rows, Wanted.WAIT, at_once=True)
+                lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True)
                 return None
         if index and not is_writing and index > self.local.snapshot().index:
             self.close_local()

@@ -10,7 +10,7 @@ from raftdjango.backends.sqlite3.local_transaction import Snapshot
 from raftdjango.backends.sqlite3.parameters import VALUE_BYTES, estimate_memory
 from raftdjango.conf import get_settings
 from raftdjango.entries.immutable import immutable
-from raftdjango.sql.classify import Kind, parse
+from raftdjango.sql.classify import StatementKind, parse
 from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ class HistoryStep:
     result: StatementResult
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> StatementKind:
         return parse(self.sql).kind
 
 
@@ -156,16 +156,16 @@ class History:
             self._size += len(value)
         return self._shared.setdefault(key, value)
 
-    def track_savepoint(self, kind: Kind, name: str) -> bool:
+    def track_savepoint(self, kind: StatementKind, name: str) -> bool:
         """Update the savepoint stack for a statement. Return False if the savepoint is unknown."""
         names = self.savepoints
-        if kind is Kind.SAVEPOINT:
+        if kind is StatementKind.SAVEPOINT:
             names.append(name)
             return True
         if name not in names:
             return False
         position = len(names) - 1 - names[::-1].index(name)
-        if kind is Kind.RELEASE:
+        if kind is StatementKind.RELEASE:
             del names[position:]
         else:
             del names[position + 1 :]  # ROLLBACK TO leaves the savepoint itself open.

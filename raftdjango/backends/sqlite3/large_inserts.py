@@ -36,7 +36,7 @@ from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, ST
 from raftdjango.entries.packed import collect_operations
 from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
-from raftdjango.sql.classify import Kind
+from raftdjango.sql.classify import StatementKind
 from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ def _measure_inserts(
     row_count = 0
     size = 0
     for statement in statements:
-        if statement.kind in {Kind.SAVEPOINT, Kind.RELEASE}:
+        if statement.kind in {StatementKind.SAVEPOINT, StatementKind.RELEASE}:
             continue
         insert = parse_insert(statement.sql) if type(statement.params) is tuple else None
         if insert is None:

@@ -18,12 +18,12 @@ from raftdjango.backends.sqlite3.cursor import ReplicatedCursor, UserStatement
 from raftdjango.backends.sqlite3.history import ResultDigest
 from raftdjango.backends.sqlite3.local_transaction import Interrupted
 from raftdjango.exceptions import NotReplicable, ReplicationError, TransactionConflict
-from raftdjango.sql.classify import WRITES, Kind
+from raftdjango.sql.classify import WRITE_KINDS, StatementKind
 from raftdjango.sql.explain import ANY_TABLE
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case
 from raftdjango.sql.values import STORAGE_TYPES
-from raftdjango.system_tables.changes import Changes
+from raftdjango.system_tables.changes import TableChanges
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -52,7 +52,7 @@ def replay(
         old_index = -1  # A schema change erases the record of which tables were written.
     has_new_writes = (
         old_index != snapshot.index
-        and Changes(local.connection.cursor()).last(ANY_TABLE) > old_index
+        and TableChanges(local.connection.cursor()).last(ANY_TABLE) > old_index
     )
     if not history.is_complete:
         return _resume_without_steps(history, local, has_new_writes=has_new_writes)
@@ -95,9 +95,9 @@ def _replay_steps(
         if must_yield():
             raise Interrupted
         kind = step.kind
-        if kind in WRITES:
+        if kind in WRITE_KINDS:
             has_written = True
-        if kind is Kind.READ and not has_new_writes and not has_written:
+        if kind is StatementKind.READ and not has_new_writes and not has_written:
             continue  # The data is unchanged, so the query's original result is still valid.
         conflict = _replay_step(local, perform, step, old_index, has_new_writes=has_new_writes)
         if conflict is not None:
@@ -129,11 +129,11 @@ def _replay_step(
             original.count = replayed.count
             original.key = replayed.key
             return None
-        if step.kind is Kind.READ and not (replayed.error or original.error):
+        if step.kind is StatementKind.READ and not (replayed.error or original.error):
             return _read_conflict(local, step, statement, replayed, old_index)
     if has_new_writes or replayed.error != original.error:
         return conflicts.write_changed(original, replayed)
-    if step.kind is Kind.PRAGMA:
+    if step.kind is StatementKind.PRAGMA:
         return None
     return TransactionConflict(conflicts.NONDETERMINISTIC)
 
@@ -166,7 +166,7 @@ def _read_conflict(
     the current time or from random values.
     """
     tables = local.explainer.tables_read(statement.driver_sql(), step.params or ())
-    changes = Changes(local.connection.cursor())
+    changes = TableChanges(local.connection.cursor())
     changed_by_others = any(changes.last(table) > old_index for table in tables) or old_index < 0
     if not changed_by_others and not _has_written(local, tables):
         return None

@@ -23,7 +23,7 @@ from django.db.models.sql import compiler
 from django.db.models.sql.constants import CURSOR, MULTI, SINGLE
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.entries import LockedRow, Wanted
+from raftdjango.entries import LockedRow, WaitPolicy
 from raftdjango.sql.values import converter
 
 if TYPE_CHECKING:
@@ -147,15 +147,15 @@ class SQLCompiler(compiler.SQLCompiler):
         rows = [row[: len(row) - self._extra_column_count] for row in rows]
         return [rows] if result_type == MULTI else next(iter(rows), None)
 
-    def _wait_policy(self) -> Wanted:
+    def _wait_policy(self) -> WaitPolicy:
         if self.query.select_for_update_nowait:
-            return Wanted.NOWAIT
+            return WaitPolicy.NOWAIT
         if self.query.select_for_update_skip_locked:
-            return Wanted.SKIP
-        return Wanted.WAIT
+            return WaitPolicy.SKIP
+        return WaitPolicy.WAIT
 
     def _fetch_locked_rows(
-        self, transaction: Transaction, wanted: Wanted, result_type: Any
+        self, transaction: Transaction, wanted: WaitPolicy, result_type: Any
     ) -> list[Any]:
         """Execute the query repeatedly until every row in the result has been locked."""
         started_at = time.monotonic()
@@ -167,7 +167,7 @@ class SQLCompiler(compiler.SQLCompiler):
             rows = _fetch_and_close(cursor, result_type)
             if self._needs_write_lock(wanted):
                 transaction.progress.history.forget(cursor.recorded_result)
-                wanted = Wanted.WAIT
+                wanted = WaitPolicy.WAIT
                 transaction.for_update = wanted
                 continue
             source_rows = [self._source_rows(row) for row in rows]
@@ -180,21 +180,21 @@ class SQLCompiler(compiler.SQLCompiler):
             # Acquiring the write lock later would trigger a replay, and a newly inserted row would
             # then cause a conflict in a read-only transaction.
             transaction.progress.lock_at_next_query = False
-        elif wanted is Wanted.SKIP and len(rows) <= KEY_PARAMETERS_MAX:
+        elif wanted is WaitPolicy.SKIP and len(rows) <= KEY_PARAMETERS_MAX:
             self._restrict_replay(transaction, source_rows)
         return rows
 
-    def _needs_write_lock(self, wanted: Wanted) -> bool:
+    def _needs_write_lock(self, wanted: WaitPolicy) -> bool:
         """Return whether a `skip_locked` or `nowait` query is unable to lock individual rows."""
-        if wanted is Wanted.SKIP:
+        if wanted is WaitPolicy.SKIP:
             return not self._selects_model_key
-        return wanted is not Wanted.WAIT and not self._tables
+        return wanted is not WaitPolicy.WAIT and not self._tables
 
     def _try_lock(
         self,
         transaction: Transaction,
         source_rows: list[list[LockedRow]],
-        wanted: Wanted,
+        wanted: WaitPolicy,
         result: StatementResult,
     ) -> bool:
         """Lock the rows of a result. Return False if the query must be executed again.
@@ -254,10 +254,10 @@ def _fetch_and_close(cursor: Any, result_type: Any) -> list[Any]:
         return list(cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall())
 
 
-def _is_starving(wanted: Wanted, attempts: int, started_at: float) -> bool:
+def _is_starving(wanted: WaitPolicy, attempts: int, started_at: float) -> bool:
     """Return whether a `skip_locked` query has been failing to lock its rows for too long."""
     return (
-        wanted is Wanted.SKIP
+        wanted is WaitPolicy.SKIP
         and attempts >= SKIP_LOCKED_ATTEMPTS_MAX
         and time.monotonic() - started_at > SKIP_LOCKED_TIMEOUT_S
     )

@@ -31,8 +31,8 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3 import conflicts, modes, size_checks, unsupported
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.client import INTERRUPTED
-from raftdjango.entries import Wanted
-from raftdjango.sql.classify import SAVEPOINTS, Kind
+from raftdjango.entries import WaitPolicy
+from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -85,7 +85,7 @@ class Transaction:
         self.lock.ask_to_yield = lambda hold, idle_s: proxy.yield_lock(hold, idle_s=idle_s)
         self.lock.idle_s = lambda: proxy.idle_s
         self.is_open = False
-        self.for_update: Wanted | None = None
+        self.for_update: WaitPolicy | None = None
         """The wait policy of the running `select_for_update()` query. The compiler sets this."""
         self._mutex = threading.RLock()
         self._idle_since = 0.0
@@ -132,7 +132,7 @@ class Transaction:
         kind = statement.kind
         statement.as_statement = django.writes_as_statements
         if self.executor.rejects_writes:  # Only a signal handler can reach this branch.
-            if kind is not Kind.READ:
+            if kind is not StatementKind.READ:
                 raise OperationalError(INTERRUPTED)
             self.local.run(statement.run)
             return
@@ -141,7 +141,7 @@ class Transaction:
             self.roll_back()
         if self.executor.aborted is not None:
             # SAVEPOINT must not fail. With autocommit disabled, Django would never exit `atomic()`.
-            if kind is not Kind.SAVEPOINT:
+            if kind is not StatementKind.SAVEPOINT:
                 self.executor.raise_if_aborted()
             return
         self.committer.commit_pending_block(kind)
@@ -154,7 +154,7 @@ class Transaction:
         """Execute a statement if it is supported. Abort the transaction if SQLite rolls it back."""
         local = self.local
         kind = statement.kind
-        if kind is not Kind.READ and kind is not Kind.WRITE:
+        if kind is not StatementKind.READ and kind is not StatementKind.WRITE:
             unsupported.check_replicable(statement, self.django, in_transaction=self.is_open)
             may_wait = local.state is not LocalState.WRITING  # A writer would block the applier.
             unsupported.check_triggers_supported(
@@ -169,14 +169,18 @@ class Transaction:
 
     def _dispatch(self, statement: UserStatement) -> None:
         kind = statement.kind
-        if kind is Kind.PRAGMA and not self.is_open:
+        if kind is StatementKind.PRAGMA and not self.is_open:
             self.local.run(statement.run)
-        elif kind is Kind.PRAGMA or kind in SAVEPOINTS or not self.committer.in_autocommit:
+        elif (
+            kind is StatementKind.PRAGMA
+            or kind in SAVEPOINT_KINDS
+            or not self.committer.in_autocommit
+        ):
             self._ensure_begun()
-            if kind is Kind.READ:
+            if kind is StatementKind.READ:
                 self.consistency.inside_transaction(self.committer.renew)
             self.committer.execute(statement, self.for_update)
-        elif kind is Kind.READ:
+        elif kind is StatementKind.READ:
             self.consistency.before_statement()
             self.local.run(statement.run)
         else:
@@ -280,7 +284,7 @@ class Transaction:
 
     @_without_watchdog
     def lock_rows(
-        self, rows: Iterable[LockedRow], wanted: Wanted, result: StatementResult
+        self, rows: Iterable[LockedRow], wanted: WaitPolicy, result: StatementResult
     ) -> list[LockedRow] | None:
         """Lock the rows returned by the query whose recorded result is `result`.
 
@@ -320,4 +324,4 @@ class Transaction:
     def follow_schema(self) -> None:
         """Ensure that `local.spec()` matches the schema that the next query will see."""
         self._ensure_begun()
-        self.executor.follow_schema(needs_lock=self.for_update is Wanted.WAIT)
+        self.executor.follow_schema(needs_lock=self.for_update is WaitPolicy.WAIT)

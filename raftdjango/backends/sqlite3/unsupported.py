@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.capture import project_triggers
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import SAVEPOINTS, Kind
+from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement
@@ -24,7 +24,7 @@ def check_replicable(
     """Raise `NotReplicable` if the statement would bypass replication or break a replay."""
     kind = statement.kind
     keyword = statement.parsed.keyword
-    if kind is Kind.UNSUPPORTED:
+    if kind is StatementKind.UNSUPPORTED:
         message = (
             f"{keyword} is not supported on a replicated database, because it would affect only "
             "this machine's database file."
@@ -32,17 +32,21 @@ def check_replicable(
         if keyword == "VACUUM":
             message += " Run 'manage.py raftctl vacuum' on each machine instead."
         raise NotReplicable(message)
-    if kind is Kind.TRANSACTION:
+    if kind is StatementKind.TRANSACTION:
         raise NotReplicable(
             f"{keyword} cannot be executed as raw SQL, because it would bypass replication. Use "
             "atomic(), commit() or rollback() from django.db.transaction instead."
         )
-    if kind in SAVEPOINTS and django.wrapper.autocommit:
+    if kind in SAVEPOINT_KINDS and django.wrapper.autocommit:
         raise NotReplicable(
             "Savepoints are not supported outside a transaction on a replicated database, because "
             "they would start a transaction implicitly. Use django.db.transaction.atomic() instead."
         )
-    if kind is Kind.PRAGMA and in_transaction and "case_sensitive_like" in statement.sql.lower():
+    if (
+        kind is StatementKind.PRAGMA
+        and in_transaction
+        and "case_sensitive_like" in statement.sql.lower()
+    ):
         raise NotReplicable(
             "PRAGMA case_sensitive_like cannot be set inside a transaction, because earlier "
             "statements could match different rows if the transaction is replayed. Set it outside "

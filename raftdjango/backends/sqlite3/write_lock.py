@@ -21,7 +21,7 @@ from raftdjango.backends.sqlite3.modes import DEFAULT_HOLD_LIMIT_S, IMMEDIATE, R
 from raftdjango.client import callers, proposal_ids
 from raftdjango.client.interface import as_sentence
 from raftdjango.conf import get_settings
-from raftdjango.entries import Wanted
+from raftdjango.entries import WaitPolicy
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
@@ -256,7 +256,7 @@ class WriteLock:
         own_holds = watchdog.held_by(threading.get_ident())
         later_holds = self._holds_on_later_databases(own_holds)
         holds_to_yield = [hold for hold in later_holds if not hold.limits.is_firm]
-        request.wait_policy = (Wanted.NOWAIT if holds_to_yield else Wanted.WAIT).value
+        request.wait_policy = (WaitPolicy.NOWAIT if holds_to_yield else WaitPolicy.WAIT).value
         request.holds_other_write_lock = not is_query and _keeps_a_lock(own_holds, holds_to_yield)
         try:
             for hold in later_holds:
@@ -303,7 +303,7 @@ class WriteLock:
                 for hold in holds_to_yield:
                     hold.holder.ask_to_yield(hold, None)
                 holds_to_yield = []
-                request.wait_policy = Wanted.WAIT.value
+                request.wait_policy = WaitPolicy.WAIT.value
             elif not state.waiting or blocks_others or time.monotonic() >= deadline:
                 return state
 
@@ -330,7 +330,7 @@ class WriteLock:
         return hold.must_yield
 
     def acquire_rows(
-        self, rows: Iterable[LockedRow], wait_policy: Wanted, *, at_once: bool
+        self, rows: Iterable[LockedRow], wait_policy: WaitPolicy, *, at_once: bool
     ) -> tuple[int, list[LockedRow]]:
         """Lock rows, and return a log index and the rows that other transactions have locked.
 

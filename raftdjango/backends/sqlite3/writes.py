@@ -12,7 +12,7 @@ from raftdjango.backends.sqlite3.cursor import UserStatement
 from raftdjango.backends.sqlite3.parameters import positional
 from raftdjango.backends.sqlite3.planner import ExecutedPlan, WriteContext
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.classify import Kind
+from raftdjango.sql.classify import StatementKind
 from raftdjango.sql.pinning import nondeterminism_reason
 from raftdjango.sql.virtual_tables import virtual_tables
 
@@ -95,7 +95,7 @@ def _run_and_check_new_tables(local: LocalTransaction, statement: UserStatement)
     The schema editor is exempt, because it changes a primary key by copying the rows through an
     intermediate table that has no primary key.
     """
-    if statement.kind is not Kind.SCHEMA or statement.as_statement:
+    if statement.kind is not StatementKind.SCHEMA or statement.as_statement:
         local.run(statement.run)
         return
     _run_savepoint_command(local, "SAVEPOINT")

@@ -6,7 +6,7 @@ import time
 from statistics import median_low
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive.time_index import SKEW_MS, UNCONFIRMED_JUMP_WAIT_MS
+from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS, UNCONFIRMED_JUMP_WAIT_MS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -75,11 +75,14 @@ class SteadyClock:
         uptime = self._uptime_ms()
         boot_times = [time_ms - uptime for time_ms in (self._wall_ms(), *others_ms)]
         boot_ms, is_majority = self._select_boot_time(boot_times)
-        if self._pending_jump is None or abs(boot_ms - self._pending_jump.boot_ms) > SKEW_MS:
+        if (
+            self._pending_jump is None
+            or abs(boot_ms - self._pending_jump.boot_ms) > CLOCK_SKEW_MAX_MS
+        ):
             self._pending_jump = _PendingJump(uptime, boot_ms)
         wait_ms = CONFIRMED_JUMP_WAIT_MS if is_majority else UNCONFIRMED_JUMP_WAIT_MS
         if (
-            abs(boot_ms - self._boot_ms) <= SKEW_MS
+            abs(boot_ms - self._boot_ms) <= CLOCK_SKEW_MAX_MS
             or (is_majority and not self.was_confirmed)
             or uptime - self._pending_jump.since_uptime_ms >= wait_ms
         ):
@@ -95,10 +98,12 @@ class SteadyClock:
         network delay.
         """
         median_ms = median_low(boot_times)
-        agreeing = [boot_ms for boot_ms in boot_times if abs(boot_ms - median_ms) <= SKEW_MS]
+        agreeing = [
+            boot_ms for boot_ms in boot_times if abs(boot_ms - median_ms) <= CLOCK_SKEW_MAX_MS
+        ]
         if len(agreeing) > max(len(boot_times) / 2, 1):
             return agreeing[0], True
         for boot_ms in boot_times:
-            if abs(boot_ms - self._boot_ms) <= SKEW_MS:
+            if abs(boot_ms - self._boot_ms) <= CLOCK_SKEW_MAX_MS:
                 return boot_ms, False
         return boot_times[0], False

@@ -253,7 +253,7 @@ class TimelineMaintenance:
     # -- Merging and pruning -------------------------------------------------------------------
 
     def _merge_if_due(self) -> None:
-        unmerged = retention.unmerged(self.timeline)
+        unmerged = retention.unmerged_segments(self.timeline)
         if len(unmerged) < MERGE_COUNT:
             return
         self._check_space(0)

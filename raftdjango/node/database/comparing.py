@@ -262,7 +262,7 @@ class Comparer(Component, ABC):
         `stale_indexes.py` explains why a stale index may indicate corrupt rows.
         """
         # An index that cannot be rebuilt shows up in every check and has a separate warning.
-        if names - self._applier.unbuilt_indexes.keys():
+        if names - self._applier.rebuild_errors_by_index.keys():
             self._mark_suspect(applied_index, STALE_INDEX_WARNING)
         self._context.stale_indexes |= names
 

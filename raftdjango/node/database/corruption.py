@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.node.context import Context
 
 logger = logging.getLogger("raftdjango.node")
@@ -163,7 +163,7 @@ class CorruptionMonitor(Component):
 
 def check_file(
     database: Path,
-    progress: Progress | None = None,
+    progress: ProgressCallback | None = None,
     *,
     on_stale: Callable[[str], object] = lambda index: None,
 ) -> str | None:

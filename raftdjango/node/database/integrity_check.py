@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import open_snapshot, register_functions
 from raftdjango.applier.digests import Digests, database_digests
-from raftdjango.sql.estimates import CHECK_STEPS, ProgressEstimator
+from raftdjango.sql.estimates import CHECK_STEPS_PER_VALUE, ProgressEstimator
 from raftdjango.sql.integrity import find_corruption
 
 if TYPE_CHECKING:
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 logger = logging.getLogger("raftdjango.node")
 
@@ -136,13 +136,13 @@ class IntegrityCheck:
 
 
 def check_and_digest(
-    connection: sqlite3.Connection, progress: Progress, stale_indexes: set[str]
+    connection: sqlite3.Connection, progress: ProgressCallback, stale_indexes: set[str]
 ) -> Digests:
     """Check a snapshot and return its digests. Raise `CorruptionFound` if the check fails.
 
     The reported progress is an estimate. The names of stale indexes are added to `stale_indexes`.
     """
-    estimator = ProgressEstimator(connection, progress, 2 * CHECK_STEPS)
+    estimator = ProgressEstimator(connection, progress, 2 * CHECK_STEPS_PER_VALUE)
     with estimator.counting():
         # A separate check is needed because the digests do not cover indexes or free pages.
         if finding := find_corruption(connection, on_stale=stale_indexes.add):

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from raftdjango.applier.database import WAL_KEPT_BYTES
+from raftdjango.applier.database import WAL_SIZE_LIMIT_BYTES
 from raftdjango.node.context import Component
 from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntryMonitor
@@ -135,7 +135,7 @@ class LocalDatabase(Component):
         while True:
             await asyncio.sleep(next_tick(loop, WAL_CHECK_INTERVAL_S) - loop.time())
             with suppress(OSError):
-                if wal.stat().st_size > WAL_KEPT_BYTES:
+                if wal.stat().st_size > WAL_SIZE_LIMIT_BYTES:
                     self.runner.schedule_job_if_idle(self.applier.truncate_wal)
 
     def _tick(self) -> None:

@@ -135,7 +135,7 @@ class IndexRebuilder:
         names = set(self._context.stale_indexes)
         schema_version = self._applier.state.schema_version
         if schema_version != self._retried_schema_version:
-            names.update(self._applier.unbuilt_indexes)
+            names.update(self._applier.rebuild_errors_by_index)
         if names and not self._runner.schedule_job(partial(self._rebuild, names)):
             return
         self._context.stale_indexes.clear()
@@ -148,7 +148,7 @@ class IndexRebuilder:
             return None
 
     def _describe_failures(self) -> str:
-        failures = self._applier.unbuilt_indexes
+        failures = self._applier.rebuild_errors_by_index
         if not failures:
             return ""
         indexes = ", ".join(f"{name} ({error})" for name, error in failures.items())
@@ -173,7 +173,7 @@ class IndexRebuilder:
         # rebuilt indexes that appear to match the old software.
         clear_recorded_versions(context.directory)
         rebuilt_indexes = self._rebuild(None)
-        if not self._applier.unbuilt_indexes:
+        if not self._applier.rebuild_errors_by_index:
             # Failing to record the versions is harmless: the next start repeats the rebuild.
             with suppress(OSError):
                 if rebuilt_indexes:

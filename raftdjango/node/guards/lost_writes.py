@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
 from raftdjango.applier import copy_database, open_snapshot, remove_database
-from raftdjango.applier.restoring import FileMissing
+from raftdjango.applier.restoring import RestoreFileMissing
 from raftdjango.conf import raftctl
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import replacing
@@ -214,7 +214,7 @@ def _save_database(
             copy_database(source, partial_file, progress=lambda done, total: None)
         if apply_log is not None:
             # Stop at an entry that restores a backup. The earlier rows are still worth saving.
-            with suppress(FileMissing):
+            with suppress(RestoreFileMissing):
                 apply_log(partial_file)
     logger.critical(
         "%s contains writes that the cluster has lost. A copy of the database was saved as %s.",

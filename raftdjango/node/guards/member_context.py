@@ -34,7 +34,7 @@ class MemberContext(Context, ABC):
     def apply_log_to(self, snapshot: Path) -> None:
         """Apply the rest of the log to a snapshot, including uncommitted entries.
 
-        Raise `FileMissing` on reaching an entry that restores a backup. This method blocks.
+        Raise `RestoreFileMissing` on reaching an entry that restores a backup. This method blocks.
         """
 
     @abstractmethod

@@ -127,7 +127,7 @@ class Healer(CorruptionMonitor):
         if (
             not index_name
             or self._state.is_alone
-            or index_name in self._database.applier.unbuilt_indexes
+            or index_name in self._database.applier.rebuild_errors_by_index
         ):
             self.on_corruption(finding)
         elif can_compare and self.propose_comparison():

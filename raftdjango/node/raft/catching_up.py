@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def catch_up(database: Path, log: LogStore, last_index: int) -> None:
     """Apply the entries up to `last_index`, and leave the database without a `-wal` file.
 
-    Raise `FileMissing` if one of the entries is a restore.
+    Raise `RestoreFileMissing` if one of the entries is a restore.
     """
     with closing(open_database(database)) as connection:
         applier = Applier(connection)

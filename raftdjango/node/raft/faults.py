@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.errors import EntriesLost, InvariantViolation
 from raftcore.storage.errors import LogDamaged
-from raftdjango.applier.restoring import FileMissing
+from raftdjango.applier.restoring import RestoreFileMissing
 from raftdjango.conf import raftctl
 from raftdjango.fileio.space import bytes_needed_to_resume, describe_shortage, is_full, is_writable
 from raftdjango.node.problems import Kind, sentence, with_reason
@@ -45,13 +45,13 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
         # Leave the core running. The log's disk may still have space, and the cluster may need this
         # node for a majority.
         _on_full_disk(state, database_dir)
-    elif isinstance(error, FileMissing) and not state.is_alone:
+    elif isinstance(error, RestoreFileMissing) and not state.is_alone:
         logger.warning(
             "Group %s: %s The node will download a snapshot from another member.", state.name, error
         )
         state.problems[Kind.LACKS_RESTORED_FILE] = detail
         state.request_snapshot("The cluster's database was restored.", error.index)
-    elif isinstance(error, FileMissing):
+    elif isinstance(error, RestoreFileMissing):
         # The database was lost, and the log does not contain the file that was restored or adopted.
         state.problems[Kind.DAMAGED] = (
             f"The database cannot be rebuilt from the log because entry {error.index} restores a "

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Applier, EnvironmentFault, open_database
-from raftdjango.applier.restoring import FileMissing
+from raftdjango.applier.restoring import RestoreFileMissing
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.fileio.space import is_full
 from raftdjango.node.database.corruption import CorruptionMonitor
@@ -128,7 +128,7 @@ class ReplicaDatabase(LocalDatabase):
         state = self._state
         if state.must_reopen.is_set() or state.tasks.is_closed:
             return
-        if isinstance(error, FileMissing):
+        if isinstance(error, RestoreFileMissing):
             state.reopen(SnapshotNeeded("The cluster's database was restored."))
         elif is_full(error, state.database.parent):
             state.fault = f"The disk that contains {state.database} is full."

@@ -24,7 +24,7 @@ from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
 from raftdjango.fileio.durable import IncrementalFlusher
 from raftdjango.fileio.modes import PRIVATE_MODE
-from raftdjango.fileio.progress import copying_and_checking
+from raftdjango.fileio.progress import split_copy_and_check_progress
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.file_kinds import check_file_type, unpack
@@ -38,7 +38,7 @@ from raftdjango.ops.restore.database_mark import check_source_database, unmark
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
-from raftdjango.sql.virtual_tables import MODULES, shadow_tables, virtual_tables
+from raftdjango.sql.virtual_tables import DETERMINISTIC_MODULES, shadow_tables, virtual_tables
 from raftdjango.system_tables.schema import PREFIX, STATE, reserved_names_in_use
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.backends.sqlite3.connection import LockedConnection
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.sql.schema import SchemaObject
 
     SpaceCheck = Callable[[int, int], str | None]
@@ -59,7 +59,7 @@ REASONS_SHOWN_MAX = 50
 
 
 def prepare_file(
-    source: Path, path: Path, alias: str, progress: Progress, *, is_open: bool = False
+    source: Path, path: Path, alias: str, progress: ProgressCallback, *, is_open: bool = False
 ) -> None:
     """Copy the database `source` to `path` and make the copy replicable. `source` is not modified.
 
@@ -75,7 +75,7 @@ def prepare_file(
             _make_replicable(source, copy, alias)
 
 
-def copy_file(source: Path, path: Path, progress: Progress) -> None:
+def copy_file(source: Path, path: Path, progress: ProgressCallback) -> None:
     """Copy the database `source` to `path` as an ordinary SQLite file.
 
     Raise `OperationAborted` if the database is corrupt or unreadable.
@@ -93,7 +93,7 @@ def _copy(
     source: Path,
     path: Path,
     find_shortage: SpaceCheck,
-    progress: Progress,
+    progress: ProgressCallback,
     *,
     is_open: bool = False,
 ) -> None:
@@ -109,7 +109,7 @@ def _copy(
     is_compressed = not is_open and check_file_type(source)
     remove_database(path)
     path.touch(PRIVATE_MODE)
-    copy_progress, check_progress = copying_and_checking(progress)
+    copy_progress, check_progress = split_copy_and_check_progress(progress)
     if is_compressed:
         flusher = IncrementalFlusher()
         with path.open("wb") as file:
@@ -237,7 +237,7 @@ def _table_problems(
 ) -> Iterator[str]:
     if table.name in virtual:
         module = table.sql.upper().partition("USING")[2].split("(")[0].strip().lower()
-        if module not in MODULES:
+        if module not in DETERMINISTIC_MODULES:
             yield gettext(
                 "The virtual table %(name)s uses the module %(module)s, which is not supported. "
                 "Drop the table."

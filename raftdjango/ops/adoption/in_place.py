@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.entries import Body
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 BUSY_TIMEOUT_S = 2.0
 
@@ -87,7 +87,7 @@ def is_unadopted_own_file(alias: str, path: Path) -> bool:
     return path.resolve() == database_path(alias).resolve() and needs_adopting(alias)
 
 
-def adopt_in_place(alias: str, progress: Progress) -> Adopted:
+def adopt_in_place(alias: str, progress: ProgressCallback) -> Adopted:
     """Adopt the database file for this alias.
 
     On failure, raise `OperationAborted` and leave the data in the file unchanged.

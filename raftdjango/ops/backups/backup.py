@@ -17,7 +17,7 @@ from raftdjango.consistency import linearizable
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.modes import PRIVATE_MODE, copy_permissions
-from raftdjango.fileio.progress import copying_and_checking, no_progress
+from raftdjango.fileio.progress import no_progress, split_copy_and_check_progress
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy, check_and_make_ordinary, make_ordinary
 from raftdjango.ops.errors import OperationAborted
@@ -29,13 +29,13 @@ from raftdjango.system_tables.schema import read_state
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 SPARE_BYTES = 16 * 1024 * 1024
 """The free space that a backup needs in addition to the size of the database."""
 
 
-def back_up(database: Path, target: Path, progress: Progress) -> int:
+def back_up(database: Path, target: Path, progress: ProgressCallback) -> int:
     """Write a backup like `write_backup()`, and report any corruption to the raftnode."""
     try:
         return write_backup(database, target, progress)
@@ -44,7 +44,7 @@ def back_up(database: Path, target: Path, progress: Progress) -> int:
 
 
 def write_backup(
-    database: Path, target: Path, progress: Progress, *, is_checked: bool = False
+    database: Path, target: Path, progress: ProgressCallback, *, is_checked: bool = False
 ) -> int:
     """Back up the local database to `target`, and return the last log index in the backup.
 
@@ -60,9 +60,9 @@ def write_backup(
             % {"path": database}
         )
     copying = progress
-    checking: Progress | None = None
+    checking: ProgressCallback | None = None
     if not is_checked:
-        copying, checking = copying_and_checking(progress)
+        copying, checking = split_copy_and_check_progress(progress)
     with (
         writing_backup(target, database.stat().st_size, checking) as partial_path,
         closing(open_snapshot(database)) as source,
@@ -82,7 +82,7 @@ def write_backup(
 
 @contextmanager
 def writing_backup(
-    target: Path, size: int, checking: Progress | None = no_progress
+    target: Path, size: int, checking: ProgressCallback | None = no_progress
 ) -> Iterator[Path]:
     """Yield a temporary path for a copy of a node's database, and then make the copy a backup.
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 HEADER = b"SQLite format 3\0"
 SAMPLE_BYTES = 4096
@@ -77,7 +77,7 @@ def check_file_type(source: Path) -> bool:
     )
 
 
-def unpack(source: Path, progress: Progress) -> Iterator[bytes]:
+def unpack(source: Path, progress: ProgressCallback) -> Iterator[bytes]:
     """Yield the decompressed content of a file in chunks."""
     with _open_content(source) as (content, file):
         size = source.stat().st_size

@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 
 class CorruptCopy(Exception):
     """Raised when a copy of a database is corrupt. The message comes from SQLite."""
 
 
-def check_and_make_ordinary(path: Path, progress: Progress) -> None:
+def check_and_make_ordinary(path: Path, progress: ProgressCallback) -> None:
     """Check a copy's integrity, rebuild its stale indexes and convert it to an ordinary database.
 
     Raise `CorruptCopy` if the integrity check fails.

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from raftdjango.archive import Timeline
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 BATCH_ENTRIES = 2000
 """Maximum number of entries in a batch."""
@@ -64,7 +64,9 @@ class Replay:
         """Return the index of the entry that is being applied, or 0 if there is none."""
         return self._applier.current[0] if self._applier.current else 0
 
-    def advance(self, timeline: Timeline, index: int, progress: Progress = no_progress) -> None:
+    def advance(
+        self, timeline: Timeline, index: int, progress: ProgressCallback = no_progress
+    ) -> None:
         """Apply the timeline's entries up to and including `index`."""
         start = self._applier.state.applied_index
         if start < index:
@@ -113,8 +115,8 @@ def replay_to(
     timeline: Timeline,
     index: int,
     path: Path,
-    on_fetched: Progress = no_progress,
-    on_applied: Progress = no_progress,
+    on_fetched: ProgressCallback = no_progress,
+    on_applied: ProgressCallback = no_progress,
 ) -> int:
     """Write a node's database as of `index` to `path`, and return the base backup's log index."""
     base = timeline.fetch_base(index, path, on_fetched)
@@ -127,8 +129,8 @@ def back_up_as_of(
     timeline: Timeline,
     index: int,
     target: Path,
-    on_fetched: Progress = no_progress,
-    on_applied: Progress = no_progress,
+    on_fetched: ProgressCallback = no_progress,
+    on_applied: ProgressCallback = no_progress,
 ) -> int:
     """Replay like `replay_to()`, but produce an ordinary SQLite file that is checked and synced."""
     try:

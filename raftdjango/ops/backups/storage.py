@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.fileio.locations import StorageLocation
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 SEAL = slice(24, 28)
 """The header bytes that hold the seal. SQLite uses these bytes for the file change counter.
@@ -164,7 +164,11 @@ def _read_header(path: Path) -> bytes:
 
 
 def upload(
-    location: StorageLocation, name: str, path: Path, on_sent: Progress, on_checked: Progress
+    location: StorageLocation,
+    name: str,
+    path: Path,
+    on_sent: ProgressCallback,
+    on_checked: ProgressCallback,
 ) -> str:
     """Upload a file, verify it by reading it back, and return its name in the storage.
 
@@ -188,7 +192,7 @@ def upload(
     return saved_name if upload_name == name else name
 
 
-def _send(location: StorageLocation, name: str, path: Path, progress: Progress) -> str:
+def _send(location: StorageLocation, name: str, path: Path, progress: ProgressCallback) -> str:
     """Save a file and return its name in the storage. Try to delete a partial upload on failure."""
     try:
         with path.open("rb") as file:
@@ -207,7 +211,7 @@ def _send(location: StorageLocation, name: str, path: Path, progress: Progress) 
 
 
 def _read_back(
-    location: StorageLocation, name: str, path: Path, progress: Progress, *, is_shared: bool
+    location: StorageLocation, name: str, path: Path, progress: ProgressCallback, *, is_shared: bool
 ) -> bool:
     """Return whether the stored file is identical to the local file at `path`.
 
@@ -259,7 +263,9 @@ class _HeaderBuffer(io.BytesIO):
         return super().write(data[: SEAL.stop - self.tell()])
 
 
-def check_sealed(location: StorageLocation, name: str, subject: str, progress: Progress) -> int:
+def check_sealed(
+    location: StorageLocation, name: str, subject: str, progress: ProgressCallback
+) -> int:
     """Verify the seal of a stored file, and return the file's size.
 
     Raise `NameTaken` if the file is not an intact backup of `subject`.
@@ -272,7 +278,7 @@ def check_sealed(location: StorageLocation, name: str, subject: str, progress: P
 
 
 @contextmanager
-def downloaded(location: StorageLocation, name: str, progress: Progress) -> Iterator[Path]:
+def downloaded(location: StorageLocation, name: str, progress: ProgressCallback) -> Iterator[Path]:
     """Download a file to a temporary directory in `TMPDIR`. Delete the directory on exit."""
     size = 0
     # The S3 storage cannot report the size of a file encrypted with a customer-provided key.

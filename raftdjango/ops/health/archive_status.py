@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.archive.time_index import SKEW_MS
+from raftdjango.archive.time_index import CLOCK_SKEW_MAX_MS
 from raftdjango.archive.timeline import local_time
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ def describe_archive(archive: ArchiveStatus) -> str:
     lag_s = round(archive["lag_s"])
     sentences.append(gettext("Archiving is %(seconds)d s behind.") % {"seconds": lag_s})
     clock_ahead_s = archive.get("clock_ahead_s", 0)
-    if abs(clock_ahead_s) > SKEW_MS / 1000:
+    if abs(clock_ahead_s) > CLOCK_SKEW_MAX_MS / 1000:
         text = gettext(
             "This machine's clock is off by %(seconds)+d s and is not used for the archive's "
             "timestamps."

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftdjango.archive import Timeline
     from raftdjango.entries import Command
     from raftdjango.entries.feed import FeedEntry
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.restore.preview import TableChange
 
     DecodedEntry = tuple[FeedEntry, Command | None]
@@ -91,7 +91,7 @@ class HistoryReader:
         self.parents: dict[str, set[str]] = {}
         """Maps each table seen so far to the tables that it references. Names are case-folded."""
 
-    def changes(self, after: int, last: int, progress: Progress) -> Generator[Change]:
+    def changes(self, after: int, last: int, progress: ProgressCallback) -> Generator[Change]:
         """Yield the changes from log index `after` (exclusive) to `last` (inclusive).
 
         If part of the archive cannot be replayed, record the error in `problems` and continue from

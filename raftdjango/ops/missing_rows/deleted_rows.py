@@ -18,7 +18,7 @@ from django.utils.translation import gettext
 
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import describe, fold_case, objects
+from raftdjango.sql.schema import describe_table, fold_case, objects
 from raftdjango.sql.virtual_tables import shadow_tables, virtual_tables
 from raftdjango.system_tables.schema import is_project_name
 
@@ -57,7 +57,7 @@ def ordinary_tables(connection: sqlite3.Connection, schema: str) -> dict[str, Ta
     virtual = virtual_tables(connection, schema)
     excluded = virtual | shadow_tables(virtual)
     return {
-        fold_case(table.name): describe(connection, table, database=schema)
+        fold_case(table.name): describe_table(connection, table, database=schema)
         for table in objects(connection, "table", database=schema)
         if is_project_name(table.name) and table.name not in excluded
     }

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from django.db.backends.base.base import BaseDatabaseWrapper
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 
 @contextmanager
@@ -38,7 +38,7 @@ def plan_missing_rows(
     *,
     confirm_migrations: Callable[[list[str]], None],
     trust_migrations: bool,
-    progress: Progress,
+    progress: ProgressCallback,
     restore_point_ms: int | None = None,
 ) -> Iterator[Plan]:
     """Yield a plan that restores the missing rows of `tables`, using the backup `source`.

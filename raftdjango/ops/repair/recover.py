@@ -34,7 +34,7 @@ from raftdjango.data_dir.identity import Identity, open_identity, with_cluster, 
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.entries import member_name
 from raftdjango.fileio.durable import sync_directory
-from raftdjango.fileio.progress import Progress, no_progress
+from raftdjango.fileio.progress import ProgressCallback, no_progress
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.uploads import UploadedFiles
@@ -73,7 +73,7 @@ class SurvivingState(NamedTuple):
     """The addresses of the other members, by name. The new cluster does not include them."""
 
 
-def read_surviving_state(alias: str, progress: Progress = no_progress) -> SurvivingState:
+def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -> SurvivingState:
     """Inspect the database and the log without changing them.
 
     Raise `OperationAborted` if they cannot be used for a recovery.
@@ -215,7 +215,7 @@ def recover(surviving: SurvivingState) -> Path | None:
 
 
 def _read_database(
-    database: Path, node_id: str, progress: Progress
+    database: Path, node_id: str, progress: ProgressCallback
 ) -> tuple[AppliedState, dict[str, str]]:
     """Return the database's applied state and the addresses of the other members, by name."""
     state = None

@@ -21,7 +21,7 @@ from raftdjango.ops.health.overview import get_member_status, get_overview
 from raftdjango.ops.health.status import Unreachable, get_status
 
 if TYPE_CHECKING:
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 POLL_S = 0.3
 
@@ -40,7 +40,7 @@ def resync(
     *,
     timeout_s: float,
     copy_timeout_s: float,
-    progress: Progress = no_progress,
+    progress: ProgressCallback = no_progress,
 ) -> int:
     """Resync a member, wait until it is ready again, and return its applied index.
 

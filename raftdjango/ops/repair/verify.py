@@ -22,7 +22,7 @@ from raftdjango.ops.parallel import map_in_threads
 
 if TYPE_CHECKING:
     from raftdjango.applier.digests import Digests
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.wire.status import MemberStatus
 
 STEPS_PER_MEMBER = 1000
@@ -49,7 +49,7 @@ def begin_verify(alias: str, *, timeout_s: float, asked_by: str = "") -> int:
 
 
 def compare_members(
-    alias: str, *, timeout_s: float, progress: Progress = no_progress
+    alias: str, *, timeout_s: float, progress: ProgressCallback = no_progress
 ) -> tuple[int, list[MemberComparison]]:
     """Run a comparison, and return its log index and the result for each member."""
     index = begin_verify(alias, timeout_s=timeout_s)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
     from raftdjango.ops.missing_rows.writing import WriteResult
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class SourceListener(Protocol):
     """Receives the events that occur while a backup or the archive is being read."""
 
-    def step(self, label: str) -> Progress:
+    def step(self, label: str) -> ProgressCallback:
         """Return the callback through which a long step reports its progress."""
 
     def restore_point_found(self, alias: str, point: RestorePoint) -> None:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 CHUNK_BYTES = 768 * 1024
 """Bytes of file data per request. The whole request must fit in nginx's default limit of 1 MiB."""
@@ -77,7 +77,7 @@ class PendingRestore:
         self.check = DatabaseCheck(alias)
         """The integrity check that runs on the current database before the undo backup is made."""
 
-    def prepare(self, source: Path, progress: Progress) -> None:
+    def prepare(self, source: Path, progress: ProgressCallback) -> None:
         """Make a replicable copy of `source`, or raise `OperationAborted` if it is unsuitable."""
         wait_for_leader(
             self._alias, timeout_s=self._timeout_s, format_version=RESTORE_FORMAT_VERSION
@@ -94,7 +94,7 @@ class PendingRestore:
         self.size = self.path.stat().st_size
         check_source_shard(self._alias, self.path)
 
-    def send(self, on_read: Progress, on_sent: Progress) -> tuple[bytes, list[str]]:
+    def send(self, on_read: ProgressCallback, on_sent: ProgressCallback) -> tuple[bytes, list[str]]:
         """Upload the file to the other members.
 
         Return the file's digest and an error message for each member that did not receive the file.
@@ -218,7 +218,7 @@ class FileUpload:
         self._size = path.stat().st_size
         self._bytes_by_member: dict[str, int] = {}
 
-    def send(self, members: list[Recipient], progress: Progress) -> dict[str, str]:
+    def send(self, members: list[Recipient], progress: ProgressCallback) -> dict[str, str]:
         """Upload the file, and return the errors of any failed uploads, keyed by member name."""
 
         def try_to_send(member: Recipient) -> str | None:
@@ -233,7 +233,7 @@ class FileUpload:
         errors = map_in_threads(try_to_send, members)
         return {member.name: error for member, error in zip(members, errors, strict=True) if error}
 
-    def _send(self, member: Recipient, progress: Progress) -> None:
+    def _send(self, member: Recipient, progress: ProgressCallback) -> None:
         def send_chunk(offset: int) -> int:
             data = os.pread(file.fileno(), CHUNK_BYTES, offset)
             upload = Upload(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
-from raftdjango.applier.digests import user_tables
+from raftdjango.applier.digests import project_tables
 from raftdjango.conf import raftctl
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.text.escaping import escape_unprintable
@@ -106,7 +106,7 @@ def table_changes(database: Path, new: Path) -> list[TableChange]:
 def _columns_by_table(connection: sqlite3.Connection, schema: str) -> dict[str, dict[str, int]]:
     """Return `{table: {column: position in the primary key}}`. Non-key columns have position 0."""
     tables = (
-        read_table(connection, name, database=schema) for name in user_tables(connection, schema)
+        read_table(connection, name, database=schema) for name in project_tables(connection, schema)
     )
     return {
         table.name: {column.name: column.key_rank for column in table.columns}

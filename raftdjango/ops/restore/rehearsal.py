@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 
 from raftdjango.applier import open_database, remove_database
-from raftdjango.applier.digests import tables_digest, user_tables
+from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of, replicated_aliases
 from raftdjango.fileio.progress import no_progress
@@ -97,4 +97,4 @@ def _check_replay_matches_base(timeline: Timeline, base: int, path: Path) -> Non
 
 def _table_digests(path: Path) -> dict[str, bytes]:
     with closing(open_database(path, for_applier=False)) as connection:
-        return {name: tables_digest(connection, [name]) for name in user_tables(connection)}
+        return {name: tables_digest(connection, [name]) for name in project_tables(connection)}

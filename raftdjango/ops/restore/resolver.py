@@ -327,7 +327,7 @@ def _choose_for_database(
     own = local_cluster.own_timeline(alias, archive, timelines)
     has_data = site_has_data or local_cluster.has_tables(alias)
     if own is not None and (has_data or has_writes(own)):  # D3
-        return TimelineSelector(local_cluster.with_ancestors(own, timelines), is_one_site=True)
+        return TimelineSelector(local_cluster.with_ancestors(own, timelines), is_single_site=True)
 
     if has_data and local_cluster.cluster_state(alias) and local_cluster.writes_to(archive):  # D4
         raise OperationAborted(

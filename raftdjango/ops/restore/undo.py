@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.archive import Timeline
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 UNDO_BACKUPS_MAX = 3
 """Maximum number of undo backups to keep, so that repeated restores cannot fill the disk."""
@@ -70,7 +70,7 @@ class DatabaseCheck:
     def __init__(self, alias: str) -> None:
         self._database = database_path(alias)
         self._result: Future[str | None] | None = None
-        self._progress: Progress = no_progress
+        self._progress: ProgressCallback = no_progress
         self._is_closed = False
 
     def begin(self) -> Future[str | None]:
@@ -79,7 +79,7 @@ class DatabaseCheck:
             (self._result,) = start_threads(self._check, [self._database])
         return self._result
 
-    def wait(self, progress: Progress) -> None:
+    def wait(self, progress: ProgressCallback) -> None:
         """Wait for the integrity check to finish.
 
         Raise `CorruptCopy` if it finds corruption, or `OperationAborted` if it could not run.
@@ -119,7 +119,11 @@ def _complete_timeline(alias: str) -> Timeline | None:
 
 
 def create_undo_point(
-    alias: str, restored_bytes: int, check: DatabaseCheck, checking: Progress, copying: Progress
+    alias: str,
+    restored_bytes: int,
+    check: DatabaseCheck,
+    checking: ProgressCallback,
+    copying: ProgressCallback,
 ) -> UndoPoint:
     """Create an undo point, or raise `OperationAborted` if that is not possible.
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from django_stubs_ext import StrOrPromise
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.health.overview import Overview
 
 T = TypeVar("T", bound="Operation")
@@ -140,7 +140,7 @@ class Dialog:
     def confirm(self, question: str) -> None:
         """Ask for confirmation, and raise `OperationAborted` if the operator declines."""
 
-    def step(self, label: str) -> Progress:
+    def step(self, label: str) -> ProgressCallback:
         """Return a progress callback for a long step. It accepts `(done, total)` in any unit."""
         return no_progress
 

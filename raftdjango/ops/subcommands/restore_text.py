@@ -15,7 +15,7 @@ from raftdjango.shards.databases import KEYS_ALIAS
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
     from raftdjango.ops.missing_rows.writing import WriteResult
@@ -34,7 +34,7 @@ class SourcePrinter:
         self._dialog = dialog
         self._results = results
 
-    def step(self, label: str) -> Progress:
+    def step(self, label: str) -> ProgressCallback:
         return self._dialog.step(label)
 
     def restore_point_found(self, alias: str, point: RestorePoint) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftdjango.applier import Applier, open_database
-from raftdjango.applier.outcomes import PRUNE_EVERY
+from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 from raftdjango.entries import (
     ApplyResultKind,
     BlindDelete,
@@ -67,7 +67,9 @@ def changes(node: Replica, table: str = "item", first: int | None = None) -> lis
 def pass_time(node: Replica, ms: int) -> None:
     """Apply entries up to the next one that prunes."""
     node.time_ms += ms
-    node.batch([None] * (PRUNE_EVERY - node.state.applied_index % PRUNE_EVERY))
+    node.batch(
+        [None] * (PRUNE_INTERVAL_ENTRIES - node.state.applied_index % PRUNE_INTERVAL_ENTRIES)
+    )
 
 
 def test_database_without_subscriptions_has_no_change_tables(replica: MakeReplica) -> None:
@@ -269,9 +271,9 @@ def test_changes_are_kept_until_sent_to_every_task(node: Replica) -> None:
 def test_changes_stay_ten_minutes_for_watchers(node: Replica) -> None:
     node.apply(sql("INSERT INTO part VALUES (1, 'top')"))
     index = node.state.applied_index
-    pass_time(node, RETENTION_MS - 2 * PRUNE_EVERY)
+    pass_time(node, RETENTION_MS - 2 * PRUNE_INTERVAL_ENTRIES)
     assert len(changes(node, "part", 0)) == 1
-    pass_time(node, PRUNE_EVERY)
+    pass_time(node, PRUNE_INTERVAL_ENTRIES)
     assert changes(node, "part", 0) == []
     found = find_subscription(node.connection, "part", "")
     assert found

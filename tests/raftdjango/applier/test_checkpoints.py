@@ -14,7 +14,7 @@ SIZE = 6_000_000
 def test_wal_is_checkpointed_between_long_migrations(tmp_path, monkeypatch):
     start = mock.Mock(wraps=checkpoints.start_checkpoint)
     monkeypatch.setattr(checkpoints, "start_checkpoint", start)
-    monkeypatch.setattr(engine, "LONG_MIGRATION_S", -1)
+    monkeypatch.setattr(engine, "LONG_MIGRATION_THRESHOLD_S", -1)
     node = Replica("CREATE TABLE t (id integer PRIMARY KEY, v)", path=tmp_path / "db")
     for _ in range(3):
         node.do(MigrationLock(b"me", NEVER_MS))

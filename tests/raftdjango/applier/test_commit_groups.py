@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdjango.applier import Applier, LogEntry
-from raftdjango.applier.digests import tables_digest, user_tables
+from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.entries import (
     ApplyResultKind,
     Barrier,
@@ -119,7 +119,7 @@ def _operation(node: Replica, step: tuple[str, str, int, int, str], stale: bool)
     verb, name, key, other, text = step
     table = P if name == "p" else C
     value = text if name == "p" else other
-    found = node.row(table, key) if user_tables(node.connection) else ()
+    found = node.row(table, key) if project_tables(node.connection) else ()
     before = row_digest((*found, "stale") if stale else found) if found else b""
     if verb == "insert":
         return Insert(table, (key, value))
@@ -245,7 +245,7 @@ def _compare(plan: list[tuple[object, ...]], borders: list[int]) -> None:
         assert second.dump() == first.dump()
         assert third.dump() == first.dump()
         assert fourth.dump() == first.dump()
-        names = [*user_tables(first.connection), "raftdjango_outcome", "raftdjango_state"]
+        names = [*project_tables(first.connection), "raftdjango_outcome", "raftdjango_state"]
         digest = tables_digest(first.connection, names)
         assert tables_digest(third.connection, names) == digest
         assert not first.select("PRAGMA integrity_check")[1:]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftdjango.applier.outcomes import PRUNE_EVERY
+from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 from raftdjango.entries import ApplyResult, ApplyResultKind, Barrier, WriteSet
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
 
@@ -14,10 +14,10 @@ def test_outcomes_are_pruned_at_fixed_indexes(replica):
     node.submit(node.wrap(Barrier(), expires_at_ms=node.time_ms, proposal_id=b"old"))
     node.time_ms += OUTCOME_GRACE_MS
     node.submit(node.wrap(Barrier(), expires_at_ms=node.time_ms + 1000, proposal_id=b"young"))
-    node.batch([None] * (PRUNE_EVERY - 1 - node.applier.state.applied_index))
+    node.batch([None] * (PRUNE_INTERVAL_ENTRIES - 1 - node.applier.state.applied_index))
     assert stored_outcome(node.connection, b"old") == (APPLIED, 1)
     node.submit(None)
-    assert node.applier.state.applied_index == PRUNE_EVERY
+    assert node.applier.state.applied_index == PRUNE_INTERVAL_ENTRIES
     assert stored_outcome(node.connection, b"old") is None
     assert stored_outcome(node.connection, b"young") == (APPLIED, 2)
 
@@ -27,7 +27,7 @@ def test_a_duplicate_after_pruning_is_expired(replica):
     command = node.wrap(Barrier(), expires_at_ms=node.time_ms, proposal_id=b"old")
     assert node.submit(command) == APPLIED
     node.time_ms += OUTCOME_GRACE_MS
-    node.batch([None] * PRUNE_EVERY)
+    node.batch([None] * PRUNE_INTERVAL_ENTRIES)
     assert node.submit(command).kind == ApplyResultKind.EXPIRED
     assert stored_outcome(node.connection, b"old") is None, "nothing that contradicts the first"
 
@@ -37,6 +37,6 @@ def test_a_write_set_that_never_expires_is_never_forgotten(replica):
     node.submit(node.wrap(WriteSet(0, ()), expires_at_ms=0, proposal_id=b"write"))
     node.submit(node.wrap(Barrier(), expires_at_ms=0, proposal_id=b"barrier"))
     node.time_ms += 100 * OUTCOME_GRACE_MS
-    node.batch([None] * PRUNE_EVERY)
+    node.batch([None] * PRUNE_INTERVAL_ENTRIES)
     assert stored_outcome(node.connection, b"write") == (APPLIED, 1)
     assert stored_outcome(node.connection, b"barrier") is None

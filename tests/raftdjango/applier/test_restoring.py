@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault, Locked, open_database, restoring
-from raftdjango.applier.restoring import FileMissing, copy_into
+from raftdjango.applier.restoring import RestoreFileMissing, copy_into
 from raftdjango.entries import ApplyResultKind, Barrier, BlindInsert, KeyLease, Restore, Table
 from raftdjango.sql.schema import database_path
 from tests.raftdjango.applier.replica import Replica, sql
@@ -87,7 +87,7 @@ def test_restore_can_share_a_batch_with_other_entries(replica: Replica) -> None:
 
 def test_missing_file_stops_the_batch_at_the_restore(replica: Replica) -> None:
     replica.applier.find_file = lambda digest: None
-    with pytest.raises(FileMissing) as missing:
+    with pytest.raises(RestoreFileMissing) as missing:
         replica.batch([replica.wrap(Barrier()), replica.wrap(ENTRY), replica.wrap(Barrier())])
     assert missing.value.index == 5
     assert len(missing.value.applied) == 1

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from raftdjango.applier import Applier, EnvironmentFault, LogEntry, checkpoints, database
-from raftdjango.applier.outcomes import PRUNE_EVERY
+from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 from raftdjango.applier.small_batches import ROW_BYTES_MAX, ROWS_MAX
 from raftdjango.entries import (
     ApplyResultKind,
@@ -156,9 +156,11 @@ def test_long_row_rolls_back_the_whole_inline_batch(name):
 def test_entry_that_prunes_outcomes_is_not_applied_inline():
     with closing((node := cached_replica()).connection):
         following = node.applier.state.applied_index + 1
-        first = [LogEntry(n, 1, node.time_ms, None) for n in range(following, PRUNE_EVERY)]
+        first = [
+            LogEntry(n, 1, node.time_ms, None) for n in range(following, PRUNE_INTERVAL_ENTRIES)
+        ]
         assert node.applier.apply_inline(first) is not None
-        pruning = [LogEntry(PRUNE_EVERY, 1, node.time_ms, None)]
+        pruning = [LogEntry(PRUNE_INTERVAL_ENTRIES, 1, node.time_ms, None)]
         assert node.applier.apply_inline(pruning) is None
         assert node.applier.apply_batch(pruning)
 
@@ -248,7 +250,7 @@ def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
 def test_only_the_applier_thread_truncates_the_wal(tmp_path, monkeypatch):
     """After a restore of gigabytes, that takes longer than an election timeout."""
     for module in (database, checkpoints):
-        monkeypatch.setattr(module, "WAL_KEPT_BYTES", 100_000)
+        monkeypatch.setattr(module, "WAL_SIZE_LIMIT_BYTES", 100_000)
     with closing((node := cached_replica(path=tmp_path / "db")).connection):
         node.apply(Insert(P, (2, "x" * 500_000, None)))
         node.select("PRAGMA wal_checkpoint(PASSIVE)")

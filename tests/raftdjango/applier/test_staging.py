@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import checkpoints, staging
 from raftdjango.applier.digests import compared_tables
-from raftdjango.applier.outcomes import PRUNE_EVERY
+from raftdjango.applier.outcomes import PRUNE_INTERVAL_ENTRIES
 from raftdjango.entries import (
     ApplyResultKind,
     BlindInsert,
@@ -120,13 +120,13 @@ def test_staging_commands_are_not_applied_inline():
 
 
 def test_abandoned_staged_rows_are_pruned_incrementally(monkeypatch):
-    monkeypatch.setattr(staging, "PRUNED_MAX", 2)
+    monkeypatch.setattr(staging, "PRUNED_ROWS_MAX", 2)
     node = Replica(SCHEMA)
     node.do(Stage(0, ROWS))
-    node.time_ms += staging.KEPT_MS
+    node.time_ms += staging.RETENTION_MS
     node.do(Stage(10, ROWS[:1]))
     for left in ([2, 10], [10], [10]):
-        node.batch([None] * PRUNE_EVERY)
+        node.batch([None] * PRUNE_INTERVAL_ENTRIES)
         assert staged(node) == left
 
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.applier.digests import tables_digest, user_tables
+from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, INSERT_MARKER_SQL
 from raftdjango.entries import ApplyResultKind, BlindDelete, BlindUpdate, Insert, Table
 from tests.raftdjango.applier.replica import Replica
@@ -145,7 +145,7 @@ def test_full_text_index_does_not_depend_on_batch_boundaries(plan, borders):
             for applied in second.applier.apply_batch(log[start:end])
         ]
         assert done == third.applier.apply_batch(log) == expected
-        names = user_tables(first.connection)
+        names = project_tables(first.connection)
         assert {"item", "found_config"} <= set(names)
         for node in (second, third):
             assert tables_digest(node.connection, names) == tables_digest(first.connection, names)

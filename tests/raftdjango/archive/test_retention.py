@@ -47,7 +47,10 @@ def filled(source):
 def merge(timeline, check_stop=lambda: None):
     list(
         retention.merge(
-            timeline, deque(retention.unmerged(timeline)), machine="n2", check_stop=check_stop
+            timeline,
+            deque(retention.unmerged_segments(timeline)),
+            machine="n2",
+            check_stop=check_stop,
         )
     )
     timeline.refresh()

@@ -201,7 +201,7 @@ class TestOnChange(Listening, TransactionTestCase):
         assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
 
     def test_task_gets_a_reset_after_its_subscription_expired(self) -> None:
-        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_EVERY", 1))
+        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_INTERVAL_ENTRIES", 1))
         with patch("raftdjango.applier.subscriptions.LEASE_MS", -1):
             self.listen(Tag)
         Tag.objects.create(slug="missed")

@@ -32,7 +32,7 @@ from raftdjango.entries.locked_rows import (
     decode_locked_rows,
     encode_locked_rows,
     is_write,
-    pack_row_name,
+    pack_row_id,
     written_rows,
 )
 from raftdjango.entries.rows import pack_row
@@ -73,12 +73,12 @@ def test_written_rows_lists_the_rows_of_each_operation(
 ) -> None:
     found = written_rows(command(operation), {"seat", "absent"})
     assert found is not None
-    assert sorted(found) == sorted(map(pack_row_name, expected))
+    assert sorted(found) == sorted(map(pack_row_id, expected))
 
 
 def test_a_key_of_several_columns_is_in_the_keys_order() -> None:
     found = written_rows(command(Insert(PAIRS, ("text", "b", "a"))), {"pair"})
-    assert found == [pack_row_name(LockedRow("pair", ("a", "b")))]
+    assert found == [pack_row_id(LockedRow("pair", ("a", "b")))]
 
 
 def test_written_rows_of_a_condition_are_unknown() -> None:
@@ -94,7 +94,7 @@ def test_many_rows_and_rows_beside_statements_are_known() -> None:
     inserts = [Insert(SEATS, (key, "A", key, 0)) for key in range(2000, 4000)]
     found = written_rows(command(ddl, *deletes, *inserts), {"seat"})
     assert found is not None
-    assert set(found) >= {pack_row_name(seat(key)) for key in range(2000)}
+    assert set(found) >= {pack_row_id(seat(key)) for key in range(2000)}
     assert written_rows(command(ddl), {"seat"}) == []
 
 
@@ -120,7 +120,7 @@ def test_locked_rows_are_encoded_as_in_release_0_3() -> None:
 
 def test_locked_rows_keep_their_order() -> None:
     locks = [seat(1), seat(2), LockedRow("pair", ("a", b"\0", 1.5)), seat(3)]
-    assert decode_locked_rows(encode_locked_rows(locks)) == list(map(pack_row_name, locks))
+    assert decode_locked_rows(encode_locked_rows(locks)) == list(map(pack_row_id, locks))
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 from django.utils.safestring import mark_safe
 
-from raftdjango.applier.digests import tables_digest, user_tables
+from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.entries import MalformedCommand, pack_row, row_digest, unpack_row
 from raftdjango.entries.rows import pack_rows, rows_digest, unpack_rows
 from raftdjango.sql.values import storage_row
@@ -64,7 +64,7 @@ def test_a_tables_digest_is_of_storage_values_in_the_order_of_the_key():
         one.executemany('INSERT INTO "T x" VALUES (?, ?)', rows)
         one.row_factory = sqlite3.Row
         two.executemany('INSERT INTO "T x" VALUES (?, ?)', rows[::-1])
-        names = user_tables(one)
+        names = project_tables(one)
         assert names == ["T x"]
         digest = tables_digest(one, ["t X", "missing"])
         assert digest == tables_digest(two, ["missing", "T x"])

@@ -203,7 +203,7 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
         wait_until(lambda: got == ["a"] * 3, "the change")
 
     def test_watcher_behind_the_retention_period_gets_changes_lost(self) -> None:
-        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_EVERY", 1))
+        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_INTERVAL_ENTRIES", 1))
         slow, quick = watch(Tag, timeout=0), watch(Tag, timeout=0)
         Tag.objects.create(slug="a")
         assert summarize(quick) == [("insert", "a")]

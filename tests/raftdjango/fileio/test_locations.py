@@ -195,7 +195,7 @@ def test_the_archive_is_written_merged_pruned_and_backed_up(
 
     (timeline,) = open_archive("default").timelines()
     assert len(timeline.segments) >= 6
-    waiting = deque(retention.unmerged(timeline))
+    waiting = deque(retention.unmerged_segments(timeline))
     assert list(retention.merge(timeline, waiting, machine="n1", check_stop=lambda: None))
     timeline.refresh()
     retention.delete_merged(timeline, lambda: None)

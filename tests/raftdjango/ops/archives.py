@@ -8,7 +8,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from raftdjango.applier.digests import user_tables
+from raftdjango.applier.digests import project_tables
 from raftdjango.client.ids import machine_hash
 from raftdjango.entries import BlindInsert, Command, Operation, Restore, Table, WriteSet
 from raftdjango.entries.feed import FeedEntry
@@ -33,7 +33,7 @@ def at(clock: str) -> int:
 def contents(connection: sqlite3.Connection) -> dict[str, list[Any]]:
     return {
         name: connection.execute(f"SELECT * FROM {quote(name)} ORDER BY 1").fetchall()
-        for name in user_tables(connection)
+        for name in project_tables(connection)
     }
 
 

@@ -4,30 +4,30 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.sql.classify import Kind, classify, parse
+from raftdjango.sql.classify import StatementKind, classify, parse
 
 
 @pytest.mark.parametrize(
     ("sql", "kind"),
     [
-        ("", Kind.READ),
-        ("nonsense", Kind.READ),
-        ("(SELECT 1)", Kind.READ),
-        ("EXPLAIN DELETE FROM t", Kind.READ),
-        ("WITH \"delete\" AS (VALUES (')')) SELECT 1", Kind.READ),
-        ("WITH a AS (SELECT 1) /* SELECT */ delete FROM t", Kind.WRITE),
-        ("; -- SELECT\n insert INTO t VALUES (1)", Kind.WRITE),
-        ("\ufeffUPDATE t SET a = 1", Kind.WRITE),
-        ("INSERT INTO t SELECT * FROM sqlite_sequence", Kind.WRITE),
-        ("DELETE FROM sqlite_sequences", Kind.WRITE),
-        ('UPDATE "sqlite_sequence" SET seq = 0', Kind.SEQUENCE),
-        ("DELETE FROM [main] . SQLITE_SEQUENCE", Kind.SEQUENCE),
-        ("INSERT OR REPLACE INTO sqlite_sequence VALUES ('t', 1)", Kind.SEQUENCE),
-        ("DROP TABLE t", Kind.SCHEMA),
-        ("ROLLBACK", Kind.TRANSACTION),
-        ("ROLLBACK -- TO a", Kind.TRANSACTION),
-        ("rollback transaction to a", Kind.ROLLBACK_TO),
-        ("VACUUM", Kind.UNSUPPORTED),
+        ("", StatementKind.READ),
+        ("nonsense", StatementKind.READ),
+        ("(SELECT 1)", StatementKind.READ),
+        ("EXPLAIN DELETE FROM t", StatementKind.READ),
+        ("WITH \"delete\" AS (VALUES (')')) SELECT 1", StatementKind.READ),
+        ("WITH a AS (SELECT 1) /* SELECT */ delete FROM t", StatementKind.WRITE),
+        ("; -- SELECT\n insert INTO t VALUES (1)", StatementKind.WRITE),
+        ("\ufeffUPDATE t SET a = 1", StatementKind.WRITE),
+        ("INSERT INTO t SELECT * FROM sqlite_sequence", StatementKind.WRITE),
+        ("DELETE FROM sqlite_sequences", StatementKind.WRITE),
+        ('UPDATE "sqlite_sequence" SET seq = 0', StatementKind.SEQUENCE),
+        ("DELETE FROM [main] . SQLITE_SEQUENCE", StatementKind.SEQUENCE),
+        ("INSERT OR REPLACE INTO sqlite_sequence VALUES ('t', 1)", StatementKind.SEQUENCE),
+        ("DROP TABLE t", StatementKind.SCHEMA),
+        ("ROLLBACK", StatementKind.TRANSACTION),
+        ("ROLLBACK -- TO a", StatementKind.TRANSACTION),
+        ("rollback transaction to a", StatementKind.ROLLBACK_TO),
+        ("VACUUM", StatementKind.UNSUPPORTED),
     ],
 )
 def test_statement_is_classified_by_kind(sql, kind):

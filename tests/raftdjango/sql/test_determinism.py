@@ -8,7 +8,11 @@ import sqlite3
 import pytest
 
 from raftdjango.entries.rows import rows_digest
-from raftdjango.sql.determinism import are_repeatable_parameters, is_repeatable, storage_sql
+from raftdjango.sql.determinism import (
+    are_deterministic_parameters,
+    is_deterministic_query,
+    without_converters,
+)
 
 DJANGO = [
     'SELECT "t"."id", "t"."x" FROM "t" WHERE "t"."id" = 3 LIMIT 21',
@@ -28,7 +32,7 @@ DJANGO = [
 
 @pytest.mark.parametrize("sql", DJANGO)
 def test_simple_queries_are_repeatable(sql):
-    assert is_repeatable(sql)
+    assert is_deterministic_query(sql)
 
 
 @pytest.mark.parametrize("sql", DJANGO)
@@ -48,7 +52,7 @@ def test_repeatable_query_does_not_depend_on_how_rows_are_stored(sql):
         cursor = connection.execute(sql)
         columns = len(cursor.description)
         found.add(rows_digest(cursor.fetchall()))
-        found.add(rows_digest(connection.execute(storage_sql(sql, columns)).fetchall()))
+        found.add(rows_digest(connection.execute(without_converters(sql, columns)).fetchall()))
         connection.close()
     assert len(found) == 1
 
@@ -146,12 +150,12 @@ def test_repeatable_query_does_not_depend_on_how_rows_are_stored(sql):
     ],
 )
 def test_other_queries_are_not_repeatable(sql):
-    assert not is_repeatable(sql)
+    assert not is_deterministic_query(sql)
 
 
 @pytest.mark.parametrize("text", ["1.5", " 2.", "1e3", "-.5", "12345678901234567890"])
 def test_text_that_may_become_an_inexact_number_is_not_repeatable(text):
-    assert not are_repeatable_parameters((text,))
+    assert not are_deterministic_parameters((text,))
 
 
 @pytest.mark.parametrize(
@@ -168,14 +172,14 @@ def test_text_that_may_become_an_inexact_number_is_not_repeatable(text):
 )
 def test_edge_cases_are_classified_as_in_earlier_releases(sql, accepted):
     """A node of an earlier release gives these answers, and all nodes must agree."""
-    assert is_repeatable(sql) is accepted
+    assert is_deterministic_query(sql) is accepted
 
 
 def test_a_float_cannot_be_a_parameter():
-    assert are_repeatable_parameters((None, 1, "a", "12", "1.5x", b"1.5", "2026-01-02", ""))
-    assert not are_repeatable_parameters((1, 1.5))
+    assert are_deterministic_parameters((None, 1, "a", "12", "1.5x", b"1.5", "2026-01-02", ""))
+    assert not are_deterministic_parameters((1, 1.5))
 
 
 def test_a_text_that_begins_with_a_million_digits_is_no_number():
     """A pattern that backtracks over the digits would take hours."""
-    assert are_repeatable_parameters(("1" * 10**6 + "x",))
+    assert are_deterministic_parameters(("1" * 10**6 + "x",))

@@ -46,7 +46,7 @@ def test_keywords_count_only_outside_strings_and_comments(connection):
     child = schema.find_table_or_view(connection, "child")
     assert child.declares("ON DELETE CASCADE")
     assert not child.declares("ON UPDATE")
-    assert not schema.describe(connection, child).has_conflict_clause
+    assert not schema.describe_table(connection, child).has_conflict_clause
 
 
 def test_unique_indexes_report_columns_and_collations(connection):

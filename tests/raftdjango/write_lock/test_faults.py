@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from raftcore.messages import AppendEntries, ReadIndex
-from raftdjango.entries import Wanted
+from raftdjango.entries import WaitPolicy
 from raftdjango.node.link.interface import Forward
 from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
 from raftdjango.write_lock.leader import REPORTS_TIMEOUT_S, SILENCE_TIMEOUT_S
@@ -341,10 +341,10 @@ def test_request_changed_from_nowait_to_wait_is_not_rejected(cluster, n2):
     """
     n2.take(b"holder")
     cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
-    client, take = cluster.client("n3"), asking(b"a", wait_policy=Wanted.NOWAIT.value)
+    client, take = cluster.client("n3"), asking(b"a", wait_policy=WaitPolicy.NOWAIT.value)
     assert client.lock(take, timeout_s=10).waiting
     cluster.network.mend()
-    take.wait_policy = Wanted.WAIT.value
+    take.wait_policy = WaitPolicy.WAIT.value
     for _ in range(3):
         assert client.lock(take, timeout_s=10).waiting
     n2.end(b"holder")

@@ -16,15 +16,15 @@ from raftdjango.entries import (
     Pins,
     Statement,
     Table,
-    Wanted,
+    WaitPolicy,
     WriteSet,
     encode_command,
 )
-from raftdjango.entries.locked_rows import PackedRowName, pack_row_name
+from raftdjango.entries.locked_rows import PackedRowId, pack_row_id
 from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 NOTES = Table("note", ("id", "text"), (0,))
-A, B, C, D = (pack_row_name(LockedRow("note", (key,))) for key in range(4))
+A, B, C, D = (pack_row_id(LockedRow("note", (key,))) for key in range(4))
 GRANTED, WAITING, DENIED = (
     (RowsResult.GRANTED, ()),
     (RowsResult.WAITING, ()),
@@ -107,12 +107,12 @@ def test_transaction_that_gives_up_waiting_keeps_its_rows(table: RowLocks) -> No
 def test_nowait_locks_all_rows_or_none_and_skip_locks_the_free_rows(table: RowLocks) -> None:
     table.request(b"1", [A])
     table.request(b"2", [A, B])
-    assert table.request(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.REJECTED, (0, 1))
+    assert table.request(b"3", [A, B, C], WaitPolicy.NOWAIT) == (RowsResult.REJECTED, (0, 1))
     assert len(table) == 1
-    assert table.request(b"3", [A, B, C], Wanted.SKIP) == (RowsResult.GRANTED, (0, 1))
-    assert table.request(b"4", [C], Wanted.SKIP) == (RowsResult.GRANTED, (0,))
-    assert table.request(b"4", [C], Wanted.NOWAIT) == (RowsResult.REJECTED, (0,))
-    assert table.request(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
+    assert table.request(b"3", [A, B, C], WaitPolicy.SKIP) == (RowsResult.GRANTED, (0, 1))
+    assert table.request(b"4", [C], WaitPolicy.SKIP) == (RowsResult.GRANTED, (0,))
+    assert table.request(b"4", [C], WaitPolicy.NOWAIT) == (RowsResult.REJECTED, (0,))
+    assert table.request(b"1", [A, B], WaitPolicy.NOWAIT) == GRANTED, (
         "the waiter for B is blocked by this transaction"
     )
 
@@ -142,7 +142,7 @@ def test_rows_locked_by_others_block_row_writes_but_not_statements(
 TOKENS = st.sampled_from([b"1", b"2", b"3", b"4", b"5"])
 ROWS = st.lists(st.sampled_from([A, B, C, D]), max_size=3, unique=True)
 STEPS = st.lists(
-    st.tuples(st.just("ask"), TOKENS, ROWS, st.sampled_from(Wanted))
+    st.tuples(st.just("ask"), TOKENS, ROWS, st.sampled_from(WaitPolicy))
     | st.tuples(st.sampled_from(["end", "give up"]), TOKENS),
     max_size=40,
 )
@@ -153,8 +153,8 @@ class Model:
 
     def __init__(self) -> None:
         self.table = RowLocks()
-        self.has: dict[bytes, set[PackedRowName]] = {}
-        self.asked: dict[bytes, list[PackedRowName]] = {}
+        self.has: dict[bytes, set[PackedRowId]] = {}
+        self.asked: dict[bytes, list[PackedRowId]] = {}
 
     def step(self, what: str, token: bytes, *arguments: Any) -> None:
         if what == "ask" and token not in self.asked:
@@ -169,10 +169,10 @@ class Model:
         for other in self.table.grant_next():
             self.granted(other, self.asked.pop(other))
 
-    def request(self, token: bytes, rows: list[PackedRowName], wanted: Wanted) -> None:
+    def request(self, token: bytes, rows: list[PackedRowId], wanted: WaitPolicy) -> None:
         answer, taken = self.table.request(token, rows, wanted)
         if answer is RowsResult.WAITING:
-            assert wanted is Wanted.WAIT
+            assert wanted is WaitPolicy.WAIT
             self.asked[token] = rows
         elif answer is RowsResult.GRANTED:
             left = [row for position, row in enumerate(rows) if position not in taken]

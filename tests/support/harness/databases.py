@@ -125,7 +125,7 @@ def _applied_index(connection: sqlite3.Connection) -> int:
 def _tables(connection: sqlite3.Connection) -> list[str]:
     """Return the tables that must be equal on all nodes, with raftdjango's and SQLite's own."""
     # The layout of a full-text index depends on when its rows were written.
-    layout = shadow_tables(virtual_tables(connection), layout_only=True)
+    layout = shadow_tables(virtual_tables(connection), index_only=True)
     names = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
     return [name for (name,) in names if name not in layout]
 

@@ -112,13 +112,13 @@ MISTAKES = (
     Mistake(
         "a file becomes the database without the product's own tables",
         "raftdjango/applier/restoring.py",
-        "        _copy_system_tables(live, new)\n",
+        "        _copy_system_tables(live, restored)\n",
         "        pass\n",
     ),
     Mistake(
         "an entry is applied although another write came after its snapshot",
         "raftdjango/system_tables/changes.py",
-        "return max([stored or 0, *pending.values()])",
+        "return max([stored_index or 0, *pending.values()])",
         "return 0",
     ),
     Mistake(
@@ -160,7 +160,7 @@ MISTAKES = (
     Mistake(
         "an entry that is under way is committed despite a promise",
         "raftdjango/applier/gate.py",
-        "            self._check(last_index)\n",
+        "            self._check_open(last_index)\n",
         "",
     ),
 )

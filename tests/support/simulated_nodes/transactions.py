@@ -17,7 +17,7 @@ from raftdjango.entries import (
     LockedRow,
     Reads,
     Table,
-    Wanted,
+    WaitPolicy,
     WriteSet,
 )
 from raftdjango.entries.locked_rows import encode_locked_rows
@@ -46,7 +46,7 @@ class Transaction:
     def run(self) -> None:
         try:
             if self._rng.random() < 0.3:
-                self._lock_rows(self._rng.choice(list(Wanted)))
+                self._lock_rows(self._rng.choice(list(WaitPolicy)))
                 sleep(self._rng.choice((0, 0.02)))
             while not self._attempt():
                 pass
@@ -60,9 +60,9 @@ class Transaction:
         if snapshot is None:
             return True
         sleep(rng.choice((0, 0.001, 0.02)))
-        if rng.random() < 0.3 and not self._lock_rows(Wanted.NOWAIT):
+        if rng.random() < 0.3 and not self._lock_rows(WaitPolicy.NOWAIT):
             self._yield()
-            self._lock_rows(Wanted.WAIT)
+            self._lock_rows(WaitPolicy.WAIT)
             return False
         fates = ["is slow", "yields", "rolls back"]
         fates += ["stalls", "dies", "commits after yielding"] * (not self._world.is_undisturbed)
@@ -107,7 +107,7 @@ class Transaction:
         self._has(WRITE_LOCK)
         return snapshot
 
-    def _lock_rows(self, wait_policy: Wanted) -> bool:
+    def _lock_rows(self, wait_policy: WaitPolicy) -> bool:
         keys = self._rng.sample((1, 2), self._rng.randint(1, 2))
         rows = encode_locked_rows(LockedRow("counter", (key,)) for key in keys)
         take = LockRequest(proposal_id=self._token, rows=rows, wait_policy=wait_policy.value)

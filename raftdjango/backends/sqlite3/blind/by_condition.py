@@ -14,7 +14,11 @@ from django.db.backends.sqlite3 import base
 
 from raftdjango.entries import ChangeWhere
 from raftdjango.sql import casts
-from raftdjango.sql.determinism import SQL_LENGTH_MAX, are_repeatable_parameters, repeatable_change
+from raftdjango.sql.determinism import (
+    SQL_LENGTH_MAX,
+    are_deterministic_parameters,
+    parse_deterministic_change,
+)
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.values import converts_exactly, evaluate, to_number
 
@@ -86,7 +90,7 @@ def _parse(sql: str) -> tuple[str, tuple[_Clause, ...]] | None:
     if len(sql) > SQL_LENGTH_MAX:
         return None
     text = casts.without_casts(sql)
-    expressions = repeatable_change(text)
+    expressions = parse_deterministic_change(text)
     if expressions is None:
         return None
     clauses = []
@@ -177,7 +181,7 @@ def _is_safe_unconverted(clause: _Clause, parameters: Row, *, mixes_affinities: 
         return True
     if clause.expression.may_convert or (clause.column and mixes_affinities):
         return False
-    return are_repeatable_parameters(parameters)
+    return are_deterministic_parameters(parameters)
 
 
 def _affinity(spec: TableSpec, quoted_column: str) -> str:

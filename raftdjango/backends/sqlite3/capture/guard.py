@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.backends.sqlite3.capture import pragmas
 from raftdjango.backends.sqlite3.capture.project_triggers import ProjectTriggers
 from raftdjango.exceptions import NotReplicable
-from raftdjango.sql.virtual_tables import MODULES
+from raftdjango.sql.virtual_tables import DETERMINISTIC_MODULES
 from raftdjango.system_tables.schema import PREFIX
 from raftdjango.system_tables.statistics import analyzes_own_table
 
@@ -215,7 +215,7 @@ class Guard:
                 f'Cannot create a trigger on the table "{second}", which is reserved for internal '
                 "use by raftdjango."
             )
-        if action == sqlite3.SQLITE_CREATE_VTABLE and second.lower() not in MODULES:
+        if action == sqlite3.SQLITE_CREATE_VTABLE and second.lower() not in DETERMINISTIC_MODULES:
             return self._deny(
                 f'The virtual table "{name}" cannot be replicated, because the module "{second}" '
                 "may behave differently on each node. Create the table in a database that is not "

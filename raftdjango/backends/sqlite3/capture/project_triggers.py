@@ -177,7 +177,9 @@ def _check_virtual_table_trigger(
 
 def _check_conditional_trigger(connection: LockedConnection, name: str, sql: str) -> None:
     """Raise `NotReplicable` if a trigger that fires only in application processes is unsafe."""
-    reason = nondeterminism_reason(sql, in_time_zone=True) or connection.local_function_reason(sql)
+    reason = nondeterminism_reason(sql, allow_time_zone=True) or connection.local_function_reason(
+        sql
+    )
     if reason:
         raise NotReplicable(f'The trigger "{name}" cannot be replicated. {reason}')
     if replaces_rows(sql):

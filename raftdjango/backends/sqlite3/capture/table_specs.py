@@ -60,7 +60,7 @@ def read_spec(connection: sqlite3.Connection, name: str) -> TableSpec:
     """Return the spec of a table, or raise `NotReplicable` if its rows cannot be replicated."""
     declaration = _find_ordinary_table(connection, name)
     name = declaration.name
-    table = schema.describe(connection, declaration)
+    table = schema.describe_table(connection, declaration)
     if not table.key:
         raise NotReplicable(
             f'The table "{name}" has no primary key, so its rows cannot be replicated. Add a '

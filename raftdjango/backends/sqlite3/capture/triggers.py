@@ -559,7 +559,7 @@ class Capture:
         children = {
             key.child for key in keys if written_tables & {key.child.lower(), key.parent.lower()}
         }
-        return not any(schema.orphans(self.connection, name) for name in children)
+        return not any(schema.orphan_rowids(self.connection, name) for name in children)
 
     def has_reassigned_orphan(self, journal: Journal) -> bool:
         """Return whether any row recorded as `ORPHAN` really violates a foreign key.
@@ -576,7 +576,7 @@ class Capture:
             (table, f"{ORPHAN}{rowid}") in suspects
             for table in {table for table, _ in suspects}
             if self.foreign_keys_enabled() and schema.has_table(self.connection, table)
-            for rowid in schema.orphans(self.connection, table)
+            for rowid in schema.orphan_rowids(self.connection, table)
         )
 
     def read(self, after: int = 0, until: int = INTEGER_MAX) -> Journal:

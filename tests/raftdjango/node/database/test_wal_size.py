@@ -24,7 +24,7 @@ LARGE = 500_000
 
 @pytest.fixture
 def cluster(monkeypatch):
-    monkeypatch.setattr(local, "WAL_KEPT_BYTES", LARGE)
+    monkeypatch.setattr(local, "WAL_SIZE_LIMIT_BYTES", LARGE)
     with formed(2) as cluster:
         yield cluster
         cluster.assert_equal()
@@ -80,7 +80,7 @@ def test_nothing_is_applied_during_wal_truncation(cluster, monkeypatch):
 
 
 def test_wal_truncation_does_not_hide_external_write(monkeypatch):
-    monkeypatch.setattr(local, "WAL_KEPT_BYTES", LARGE)
+    monkeypatch.setattr(local, "WAL_SIZE_LIMIT_BYTES", LARGE)
     with formed(2) as cluster:
         with closing(sqlite3.connect(cluster.database("n2"))) as shell, shell:
             shell.execute("INSERT INTO note (id, text) VALUES (9, ?)", ["x" * LARGE])

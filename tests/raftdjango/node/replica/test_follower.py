@@ -22,7 +22,7 @@ from raftdjango.entries import (
     Reads,
     Restore,
     Statement,
-    Wanted,
+    WaitPolicy,
     WriteSet,
     encode_command,
 )
@@ -111,7 +111,7 @@ def test_row_lock_from_a_replica_holds_on_all_machines(chain):
 
     def taken(name: str) -> list[int]:
         client, own = chain.client(name), proposal_ids.next()
-        state = lock(client, own, 1, 2, wait_policy=Wanted.SKIP.value)
+        state = lock(client, own, 1, 2, wait_policy=WaitPolicy.SKIP.value)
         client.unlock(own)
         chain.pass_time(0.1)
         return list(state.unavailable_positions)

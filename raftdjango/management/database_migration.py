@@ -139,7 +139,7 @@ class DatabaseMigration:
             except TransactionConflict as error:
                 # If SQLite itself rolled back, for example on a full disk, a retry would fail too.
                 is_final = attempt == ATTEMPTS_MAX or isinstance(error.__cause__, sqlite3.Error)
-                if is_final or replication.proposer.commits != self._commits_at_start:
+                if is_final or replication.proposer.commit_count != self._commits_at_start:
                     raise
                 self._command.stderr.write(RETRY_MESSAGE.format(error=error))
             except KeyboardInterrupt:
@@ -194,7 +194,7 @@ class DatabaseMigration:
         stack = self._migration_stack
         connection = lock.replication.django.wrapper
         lock.renew()
-        self._commits_at_start = lock.replication.proposer.commits
+        self._commits_at_start = lock.replication.proposer.commit_count
         self._start_progress(stack, heading, self._tracker.describe, is_heading_written=True)
         stack.enter_context(connection.execute_wrapper(self._tracker))
         stack.enter_context(atomic_migration(connection, migration, fake=fake))

@@ -184,7 +184,7 @@ def current_holder(replication: Replication) -> bytes:
 @contextmanager
 def _renew_in_background(lock: MigrationLease) -> Iterator[None]:
     """Renew the lock from another thread, because a single migration may outlast the lease."""
-    if not lock.replication.transaction.takes_locks:
+    if not lock.replication.transaction.needs_locks:
         yield  # A second connection would not be able to write the renewal.
         return
     stopped = threading.Event()

@@ -31,7 +31,7 @@ class Authorizer(Protocol):
     observer: Callable[..., None] | None
     """Optional callback that receives the arguments of every authorizer call."""
 
-    def unlocked(self) -> AbstractContextManager[object]:
+    def disabled(self) -> AbstractContextManager[object]:
         """Return a context manager within which the authorizer allows every statement."""
 
 
@@ -54,7 +54,7 @@ class Explainer:
         """
         # Make the SQL unique to bypass the driver's statement cache. SQLite does not recompile a
         # cached EXPLAIN statement, even after a schema change.
-        with self._authorizer.unlocked():
+        with self._authorizer.disabled():
             return self._fetch(f"EXPLAIN /* {next(_serial_numbers)} */ {sql}", parameters)
 
     def calls_python(self, sql: str, parameters: Any, registered: set[str]) -> bool:

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from raftdjango.entries import ApplyResult, WriteSet
     from raftdjango.sql.pinning import Pinning
 
+TERM = 1
+"""The Raft term of every entry, since a test cluster never holds an election."""
 _SAVEPOINT = "raftdjango_nested"
 
 
@@ -32,7 +34,7 @@ class NestedApplier:
     def __init__(self, connection: sqlite3.Connection, pinning: Pinning) -> None:
         """Create an applier that reuses the database backend's `connection` and `pinning`."""
         self._connection = connection
-        self._machine = StateMachine(
+        self._state_machine = StateMachine(
             connection,
             # Leave the backend's authorizer installed, because SQLite provides no way to restore
             # an authorizer after it has been replaced.
@@ -45,19 +47,19 @@ class NestedApplier:
         if entry.command is None:
             raise ValueError("Only command entries can be applied inside a test's transaction.")
         command = decode_command(entry.command)
-        machine = self._machine
+        state_machine = self._state_machine
         # The test may have rolled back since the previous entry, so discard all cached state.
-        machine.begin(machine.load_state(), foreign_keys_on=True)
-        machine.schema.refresh()
-        machine.discard_uncommitted()
+        state_machine.begin(state_machine.load_state(), foreign_keys_on=True)
+        state_machine.schema.refresh()
+        state_machine.discard_uncommitted()
         self._connection.execute(f"SAVEPOINT {_SAVEPOINT}")
         try:
-            result = machine.apply(entry, command).result
-            machine.store(entry)
+            result = state_machine.apply(entry, command).result
+            state_machine.store(entry)
             # The recorder's triggers must not fire for the test's own statements.
-            machine.recorder.drop_triggers()
+            state_machine.recorder.drop_triggers()
         except BaseException:
-            machine.schema.clear()
+            state_machine.schema.clear()
             self._connection.execute(f"ROLLBACK TO {_SAVEPOINT}")
             self._connection.execute(f"RELEASE {_SAVEPOINT}")
             raise

@@ -22,7 +22,7 @@ from django.core.exceptions import ImproperlyConfigured
 from raftdjango.applier import Applier, LogEntry, commands, open_database
 from raftdjango.applier.conflict_winners import ConflictWinners
 from raftdjango.backends.sqlite3.capture.journal import new_pins
-from raftdjango.backends.sqlite3.replication import Parts, replication_of
+from raftdjango.backends.sqlite3.replication import ConnectionComponents, replication_of
 from raftdjango.client import LockedOut, Outcome, proposal_ids
 from raftdjango.client.local_database import local_outcome
 from raftdjango.entries import (
@@ -41,7 +41,7 @@ from raftdjango.sql.schema import has_table
 from raftdjango.system_tables.events import WATCHERS
 from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
 from raftdjango.testing import children, injection
-from raftdjango.testing.applier import verify_digest
+from raftdjango.testing.applier import TERM, verify_digest
 from raftdjango.testing.leader import InProcessLeader
 from raftdjango.testing.testcase import CommitterUnderTest, ConsistentReadsUnderTest, in_test_case
 from raftdjango.wire.status import MemberState
@@ -61,8 +61,8 @@ APPLIED_INDEX_SQL = "SELECT applied_index FROM main.raftdjango_state"
 class InProcessCluster:
     """The leader and the applier of a test database."""
 
-    _clusters: ClassVar[dict[str, InProcessCluster]] = {}
-    _allowed_paths: ClassVar[set[str]] = set()
+    _cluster_by_path: ClassVar[dict[str, InProcessCluster]] = {}
+    _registered_paths: ClassVar[set[str]] = set()
     _lock: ClassVar[threading.Lock] = threading.Lock()
 
     def __init__(self, path: str) -> None:
@@ -87,25 +87,25 @@ class InProcessCluster:
         self._start_time_ms = self.applier.state.time_ms
 
     @classmethod
-    def allow(cls, path: str) -> None:
+    def register(cls, path: str) -> None:
         """Register a file as a test database. This class never writes to unregistered files."""
         with cls._lock:
-            cls._allowed_paths.add(_absolute(path))
+            cls._registered_paths.add(_absolute_path(path))
         cls.of(path)
 
     @classmethod
-    def is_allowed(cls, path: str) -> bool:
+    def is_registered(cls, path: str) -> bool:
         """Return whether a file is registered as a test database."""
-        return _absolute(path) in cls._allowed_paths
+        return _absolute_path(path) in cls._registered_paths
 
     @classmethod
     def inherit(cls, path: str, address: str) -> None:
         """In a spawned process, forward all writes for `path` to the parent at `address`."""
         with cls._lock:
-            path = _absolute(path)
-            if path not in cls._allowed_paths:
-                cls._allowed_paths.add(path)
-                cls._clusters[path] = _parent_cluster(address, path)
+            path = _absolute_path(path)
+            if path not in cls._registered_paths:
+                cls._registered_paths.add(path)
+                cls._cluster_by_path[path] = _parent_cluster(address, path)
 
     @classmethod
     def address(cls) -> str:
@@ -118,32 +118,32 @@ class InProcessCluster:
     @classmethod
     def of(cls, path: str) -> InProcessCluster:
         """Return the cluster for a test database, creating the cluster if necessary."""
-        path = _absolute(path)
+        path = _absolute_path(path)
         with cls._lock:
-            if path not in cls._allowed_paths:
+            if path not in cls._registered_paths:
                 raise ClusterUnavailable(
                     f"{path} is not one of this process's test databases, so it can only be "
                     "modified through a raftnode."
                 )
-            if path not in cls._clusters:
-                cls._clusters[path] = cls(path)
-            return cls._clusters[path]
+            if path not in cls._cluster_by_path:
+                cls._cluster_by_path[path] = cls(path)
+            return cls._cluster_by_path[path]
 
     @classmethod
-    def close(cls, path: str, *, forget: bool = False) -> bool:
+    def close(cls, path: str, *, unregister: bool = False) -> bool:
         """Close the cluster for a file, and return whether the file was a test database.
 
-        If `forget` is true, also unregister the file.
+        If `unregister` is true, the file is no longer treated as a test database afterward.
         """
-        path = _absolute(path)
+        path = _absolute_path(path)
         with cls._lock:
-            cluster = cls._clusters.pop(path, None)
-            was_allowed = path in cls._allowed_paths
-            if forget:
-                cls._allowed_paths.discard(path)
+            cluster = cls._cluster_by_path.pop(path, None)
+            was_registered = path in cls._registered_paths
+            if unregister:
+                cls._registered_paths.discard(path)
         if isinstance(cluster, cls):
             cluster.connection.close()
-        return was_allowed
+        return was_registered
 
     def time_ms(self) -> int:
         """Return the cluster time, which continues from the value stored in the database."""
@@ -156,7 +156,7 @@ class InProcessCluster:
         """Apply a command as the next log entry."""
         index = self.applied_index() + 1
         with self.connection_lock:
-            (applied,) = self.applier.apply_batch([LogEntry(index, 1, self.time_ms(), command)])
+            (applied,) = self.applier.apply_batch([LogEntry(index, TERM, self.time_ms(), command)])
         assert applied.result is not None
         self.winners.record(index, command, applied.result)
         winner_index = self.winners.find(index, applied.result)
@@ -184,15 +184,15 @@ class _ParentProxy:
     def __init__(self, parent: children.ParentClient, path: str, name: str = "") -> None:
         self.parent = parent
         self.path = path
-        self._name = name
+        self._attribute_path = name
 
     def __getattr__(self, name: str) -> _ParentProxy:
-        proxy = _ParentProxy(self.parent, self.path, f"{self._name}.{name}".lstrip("."))
+        proxy = _ParentProxy(self.parent, self.path, f"{self._attribute_path}.{name}".lstrip("."))
         setattr(self, name, proxy)
         return proxy
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return self.parent.call(self.path, self._name, args, kwargs)
+        return self.parent.call(self.path, self._attribute_path, args, kwargs)
 
 
 def _parent_cluster(address: str, path: str) -> InProcessCluster:
@@ -229,7 +229,7 @@ class _ForkHooks:
         self._locks.callback(InProcessCluster._lock.release)
         self._local_clusters = [
             cluster
-            for cluster in InProcessCluster._clusters.values()
+            for cluster in InProcessCluster._cluster_by_path.values()
             if not isinstance(cluster, _ParentProxy)
         ]
         for cluster in self._local_clusters:
@@ -243,7 +243,7 @@ class _ForkHooks:
     def in_child(self) -> None:
         with self._locks:
             _server.reset_after_fork()
-            for cluster in InProcessCluster._clusters.values():
+            for cluster in InProcessCluster._cluster_by_path.values():
                 if isinstance(cluster, _ParentProxy):
                     cluster.parent.reset_after_fork()
             for cluster in self._local_clusters:
@@ -251,7 +251,7 @@ class _ForkHooks:
                 # the parent's file locks.
                 cluster.connection.close()
                 proxy = _parent_cluster(self._address, cluster.path)
-                InProcessCluster._clusters[cluster.path] = proxy
+                InProcessCluster._cluster_by_path[cluster.path] = proxy
 
 
 if hasattr(os, "register_at_fork"):
@@ -263,7 +263,7 @@ if hasattr(os, "register_at_fork"):
     )
 
 
-def _absolute(path: str) -> str:
+def _absolute_path(path: str) -> str:
     # This runs on every write, and `os.path` is several times faster than `pathlib`.
     return os.path.abspath(path)  # noqa: PTH100
 
@@ -390,7 +390,7 @@ class InProcessClient:
             "node": "test",
             "cluster_id": None,
             "role": "leader",
-            "term": 1,
+            "term": TERM,
             "leader": "test",
             "commit_index": index,
             "applied_index": index,
@@ -407,5 +407,7 @@ class InProcessClient:
             leader.unlock(token, keep_rows=False)
 
 
-PARTS = Parts(InProcessClient, CommitterUnderTest, ConsistentReadsUnderTest)
+TEST_COMPONENTS = ConnectionComponents(
+    InProcessClient, CommitterUnderTest, ConsistentReadsUnderTest
+)
 """The classes that test database connections use instead of the production classes."""

@@ -21,15 +21,15 @@ from django.db.backends.sqlite3 import creation
 
 from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
 from raftdjango.backends.sqlite3.capture.project_triggers import read_triggers
-from raftdjango.backends.sqlite3.replication import part_overrides, replication_of
+from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
 from raftdjango.fileio.unix import may_be_alive
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import ModuleType
 
-SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - files are created in a dedicated subdirectory
-_PREFIX = f"raftdjango-test-{os.getuid() if hasattr(os, 'getuid') else 0}"
+SHARED_MEMORY_DIR = Path("/dev/shm")  # noqa: S108 - files are created in a dedicated subdirectory
+_DIRECTORY_PREFIX = f"raftdjango-test-{os.getuid() if hasattr(os, 'getuid') else 0}"
 _RUN_ID = os.getpid()
 _ADDRESSES_VARIABLE = "RAFTDJANGO_TEST_DATABASES"
 """Environment variable through which spawned child processes find the test process.
@@ -64,11 +64,15 @@ class DatabaseCreation(creation.DatabaseCreation):
 
         Each test run has its own directory unless `--keepdb` is used.
         """
-        root = SHARED_MEMORY if os.access(SHARED_MEMORY, os.W_OK) else Path(tempfile.gettempdir())
+        root = (
+            SHARED_MEMORY_DIR
+            if os.access(SHARED_MEMORY_DIR, os.W_OK)
+            else Path(tempfile.gettempdir())
+        )
         if not self._keepdb:
-            return root / f"{_PREFIX}-{_RUN_ID}"
+            return root / f"{_DIRECTORY_PREFIX}-{_RUN_ID}"
         cwd_hash = hashlib.blake2b(bytes(Path.cwd()), digest_size=6).hexdigest()
-        return root / f"{_PREFIX}-kept-{cwd_hash}"
+        return root / f"{_DIRECTORY_PREFIX}-kept-{cwd_hash}"
 
     # -- setup and teardown ---------------------------------------------------------------------
 
@@ -91,8 +95,8 @@ class DatabaseCreation(creation.DatabaseCreation):
         keepdb: bool = False,  # noqa: FBT001, FBT002
     ) -> str:
         directory = Path(self._get_test_db_name()).parent
-        if directory.name.startswith(_PREFIX):
-            _remove_abandoned(directory.parent)
+        if directory.name.startswith(_DIRECTORY_PREFIX):
+            _remove_abandoned_directories(directory.parent)
             directory.mkdir(exist_ok=True)
         if not Path(self._get_test_db_name()).exists():
             verbosity = 0  # Otherwise, Django would report that it is destroying an old database.
@@ -107,25 +111,25 @@ class DatabaseCreation(creation.DatabaseCreation):
 
         If the project chose the file's name, make the cluster available to spawned processes too.
         """
-        self._switch_to_tests()
+        self._enter_test_mode()
         cluster_class = _cluster_module().InProcessCluster
-        cluster_class.allow(name)
-        if not Path(name).parent.name.startswith(_PREFIX):
+        cluster_class.register(name)
+        if not Path(name).parent.name.startswith(_DIRECTORY_PREFIX):
             addresses = _read_addresses()
             addresses[_normalize_path(name)] = cluster_class.address()
             os.environ[_ADDRESSES_VARIABLE] = json.dumps(addresses)
 
-    def follow_parent(self) -> None:
+    def join_parent_cluster(self) -> None:
         """Enter test mode if this process was spawned by a test and uses the test's database."""
-        if _ADDRESSES_VARIABLE in os.environ and self.connection.alias not in part_overrides:
+        if _ADDRESSES_VARIABLE in os.environ and self.connection.alias not in component_overrides:
             name = str(self.connection.settings_dict["NAME"])
             address = _read_addresses().get(_normalize_path(name))
             if address is not None:
                 _cluster_module().InProcessCluster.inherit(name, address)
-                self._switch_to_tests()
+                self._enter_test_mode()
 
-    def _switch_to_tests(self) -> None:
-        part_overrides[self.connection.alias] = _cluster_module().PARTS
+    def _enter_test_mode(self) -> None:
+        component_overrides[self.connection.alias] = _cluster_module().TEST_COMPONENTS
         self._reset_connection()
 
     def _reset_connection(self) -> None:
@@ -143,15 +147,15 @@ class DatabaseCreation(creation.DatabaseCreation):
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         if not test_database_name:
             return
-        if _cluster_module().InProcessCluster.close(test_database_name, forget=True):
-            part_overrides.pop(self.connection.alias, None)
+        if _cluster_module().InProcessCluster.close(test_database_name, unregister=True):
+            component_overrides.pop(self.connection.alias, None)
             self._reset_connection()
         _remove_database_files(test_database_name)
         addresses = _read_addresses()
         if addresses.pop(_normalize_path(test_database_name), None) is not None:
             os.environ[_ADDRESSES_VARIABLE] = json.dumps(addresses)
         directory = Path(test_database_name).parent
-        if directory.name.startswith(_PREFIX) and not any(directory.iterdir()):
+        if directory.name.startswith(_DIRECTORY_PREFIX) and not any(directory.iterdir()):
             directory.rmdir()
 
     # -- cleanup between tests ------------------------------------------------------------------
@@ -170,7 +174,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         if (
             not isinstance(client, _cluster_module().InProcessClient)
             or connection.in_atomic_block
-            or read_triggers(connection.connection).conditional
+            or read_triggers(connection.connection).has_conditional_triggers
         ):
             yield
             return
@@ -242,8 +246,10 @@ class DatabaseCreation(creation.DatabaseCreation):
 
 def has_test_databases() -> bool:
     """Return whether `DATABASES` refers to any of this process's test databases."""
-    names = (str(project_settings.DATABASES.get(alias, {}).get("NAME")) for alias in part_overrides)
-    return any(_cluster_module().InProcessCluster.is_allowed(name) for name in names)
+    names = (
+        str(project_settings.DATABASES.get(alias, {}).get("NAME")) for alias in component_overrides
+    )
+    return any(_cluster_module().InProcessCluster.is_registered(name) for name in names)
 
 
 def _cluster_module() -> ModuleType:
@@ -279,9 +285,9 @@ def _remove_database_files(name: Any) -> None:
         Path(f"{name}{suffix}").unlink(missing_ok=True)
 
 
-def _remove_abandoned(root: Path) -> None:
+def _remove_abandoned_directories(root: Path) -> None:
     """Remove directories left behind by killed test runs, which would keep consuming memory."""
-    for directory in root.glob(f"{_PREFIX}-*"):
-        pid = directory.name.removeprefix(f"{_PREFIX}-")
+    for directory in root.glob(f"{_DIRECTORY_PREFIX}-*"):
+        pid = directory.name.removeprefix(f"{_DIRECTORY_PREFIX}-")
         if pid.isdigit() and not may_be_alive(int(pid)):
             shutil.rmtree(directory, ignore_errors=True)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from raftdjango.entries import Row
 
-INJECTED = "(injected by raftdjango.testing.faults)"
+INJECTED_NOTE = "(injected by raftdjango.testing.faults)"
 
 
 class Fault(Enum):
@@ -87,13 +87,13 @@ class Injection:
         # on those prefixes.
         if self.fault is Fault.UNAVAILABLE:
             raise ClusterUnavailable(
-                f"Nothing was written: A majority of the cluster did not respond {INJECTED}."
+                f"Nothing was written: A majority of the cluster did not respond {INJECTED_NOTE}."
             )
         if self.fault is Fault.UNCERTAIN:
             if self.applied:
                 apply()
             raise CommitUncertain(
-                f"The write may or may not have been made: The request timed out {INJECTED}.",
+                f"The write may or may not have been made: The request timed out {INJECTED_NOTE}.",
                 str(CommitToken(using, command.proposal_id, command.expires_at_ms)),
             )
         # Report an index that has already been applied, so that a retry does not wait for a
@@ -109,7 +109,9 @@ class Injection:
             if table:
                 message = ""  # The backend builds the message from the table and the key.
             else:
-                message = f"A conflicting transaction committed first {INJECTED}. {RETRY_ADVICE}"
+                message = (
+                    f"A conflicting transaction committed first {INJECTED_NOTE}. {RETRY_ADVICE}"
+                )
             return ApplyResult(ApplyResultKind.CONFLICT, table=table, key=key, message=message)
         names = ", ".join(f"{table}.{column}" for column in columns)
         # This imitates SQLite's error message and must not be reworded.
@@ -122,21 +124,21 @@ class Injection:
 _lock = threading.Lock()
 _thread_state = threading.local()
 """Marks threads that run an injection's `before` callback. Their commits never trigger a fault."""
-_injections: dict[str, list[Injection]] = {}
+_injections_by_alias: dict[str, list[Injection]] = {}
 
 
 def activate(using: str, injection: Injection) -> None:
     """Queue an injection, which takes effect once all earlier injections are exhausted."""
     with _lock:
-        _injections.setdefault(using, []).append(injection)
+        _injections_by_alias.setdefault(using, []).append(injection)
 
 
 def deactivate(using: str, injection: Injection) -> None:
     """Remove an injection that was added by `activate()`."""
     with _lock:
-        _injections[using].remove(injection)
-        if not _injections[using]:
-            del _injections[using]
+        _injections_by_alias[using].remove(injection)
+        if not _injections_by_alias[using]:
+            del _injections_by_alias[using]
 
 
 def apply_or_fail(
@@ -148,7 +150,7 @@ def apply_or_fail(
     unlock: Callable[[], None],
 ) -> Outcome:
     """Trigger the next injected fault if there is one, and otherwise apply the command."""
-    if using not in _injections or getattr(_thread_state, "is_exempt", False):
+    if using not in _injections_by_alias or getattr(_thread_state, "is_exempt", False):
         return apply()
     decoded = decode_command(command)
     injection = _claim_next_injection(using) if isinstance(decoded.body, WriteSet) else None
@@ -162,13 +164,13 @@ def apply_or_fail(
 
 def has_injections(using: str) -> bool:
     """Return whether any injection is active for the database."""
-    return using in _injections
+    return using in _injections_by_alias
 
 
 def _claim_next_injection(using: str) -> Injection | None:
     """Find the first injection that is not exhausted, increment its counter and return it."""
     with _lock:
-        for injection in _injections.get(using, ()):
+        for injection in _injections_by_alias.get(using, ()):
             if not injection.is_exhausted:
                 injection.happened += 1
                 return injection

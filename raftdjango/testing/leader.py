@@ -6,6 +6,7 @@ import threading
 import time
 from collections import deque
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from raftdjango.client import LockedOut
@@ -19,15 +20,20 @@ if TYPE_CHECKING:
     from raftdjango.wire.application_pb2 import LockRequest, LockState
     from raftdjango.wire.peer_pb2 import LockMessage
 
-SWEEP_S = 0.02
+SWEEP_INTERVAL_S = 0.02
 """Interval between checks for expired locks and lock requests while a thread is waiting."""
+
+
+class _ProposalState(Enum):
+    WAITING = auto()
+    APPENDED = auto()
+    REJECTED = auto()
 
 
 @dataclass(slots=True, eq=False)
 class _Proposal:
     command: bytes
-    is_appended: bool | None = None
-    """True if the proposal was appended, False if rejected, or None while it waits for a lock."""
+    state: _ProposalState = _ProposalState.WAITING
 
 
 class InProcessLeader:
@@ -38,8 +44,8 @@ class InProcessLeader:
 
     def __init__(self, apply: Callable[[bytes], Outcome]) -> None:
         self._apply = apply
-        self._changed = threading.Condition()
-        self._held: dict[bytes, _Proposal] = {}
+        self._state_changed = threading.Condition()
+        self._waiting_proposals: dict[bytes, _Proposal] = {}
         self._log: deque[_Proposal] = deque()
         """Proposals that have been appended but not yet applied by their respective threads."""
         self.leader: str | None = self.node_id
@@ -49,10 +55,10 @@ class InProcessLeader:
         self.locks.on_leader(())
 
     def _wait_until(self, condition: Callable[[], object]) -> None:
-        self._changed.notify_all()
-        while not self._changed.wait_for(condition, SWEEP_S):
+        self._state_changed.notify_all()
+        while not self._state_changed.wait_for(condition, SWEEP_INTERVAL_S):
             self.locks.sweep()
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
     # -- client interface -----------------------------------------------------------------------
 
@@ -62,49 +68,49 @@ class InProcessLeader:
         """Wait until no conflicting lock is held, then append and apply the command."""
         proposal = _Proposal(command)
         try:
-            with self._changed:
-                while not proposal.is_appended:
-                    if proposal.is_appended is False:
+            with self._state_changed:
+                while proposal.state is not _ProposalState.APPENDED:
+                    if proposal.state is _ProposalState.REJECTED:
                         if fail_if_locked:
                             raise LockedOut
-                        self._changed.wait(SWEEP_S)
+                        self._state_changed.wait(SWEEP_INTERVAL_S)
                         self.locks.sweep()
-                    proposal.is_appended = None
-                    self._held[proposal_id] = proposal
+                    proposal.state = _ProposalState.WAITING
+                    self._waiting_proposals[proposal_id] = proposal
                     self.retry_held_back(proposal_id)
-                    self._wait_until(lambda: proposal.is_appended is not None)
+                    self._wait_until(lambda: proposal.state is not _ProposalState.WAITING)
                 self._wait_until(lambda: self._log[0] is proposal)
             return self._apply(command)
         finally:
-            with self._changed:
-                self._held.pop(proposal_id, None)
+            with self._state_changed:
+                self._waiting_proposals.pop(proposal_id, None)
                 if proposal in self._log:
                     self._log.remove(proposal)
                     self.applied_index += 1
                     self.locks.on_applied()
-                    self._changed.notify_all()
+                    self._state_changed.notify_all()
 
     def lock(self, request: LockRequest, timeout_s: float) -> LockState:
         """Request a lock and wait for the response."""
         responses: list[LockState] = []
-        with self._changed:
+        with self._state_changed:
             self.locks.acquire(request, deadline=self.now() + timeout_s, reply=responses.append)
             self._wait_until(lambda: responses)
         return responses[0]
 
     def keep_alive(self, token: bytes) -> LockState:
         """Report whether the transaction still holds the write lock and whether others need it."""
-        with self._changed:
+        with self._state_changed:
             return self.locks.keep_alive(token)
 
     def unlock(self, token: bytes, *, keep_rows: bool) -> None:
         """Release a transaction's write lock and, unless `keep_rows` is true, its row locks."""
-        with self._changed:
+        with self._state_changed:
             if keep_rows:
                 self.locks.unlock(token)
             else:
                 self.locks.end(token)
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
     # -- LocksHost ------------------------------------------------------------------------------
 
@@ -125,21 +131,21 @@ class InProcessLeader:
 
     def retry_held_back(self, proposal_id: bytes) -> None:
         """Append a waiting proposal unless it is still blocked by a lock."""
-        proposal = self._held.get(proposal_id)
+        proposal = self._waiting_proposals.get(proposal_id)
         if proposal is None:
             return
         reason = self.locks.manager.admit(proposal_id, proposal.command)
         if reason is NotAppended.LOCKED:
             self.reject_held_back(proposal_id)
         elif reason is None:
-            del self._held[proposal_id]
-            proposal.is_appended = True
+            del self._waiting_proposals[proposal_id]
+            proposal.state = _ProposalState.APPENDED
             self._log.append(proposal)
             self.last_index += 1
             self.locks.manager.appended(proposal_id, self.last_index, proposal.command)
 
     def reject_held_back(self, proposal_id: bytes) -> None:
         """Mark a waiting proposal as rejected, so that its thread can retry or fail."""
-        proposal = self._held.pop(proposal_id, None)
+        proposal = self._waiting_proposals.pop(proposal_id, None)
         if proposal is not None:
-            proposal.is_appended = False
+            proposal.state = _ProposalState.REJECTED

@@ -35,7 +35,7 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, Transacti
 from raftdjango.sql.classify import WRITE_KINDS, StatementKind
 from raftdjango.system_tables.events import read_subscriptions
 from raftdjango.testing import injection
-from raftdjango.testing.applier import NestedApplier, expected_digest
+from raftdjango.testing.applier import TERM, NestedApplier, expected_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,7 +63,7 @@ class CommitterUnderTest(committer.Committer):
 
     _savepoint_owner: Any = None
     """The `atomic(savepoint=False)` block for which this committer has created a savepoint."""
-    _has_kept_rows = False
+    _has_uncaptured_writes = False
     """Whether the current block has written rows without recording them in the journal."""
     _applier: NestedApplier | None = None
     _has_subscriptions: bool | None = None
@@ -78,7 +78,7 @@ class CommitterUnderTest(committer.Committer):
         return bool(self.django.wrapper.settings_dict["TEST"].get("VERIFY", False))
 
     @property
-    def _keeps_rows(self) -> bool:
+    def _bypasses_replication(self) -> bool:
         """Whether rows are kept as SQLite writes them, bypassing write capture and the applier."""
         return self._in_test_case and not (
             self._verify_enabled
@@ -93,7 +93,7 @@ class CommitterUnderTest(committer.Committer):
         return self._has_subscriptions
 
     @property
-    def takes_locks(self) -> bool:
+    def needs_locks(self) -> bool:
         """Whether locks are needed. A `TestCase` transaction already excludes all other writers."""
         return not self._in_test_case
 
@@ -103,7 +103,7 @@ class CommitterUnderTest(committer.Committer):
 
         Writes that bypass replication are never replayed, so they can use Django's unmodified SQL.
         """
-        return not self._keeps_rows
+        return not self._bypasses_replication
 
     def start_writing(self) -> None:
         """Acquire SQLite's write lock without acquiring the cluster-wide write lock."""
@@ -127,7 +127,7 @@ class CommitterUnderTest(committer.Committer):
         savepoint_count = max(0, self._count_test_case_blocks() - 1)
         savepoint_ids = self.django.wrapper.savepoint_ids[:savepoint_count]
         test_case_savepoints = {str(name).lower() for name in savepoint_ids}
-        savepoints = self.executor.progress.history.savepoints
+        savepoints = self.executor.state.history.savepoints
         return next((name for name in savepoints if name not in test_case_savepoints), None)
 
     @property
@@ -155,7 +155,7 @@ class CommitterUnderTest(committer.Committer):
             super().execute(statement, for_update)
             return
         self.lock.release_all()  # In IMMEDIATE mode, the test case's BEGIN acquired the write lock.
-        if statement.is_row_write and self._keeps_rows:
+        if statement.is_row_write and self._bypasses_replication:
             self._execute_uncaptured(statement)
             return
         if statement.kind in WRITE_KINDS:
@@ -166,7 +166,7 @@ class CommitterUnderTest(committer.Committer):
         ):
             # If the commit fails, the savepoint remains open so that Django can roll back to it.
             self._commit_savepoint(statement.parsed.name)
-        self.executor.perform(statement)
+        self.executor.execute_locally(statement)
         if self.local.state is LocalState.READING:
             self.executor.record(statement)
 
@@ -186,10 +186,10 @@ class CommitterUnderTest(committer.Committer):
         local.capture.prepare_triggers_for_capture(statement.sql)
         with local.guard.uncaptured():
             local.run(statement.run)
-        if local.capture.installed:
+        if local.capture.captured_tables:
             # Clear the journal now. If it were cleared later, a failed commit would restore it.
             local.capture.clear()
-        self._has_kept_rows = True
+        self._has_uncaptured_writes = True
 
     def try_autocommit_write(self, statement: UserStatement) -> bool:
         """Execute a write in autocommit mode. Return False if the write needs a transaction.
@@ -198,10 +198,10 @@ class CommitterUnderTest(committer.Committer):
         """
         if not self._in_test_case:
             return super().try_autocommit_write(statement)
-        if statement.is_row_write and self._keeps_rows:
+        if statement.is_row_write and self._bypasses_replication:
             self._execute_uncaptured(statement)
-            self._commit_kept_rows()
-        elif self._keeps_rows or not super().try_autocommit_write(statement):
+            self._commit_uncaptured_writes()
+        elif self._bypasses_replication or not super().try_autocommit_write(statement):
             self._commit_statement(statement)
         return True
 
@@ -211,11 +211,11 @@ class CommitterUnderTest(committer.Committer):
         self.start_writing()
         return self.local.snapshot().schema_version
 
-    def renew(self, wait: Callable[[], object]) -> None:
+    def renew_snapshot(self, wait: Callable[[], object]) -> None:
         if self._in_test_case:
             wait()  # The test's transaction already has the latest snapshot.
         else:
-            super().renew(wait)
+            super().renew_snapshot(wait)
 
     # -- committing -----------------------------------------------------------------------------
 
@@ -272,11 +272,11 @@ class CommitterUnderTest(committer.Committer):
             self._execute_savepoint(StatementKind.RELEASE, SAVEPOINT)
         return integrity_error
 
-    def _commit_kept_rows(self) -> None:
-        self._has_kept_rows = False
-        if self._keeps_rows:
+    def _commit_uncaptured_writes(self) -> None:
+        self._has_uncaptured_writes = False
+        if self._bypasses_replication:
             record_commit()
-            index = self.executor.progress.history.snapshot.index
+            index = self.executor.state.history.snapshot.index
             self.proposer.record_write_set(index, monotonic(), is_applied=True)
             return
         # A fault was injected after the transaction began. Propose an empty write-set so that this
@@ -287,14 +287,14 @@ class CommitterUnderTest(committer.Committer):
     def _commit_savepoint(self, name: str) -> None:
         """Roll back the writes made since the savepoint, and redo them through the applier."""
         local = self.local
-        if self._has_kept_rows:
-            self._commit_kept_rows()
+        if self._has_uncaptured_writes:
+            self._commit_uncaptured_writes()
             return
         if local.state is not LocalState.WRITING or not local.capture.length():
             return
         # Earlier entries were applied inside the test's transaction, so its snapshot has advanced.
-        self.executor.progress.history.snapshot = local.snapshot()
-        write_set = self.collect(local.capture.read_journal())
+        self.executor.state.history.snapshot = local.snapshot()
+        write_set = self.build_write_set(local.capture.read_journal())
         self._execute_savepoint(StatementKind.ROLLBACK_TO, name)
         if write_set is None:
             return
@@ -310,12 +310,12 @@ class CommitterUnderTest(committer.Committer):
             self._execute_savepoint(StatementKind.SAVEPOINT, name)
             raise
 
-    def collect(self, journal: Journal) -> WriteSet | None:
+    def build_write_set(self, journal: Journal) -> WriteSet | None:
         """Build the write-set. In verify mode, add a table digest for the applier to check."""
-        write_set = super().collect(journal)
+        write_set = super().build_write_set(journal)
         if write_set is None or not self._verify_enabled:
             return write_set
-        with self.local.connection.plain():
+        with self.local.connection.without_factories():
             digest = expected_digest(self.local.connection, write_set)
         return replace(write_set, expected_digest=digest)
 
@@ -330,7 +330,7 @@ class CommitterUnderTest(committer.Committer):
         try:
             raise_apply_error(outcome)
         except TransactionConflict as conflict:
-            if self.executor.progress.autocommit_statement is None:
+            if self.executor.state.autocommit_statement is None:
                 raise
             return conflict
         return None
@@ -338,7 +338,7 @@ class CommitterUnderTest(committer.Committer):
     def forget(self) -> None:
         """Reset the per-transaction state, including any commit that is still deferred."""
         self._savepoint_owner = None
-        self._has_kept_rows = False
+        self._has_uncaptured_writes = False
         self._has_subscriptions = None
 
     # -- applying entries -----------------------------------------------------------------------
@@ -349,7 +349,7 @@ class CommitterUnderTest(committer.Committer):
         capture = self.local.capture
         try:
             capture.prepare_triggers_for_statement()
-            with capture.guard.unlocked(), self.local.connection.plain():
+            with capture.guard.disabled(), self.local.connection.without_factories():
                 return injection.apply_or_fail(
                     self.django.alias,
                     command,
@@ -368,7 +368,7 @@ class CommitterUnderTest(committer.Committer):
         if self._applier is None:
             self._applier = NestedApplier(connection, self.local.capture.pinning)
         index = self.local.snapshot().index + 1
-        entry = LogEntry(index, 1, time_ms, command)
+        entry = LogEntry(index, TERM, time_ms, command)
         result = self._applier.apply(entry)
         if result.message == FOREIGN_KEY_FAILED:
             # A `TestCase` only checks deferred foreign keys at the end of the test. To preserve

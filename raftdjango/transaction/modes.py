@@ -26,10 +26,11 @@ def transaction_mode(
     applies to all replicated databases. `timeout` is the number of seconds for which the lock
     holder may be idle while other transactions are waiting. Its default depends on the mode.
     """
-    name = modes.NAMES.get(str(mode).upper())
+    name = modes.MODE_BY_SQL_NAME.get(str(mode).upper())
     if name is None:
         raise ValueError(
-            f"The transaction mode must be one of {', '.join(modes.NAMES)}, not {mode!r}."
+            f"The transaction mode must be one of {', '.join(modes.MODE_BY_SQL_NAME)}, "
+            f"not {mode!r}."
         )
     if using is not None and using not in connections:
         raise ValueError(f"The database alias {using!r} is not defined in DATABASES.")

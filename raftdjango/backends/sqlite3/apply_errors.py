@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from raftdjango.client import Outcome
 
 RETRY_ADVICE = "Nothing was written. Retry the transaction."
-SCHEMA_CHANGED = "The database schema changed while this transaction was running."
-GENERIC_CONFLICT = f"A conflicting transaction committed first. {RETRY_ADVICE}"
+SCHEMA_CHANGED_MESSAGE = "The database schema changed while this transaction was running."
+GENERIC_CONFLICT_MESSAGE = f"A conflicting transaction committed first. {RETRY_ADVICE}"
 MIGRATION_LOCK_LOST = (
     "This migrate command was paused or disconnected from the cluster for too long, and another "
     "migrate command has acquired the migration lock. The current transaction was rolled back."
@@ -88,7 +88,7 @@ def _conflict_message(result: ApplyResult) -> str:
         name = row_name(result.table, result.key)
         return f"Another transaction changed {name} first. {RETRY_ADVICE}"
     if result.message == "schema":
-        return f"{SCHEMA_CHANGED} {RETRY_ADVICE}"
+        return f"{SCHEMA_CHANGED_MESSAGE} {RETRY_ADVICE}"
     if result.message in {"", "read"}:
-        return GENERIC_CONFLICT
+        return GENERIC_CONFLICT_MESSAGE
     return result.message

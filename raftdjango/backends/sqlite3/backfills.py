@@ -30,17 +30,17 @@ _ORDER_DEPENDENT_NAMES = frozenset(
 Random numbers depend on the order in which rows are visited, and nodes may assign different rowids.
 """
 _COLLATIONS = frozenset({"binary", "nocase", "rtrim"})
-_OPERATORS = frozenset({"like", "glob", "regexp"})
+_FUNCTION_OPERATORS = frozenset({"like", "glob", "regexp"})
 """Operators that SQLite implements by calling the function of the same name."""
 
 
-class _Change(NamedTuple):
+class _ParsedChange(NamedTuple):
     """A parsed UPDATE or DELETE that processes each row independently."""
 
     table: str
     assigned_columns: frozenset[str]
     """The lowercase names of the assigned columns."""
-    calls: frozenset[str]
+    function_names: frozenset[str]
     """The lowercase names of the functions and collations that the statement may use."""
     count_sql: str
     """A query that counts the matching rows, up to a limit given as the last parameter."""
@@ -65,7 +65,7 @@ def is_backfill(local: LocalTransaction, statement: UserStatement) -> bool:
     return bool(row_count >= ROWS_MIN)
 
 
-def _table_qualifies(local: LocalTransaction, change: _Change) -> bool:
+def _table_qualifies(local: LocalTransaction, change: _ParsedChange) -> bool:
     spec = local.spec(change.table)
     if spec is None or spec.resolves_conflicts:
         return False
@@ -77,16 +77,16 @@ def _table_qualifies(local: LocalTransaction, change: _Change) -> bool:
     return unique_columns.isdisjoint(change.assigned_columns)
 
 
-def _uses_overridden_functions(local: LocalTransaction, change: _Change) -> bool:
+def _uses_overridden_functions(local: LocalTransaction, change: _ParsedChange) -> bool:
     """Return whether a function or collation may behave differently here than in the applier."""
     connection = local.connection
-    if connection.overrides(change.calls | _COLLATIONS):
+    if connection.overrides(change.function_names | _COLLATIONS):
         return True
-    return "like" in change.calls and connection.is_customized
+    return "like" in change.function_names and connection.is_customized
 
 
 @lru_cache(maxsize=256)
-def _parse(sql: str) -> _Change | None:
+def _parse(sql: str) -> _ParsedChange | None:
     """Parse `UPDATE table SET ... [WHERE ...]` or `DELETE FROM table [WHERE ...]`."""
     parts = _split_at_table(sql)
     if parts is None:
@@ -100,13 +100,14 @@ def _parse(sql: str) -> _Change | None:
     if assigned_columns is None:
         return None
     condition = sql[where_tokens[0].start : where_tokens[-1].end] if where_tokens else ""
-    called = (names & _OPERATORS).union(
+    called_names = (names & _FUNCTION_OPERATORS).union(
         token.unquoted.lower() for token, _ in functions_and_collations(sql)
     )
-    return _Change(
+    return _ParsedChange(
         table=table.unquoted,
         assigned_columns=assigned_columns,
-        calls=called - PINNED_FUNCTIONS,  # Pinned functions use the entry's time on every node.
+        function_names=called_names
+        - PINNED_FUNCTIONS,  # Pinned functions use the entry's time on every node.
         count_sql=f"SELECT count(*) FROM (SELECT 1 FROM {table.text} {condition} LIMIT ?)",
         set_parameter_count=sum(token.kind is TokenKind.PARAMETER for token in set_tokens),
     )

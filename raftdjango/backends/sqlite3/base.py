@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from sqlite3 import OperationalError as DriverError
+from sqlite3 import OperationalError as SQLiteOperationalError
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -29,7 +29,11 @@ from raftdjango.backends.sqlite3.connection import LockedConnection
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor
 from raftdjango.backends.sqlite3.database_file import CorruptionReporter, DatabaseFile
 from raftdjango.backends.sqlite3.features import DatabaseFeatures
-from raftdjango.backends.sqlite3.iterator import ChunkedCursor, ChunkPool, SpillingCursor
+from raftdjango.backends.sqlite3.iterator import (
+    ChunkedCursor,
+    IteratorConnectionPool,
+    SpillingCursor,
+)
 from raftdjango.backends.sqlite3.operations import DatabaseOperations
 from raftdjango.backends.sqlite3.replication import (
     Replication,
@@ -61,7 +65,7 @@ class ReplicatedDatabaseWrapperMixin:
     """Whether the application has disabled autocommit explicitly rather than with `atomic()`."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._chunk_pool = ChunkPool()
+        self._iterator_pool = IteratorConnectionPool()
         self.replication = Replication(self)  # type: ignore[arg-type]
         super().__init__(*args, **kwargs)
         forking.register(self)
@@ -72,8 +76,9 @@ class ReplicatedDatabaseWrapperMixin:
         """Return Django's parameters for `sqlite3.connect()`, without `OPTIONS["raft"]`."""
         params: dict[str, Any] = super().get_connection_params()  # type: ignore[misc]
         params.pop("raft", None)
-        if follow_parent := getattr(self.creation, "follow_parent", None):  # type: ignore[attr-defined]
-            follow_parent()
+        join_parent_cluster = getattr(self.creation, "join_parent_cluster", None)  # type: ignore[attr-defined]
+        if join_parent_cluster:
+            join_parent_cluster()
         check_installed(self.alias)  # type: ignore[attr-defined]
         if self.is_in_memory_db():  # type: ignore[attr-defined]
             raise ImproperlyConfigured(
@@ -113,7 +118,7 @@ class ReplicatedDatabaseWrapperMixin:
         """Connect, replacing SQLite's generic error with a more specific message if possible."""
         try:
             return self._connect(conn_params)
-        except DriverError as error:
+        except SQLiteOperationalError as error:
             path = Path(conn_params["database"]).absolute()
             problem = database_directory_problem(self.alias, path)  # type: ignore[attr-defined]
             if problem:
@@ -160,8 +165,8 @@ class ReplicatedDatabaseWrapperMixin:
             return self._prepare_cursor(cursor)  # type: ignore[attr-defined]
 
     def _dedicated_connection_cursor(self) -> ChunkedCursor:
-        if self._chunk_pool.idle:
-            connection = self._chunk_pool.idle.pop()
+        if self._iterator_pool.idle:
+            connection = self._iterator_pool.idle.pop()
         else:
             self.database_file.raise_if_lost()
             connection = self._connect(self.get_connection_params())
@@ -171,7 +176,7 @@ class ReplicatedDatabaseWrapperMixin:
             for pragma in self._init_pragmas():
                 connection.execute(pragma)
         cursor: ChunkedCursor = connection.cursor(factory=ChunkedCursor)
-        cursor.pool = self._chunk_pool
+        cursor.pool = self._iterator_pool
         cursor.pool.in_use.add(cursor)
         return cursor
 
@@ -212,7 +217,7 @@ class ReplicatedDatabaseWrapperMixin:
         reusable = self._reusable
         self._reusable = None
         self.replication.detach()
-        self._chunk_pool.close()
+        self._iterator_pool.close()
         if not self._may_reuse or reusable is None:
             super()._close()  # type: ignore[misc]
             return
@@ -228,8 +233,8 @@ class ReplicatedDatabaseWrapperMixin:
         self._reusable = None
         self.replication.detach(in_child=True)
         path = str(self.settings_dict["NAME"])
-        pool = self._chunk_pool
-        self._chunk_pool = ChunkPool()
+        pool = self._iterator_pool
+        self._iterator_pool = IteratorConnectionPool()
         pool.close()
         for cursor in list(pool.in_use):
             forking.close_inherited(cursor.connection, path, cursor)

@@ -16,8 +16,8 @@ from raftdjango.conf import replicated_aliases
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-READ_ONLY = "-readonly"
-NOTICE = (
+READ_ONLY_OPTION = "-readonly"
+READ_ONLY_NOTICE = (
     "This is a read-only shell for this machine's database file. To make changes, use 'manage.py "
     "shell'.\n"
 )
@@ -32,14 +32,14 @@ class DatabaseClient(client.DatabaseClient):
     ) -> tuple[list[str], None]:
         """Return Django's command line with `-readonly` added."""
         args, env = super().settings_to_cmd_args_env(settings_dict, parameters)
-        return [args[0], READ_ONLY, *args[1:]], env
+        return [args[0], READ_ONLY_OPTION, *args[1:]], env
 
     def runshell(self, parameters: Iterable[str]) -> None:
         """Print a notice that the shell is read-only, and start the shell."""
         # If the executable is missing, skip the notice and let Django report the error.
         if shutil.which(self.executable_name):
             # Use stderr, because stdout may be piped to a program that expects query results.
-            sys.stderr.write(NOTICE)
+            sys.stderr.write(READ_ONLY_NOTICE)
             current_alias = self.connection.alias
             other_aliases = [alias for alias in replicated_aliases() if alias != current_alias]
             if other_aliases:

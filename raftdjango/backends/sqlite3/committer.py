@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3 import large_inserts
 from raftdjango.backends.sqlite3.apply_errors import (
-    GENERIC_CONFLICT,
+    GENERIC_CONFLICT_MESSAGE,
     integrity_error,
     raise_apply_error,
 )
@@ -63,7 +63,7 @@ class Committer:
         self.proposer = executor.proposer
 
     @property
-    def takes_locks(self) -> bool:
+    def needs_locks(self) -> bool:
         """Whether the transaction needs locks because other transactions may run concurrently."""
         return True
 
@@ -77,9 +77,9 @@ class Committer:
         """Whether the next write will be committed immediately."""
         return self.django.wrapper.autocommit
 
-    def renew(self, wait: Callable[[], object]) -> None:
+    def renew_snapshot(self, wait: Callable[[], object]) -> None:
         """Call `wait` to wait for newer data, then move the transaction to a new snapshot."""
-        self.executor.renew(wait)
+        self.executor.renew_snapshot(wait)
 
     def commit_pending_block(self, kind: StatementKind | None = None) -> None:
         """Commit an `atomic()` block that has exited without Django notifying the backend.
@@ -150,7 +150,7 @@ class Committer:
 
     def begins_implicit_block(self) -> bool:
         """Return whether the next statement starts a `delete()` or `bulk_create()` transaction."""
-        return self.django.in_implicit_block() and not self.executor.progress.history.count
+        return self.django.in_implicit_block() and not self.executor.state.history.count
 
     def execute(self, statement: UserStatement, for_update: WaitPolicy | None) -> None:
         """Execute a statement in a transaction.
@@ -161,15 +161,15 @@ class Committer:
         executor = self.executor
         parsed = statement.parsed
         if parsed.keyword == "DELETE" and parsed.table and self.begins_implicit_block():
-            executor.follow_schema(needs_lock=True)
+            executor.sync_schema(needs_lock=True)
             plan = executor.planner.plan(statement, WriteContext.FIRST_IN_DELETE)
             if isinstance(plan, BlindPlan):
                 statement.cursor.set_blind_result(BlindResult(plan.row_count))
                 executor.record(statement)
                 executor.close_local()
                 self.lock.begin_writing()
-                executor.progress.history.has_writes = True
-                executor.progress.blind_plan = plan
+                executor.state.history.has_writes = True
+                executor.state.blind_plan = plan
                 return
         executor.execute(statement, for_update)
 
@@ -188,7 +188,7 @@ class Committer:
             if conflict is None:
                 return
             # A conflict usually means that the lock was lost when the leader or raftnode failed.
-            executor.progress.had_outage = True
+            executor.state.had_outage = True
             self.lock.report_event(LockEvent.LOST_OUTAGE)
             attempts += 1
             if attempts == ATTEMPTS_MAX:
@@ -197,86 +197,86 @@ class Committer:
     def _try_commit(self) -> TransactionConflict | None:
         """Propose the transaction's changes once. Return the conflict if a replay is needed."""
         executor = self.executor
-        progress = executor.progress
+        state = executor.state
         lock = self.lock
         # If the cluster was reset to an earlier state, the old file's log indexes are meaningless.
         self.consistency.check_file()
-        plan = progress.blind_plan
-        progress.blind_plan = None
+        plan = state.blind_plan
+        state.blind_plan = None
         # The row count of a blind write is only valid as long as the write lock is held.
         if plan is not None and lock.hold is not None:
             return self.propose(self._write_set_on_snapshot(plan.operations))
-        if not progress.is_caught_up:
+        if not state.is_caught_up:
             executor.prepare()
         journal = self.local.capture.read_journal()
         if self._should_send_in_chunks(journal):
             executor.close_local()
-            if lock.hold and progress.keys.reserve(self.proposer, lock.token):
+            if lock.hold and state.keys.reserve(self.proposer, lock.token):
                 return self._commit_in_chunks(journal)
             executor.prepare()  # The keys could not be leased, so send a single entry instead.
             journal = self.local.capture.read_journal()
         return self._commit_journal(journal)
 
     def _should_send_in_chunks(self, journal: Journal) -> bool:
-        progress = self.executor.progress
-        if progress.was_sent_in_chunks:
+        state = self.executor.state
+        if state.was_sent_in_chunks:
             return False
-        statement = progress.autocommit_statement
+        statement = state.autocommit_statement
         return large_inserts.should_stage(
-            self.local, self.proposer, [statement] if statement else progress.history.steps, journal
+            self.local, self.proposer, [statement] if statement else state.history.steps, journal
         )
 
     def _commit_journal(self, journal: Journal) -> TransactionConflict | None:
         """Propose the changes in the journal as a single entry."""
-        progress = self.executor.progress
+        state = self.executor.state
         lock = self.lock
         if self.local.capture.has_reassigned_orphan(journal):
             raise integrity_error(_FOREIGN_KEY_FAILED)
-        write_set = self.collect(journal)
+        write_set = self.build_write_set(journal)
         self.executor.close_local()
-        if lock.hold is not None and not progress.history.changes_schema:
+        if lock.hold is not None and not state.history.changes_schema:
             operations = write_set.operations if write_set else ()
-            progress.keys.reserve_ignored(self.proposer, lock.token, operations)
+            state.keys.reserve_ignored(self.proposer, lock.token, operations)
         if write_set is not None:
             return self.propose(write_set)
         # No rows changed, so there is nothing to propose. However, a result such as "no match"
         # may be stale if the lock was granted by a deposed leader, so check the term.
         lock.release_all()
         self.consistency.refresh(get_settings().commit_timeout_s)
-        if self.local.snapshot().term == progress.history.snapshot.term:
+        if self.local.snapshot().term == state.history.snapshot.term:
             return None
-        return TransactionConflict(GENERIC_CONFLICT)
+        return TransactionConflict(GENERIC_CONFLICT_MESSAGE)
 
     def _commit_in_chunks(self, journal: Journal) -> TransactionConflict | None:
         """Commit a large insert without the write lock, so that it does not block other writes."""
-        progress = self.executor.progress
+        state = self.executor.state
         self.lock.release_all()
-        progress.was_sent_in_chunks = True
+        state.was_sent_in_chunks = True
         with large_inserts.staged(
             self.proposer, self.executor.packer.operations(journal)
         ) as final_operations:
-            write_set = WriteSet(progress.history.snapshot.schema_version, final_operations)
+            write_set = WriteSet(state.history.snapshot.schema_version, final_operations)
             while True:
                 try:
                     return self.propose(write_set)
                 except LockedOut:
-                    self.lock.acquire(progress.mode)
+                    self.lock.acquire(state.mode)
 
-    def collect(self, journal: Journal) -> WriteSet | None:
+    def build_write_set(self, journal: Journal) -> WriteSet | None:
         """Build a write-set from the journal. Return None if no rows have changed."""
-        if journal.foreign_keys_hold is False:
+        if journal.foreign_keys_valid is False:
             raise integrity_error(_FOREIGN_KEY_FAILED)
         operations = self.executor.packer.operations(journal)
         if not operations:
             return None
         return self._write_set_on_snapshot(
-            operations, foreign_keys_off=journal.needs_no_foreign_keys
+            operations, foreign_keys_off=journal.can_disable_foreign_keys
         )
 
     def _write_set_on_snapshot(
         self, operations: Sequence[Operation], *, foreign_keys_off: bool = False
     ) -> WriteSet:
-        snapshot = self.executor.progress.history.snapshot
+        snapshot = self.executor.state.history.snapshot
         return WriteSet(
             snapshot.schema_version,
             operations,

@@ -51,7 +51,7 @@ A function's template may repeat an argument, and a subquery uses a separate com
 """
 
 
-class _NowAsValue:
+class _NowAsValueMixin:
     """A compiler mixin that replaces `Now()` with the current time."""
 
     _in_opaque_node = False
@@ -77,7 +77,7 @@ class _NowAsValue:
         return sql, parameters
 
 
-class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
+class SQLInsertCompiler(_NowAsValueMixin, compiler.SQLInsertCompiler):
     """An INSERT compiler that adds a parameter for each row's auto-increment primary key."""
 
     connection: Any
@@ -167,7 +167,7 @@ class SQLInsertCompiler(_NowAsValue, compiler.SQLInsertCompiler):
         return placeholders, rows
 
 
-class SQLUpdateCompiler(_NowAsValue, compiler.SQLUpdateCompiler):
+class SQLUpdateCompiler(_NowAsValueMixin, compiler.SQLUpdateCompiler):
     """An UPDATE compiler that replaces `Now()` with the current time."""
 
     query: Any
@@ -180,5 +180,5 @@ class SQLUpdateCompiler(_NowAsValue, compiler.SQLUpdateCompiler):
         return super().as_sql()
 
 
-class SQLDeleteCompiler(_NowAsValue, compiler.SQLDeleteCompiler):
+class SQLDeleteCompiler(_NowAsValueMixin, compiler.SQLDeleteCompiler):
     """A DELETE compiler that replaces `Now()` with the current time."""

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.modes import Mode
     from raftdjango.entries import Row
 
-NONDETERMINISTIC = (
+NONDETERMINISTIC_MESSAGE = (
     "This transaction had to be replayed, but one of its statements returns a different result "
     "each time it is executed."
 )
@@ -101,7 +101,7 @@ def write_changed(original: StatementResult, replayed: StatementResult) -> Trans
     )
 
 
-def key_taken(table: str) -> TransactionConflict:
+def key_already_used(table: str) -> TransactionConflict:
     """Return the conflict for an auto-increment primary key that two transactions have used."""
     return TransactionConflict(
         f"A primary key that was assigned to a new {row_name(table, ())} row in this transaction "

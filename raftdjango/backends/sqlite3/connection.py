@@ -41,7 +41,7 @@ _SAFE_CONFIG_OPTIONS = frozenset({1007, 1013, 1014})
 STEPS_BETWEEN_CHECKS = 100_000
 """Number of SQLite instructions between calls to the `abort_if` callback, which needs the GIL."""
 
-_USE_DJANGO_TRANSACTIONS = (
+_TRANSACTION_CONTROL_MESSAGE = (
     "The sqlite3 module's transaction control is not supported on a replicated database. Use "
     "django.db.transaction instead."
 )
@@ -58,14 +58,14 @@ def _locked(method: T, get_lock: Callable[[Any], Any] = attrgetter("lock")) -> T
     return cast("T", locked)
 
 
-def _registering(method: Callable[..., None]) -> Any:
+def _tracking_registration(method: Callable[..., None]) -> Any:
     """Wrap a `create_*` method so that it records the registered name and acquires the lock."""
 
     def register(self: LockedConnection, name: str, *args: Any, **kwargs: Any) -> None:
         self.registered_names.add(name.lower())
         # Django registers its own functions before the guard is installed.
         if self.guard is not None and name.lower() not in PINNED_FUNCTIONS:
-            self._application_names.add(name.lower())
+            self._application_defined_names.add(name.lower())
         with self.lock:
             method(self, name, *args, **kwargs)
 
@@ -79,7 +79,7 @@ class LockedConnection(sqlite3.Connection):
         self.lock = threading.RLock()
         self.registered_names: set[str] = set()
         """The lowercase names of all functions and collations registered from Python."""
-        self._application_names: set[str] = set()
+        self._application_defined_names: set[str] = set()
         """The functions and collations that the application defines. The applier lacks these."""
         self.may_have_spilled = False
         """Whether the open transaction may have written pages to SQLite's write-ahead log."""
@@ -87,7 +87,7 @@ class LockedConnection(sqlite3.Connection):
         self.guard: Guard | None = None
         self._progress_handler: tuple[Callable[[], Any], int] | None = None
         self._should_abort: Callable[[], Any] | None = None
-        self._plain_depth = 0
+        self._without_factories_depth = 0
         # With `autocommit` set, `rollback()` could do nothing or begin a new transaction.
         kwargs.pop("autocommit", None)
         super().__init__(*args, **kwargs)
@@ -112,21 +112,21 @@ class LockedConnection(sqlite3.Connection):
                 _TEXT_FACTORY.__set__(self, str)
 
     @contextmanager
-    def plain(self) -> Iterator[None]:
+    def without_factories(self) -> Iterator[None]:
         """Disable the application's row and text factories for cursors created in this block."""
-        self._plain_depth += 1
+        self._without_factories_depth += 1
         try:
             yield
         finally:
-            self._plain_depth -= 1
+            self._without_factories_depth -= 1
 
     def cursor(self, factory: Any = None) -> Any:
-        """Return a cursor that uses the application's factories, except inside `plain()`."""
+        """Return a cursor that uses the application's factories, unless they are disabled."""
         with self.lock:
             if factory is None:
-                factory = LockedCursor if self._plain_depth else ApplicationCursor
+                factory = LockedCursor if self._without_factories_depth else ApplicationCursor
             cursor = super().cursor(factory)
-            cursor.row_factory = None if self._plain_depth else self.row_factory
+            cursor.row_factory = None if self._without_factories_depth else self.row_factory
             return cursor
 
     def execute(self, *args: Any) -> Any:
@@ -160,17 +160,17 @@ class LockedConnection(sqlite3.Connection):
     close = _locked(sqlite3.Connection.close)
     __exit__ = _locked(sqlite3.Connection.__exit__)
     set_trace_callback = _locked(sqlite3.Connection.set_trace_callback)
-    create_function = _registering(sqlite3.Connection.create_function)
-    create_aggregate = _registering(sqlite3.Connection.create_aggregate)
-    create_window_function = _registering(sqlite3.Connection.create_window_function)
-    create_collation = _registering(sqlite3.Connection.create_collation)
+    create_function = _tracking_registration(sqlite3.Connection.create_function)
+    create_aggregate = _tracking_registration(sqlite3.Connection.create_aggregate)
+    create_window_function = _tracking_registration(sqlite3.Connection.create_window_function)
+    create_collation = _tracking_registration(sqlite3.Connection.create_collation)
 
     def local_function_reason(self, sql: str) -> str | None:
         """Return an error message if the SQL uses an application-defined function or collation."""
-        if not self._application_names:
+        if not self._application_defined_names:
             return None
         for token, is_collation in functions_and_collations(sql):
-            if token.unquoted.lower() not in self._application_names:
+            if token.unquoted.lower() not in self._application_defined_names:
                 continue
             if is_collation:
                 return (
@@ -188,7 +188,7 @@ class LockedConnection(sqlite3.Connection):
 
     def reject_local_functions(self, table: str) -> None:
         """Reject a table whose definition uses an application-defined function or collation."""
-        if not self._application_names:
+        if not self._application_defined_names:
             return
         for schema_object in objects_of(self, table):
             if schema_object.type not in {"table", "index"}:
@@ -209,7 +209,7 @@ class LockedConnection(sqlite3.Connection):
         """Whether a query may return different results here than on a new connection."""
         has_like_pragma = self.guard is not None and self.guard.has_like_pragma
         has_factory = self.row_factory is not None or self.text_factory is not str
-        has_functions = bool(self._application_names) or self._extensions_enabled
+        has_functions = bool(self._application_defined_names) or self._extensions_enabled
         return has_functions or has_like_pragma or has_factory
 
     def enable_load_extension(self, *args: Any) -> None:
@@ -319,7 +319,7 @@ class LockedConnection(sqlite3.Connection):
     @isolation_level.setter
     def isolation_level(self, level: Any) -> None:
         if level is not None:
-            raise NotReplicable(_USE_DJANGO_TRANSACTIONS)
+            raise NotReplicable(_TRANSACTION_CONTROL_MESSAGE)
         if not self.in_transaction:  # Setting the attribute would commit an open transaction.
             _ISOLATION_LEVEL.__set__(self, None)
 
@@ -331,7 +331,7 @@ class LockedConnection(sqlite3.Connection):
     @autocommit.setter
     def autocommit(self, value: int) -> None:
         if value != _LEGACY_TRANSACTION_CONTROL:
-            raise NotReplicable(_USE_DJANGO_TRANSACTIONS)
+            raise NotReplicable(_TRANSACTION_CONTROL_MESSAGE)
 
 
 class LockedCursor(sqlite3.Cursor):

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from raftdjango.client.consistency_levels import Level
 
 # Bounds of the exponential backoff for a read that waits for a future log index.
-PAUSE_S_MIN = 0.002
-PAUSE_S_MAX = 0.1
+RETRY_DELAY_S_MIN = 0.002
+RETRY_DELAY_S_MAX = 0.1
 
-_sync_points: dict[str, tuple[float, int]] = {}
+_sync_point_by_path: dict[str, tuple[float, int]] = {}
 """The latest sync point of each database file, as a (time, log index) pair.
 
 The log up to that index contains everything committed before that time. All connections in the
@@ -38,13 +38,15 @@ process share these values, so `bounded()` contacts the leader only once per sta
 file may have been lost and rebuilt since the sync point, so a reader must still check that the file
 has reached the index.
 """
-_NEVER_SYNCED = -math.inf, 0
+_NEVER_SYNCED = (-math.inf, 0)
+"""The sync point of a file that this process has not synchronized with the leader yet."""
 
 
 def record_sync_point(path: str, requested_at: float, index: int) -> None:
     """Record that the log up to `index` contains everything committed before `requested_at`."""
-    if requested_at >= _sync_points.get(path, _NEVER_SYNCED)[0]:
-        _sync_points[path] = requested_at, index
+    synced_at, _ = _sync_point_by_path.get(path, _NEVER_SYNCED)
+    if requested_at >= synced_at:
+        _sync_point_by_path[path] = requested_at, index
 
 
 class ConsistencyTracker:
@@ -87,8 +89,8 @@ class ConsistencyTracker:
         self.before_statement()
         self._record_snapshot(now)
 
-    def inside_transaction(self, renew: Callable[[Callable[[], object]], None]) -> None:
-        """Call `renew` if the transaction's snapshot is too old for the active level."""
+    def inside_transaction(self, renew_snapshot: Callable[[Callable[[], object]], None]) -> None:
+        """Call `renew_snapshot` if the transaction's snapshot is too old for the active level."""
         self.check_file()
         scope = active_scope(self._django.alias)
         if scope is None:
@@ -103,13 +105,13 @@ class ConsistencyTracker:
                 self._snapshot_index = self._read_index()
             if self._snapshot_index >= required_index:
                 return
-        renew(partial(self.wait_for_level, level, read_at))
+        renew_snapshot(partial(self.wait_for_level, level, read_at))
         self._record_snapshot(began_at)
 
     def _record_snapshot(self, began_at: float) -> None:
         # SQLite takes the snapshot after this call, so it is at least as recent as these values.
         self._began_at = began_at
-        self._sync_point = _sync_points.get(self._django.path, _NEVER_SYNCED)
+        self._sync_point = _sync_point_by_path.get(self._django.path, _NEVER_SYNCED)
         self._snapshot_index = self._index
 
     # -- Waiting --------------------------------------------------------------------------------
@@ -128,7 +130,7 @@ class ConsistencyTracker:
     def _is_recent(self, level: Level, read_at: float) -> bool:
         if level.staleness_s == math.inf:
             return True
-        synced_at, synced_index = _sync_points.get(self._django.path, _NEVER_SYNCED)
+        synced_at, synced_index = _sync_point_by_path.get(self._django.path, _NEVER_SYNCED)
         if synced_at <= read_at - level.staleness_s:
             return False
         if self._index < synced_index:
@@ -140,7 +142,7 @@ class ConsistencyTracker:
     def wait_for_index(self, level: Level, deadline: float, timeout_s: float) -> int:
         """Wait until the local database has reached `level.index`, and return its applied index."""
         index = self._read_index()
-        pause_s = PAUSE_S_MIN
+        delay_s = RETRY_DELAY_S_MIN
         while index < level.index:
             remaining_s = deadline - time.monotonic()
             if remaining_s <= 0:
@@ -151,8 +153,8 @@ class ConsistencyTracker:
                 )
             index = self._refresh_for(level, remaining_s)
             if index < level.index:
-                time.sleep(min(pause_s, max(deadline - time.monotonic(), 0)))
-                pause_s = min(pause_s * 2, PAUSE_S_MAX)
+                time.sleep(min(delay_s, max(deadline - time.monotonic(), 0)))
+                delay_s = min(delay_s * 2, RETRY_DELAY_S_MAX)
         return index
 
     def _refresh_for(self, level: Level, timeout_s: float) -> int:

@@ -32,9 +32,9 @@ class BlindResult(NamedTuple):
     """The values that a cursor reports for a blind write in place of a local result."""
 
     changed_rows: int
-    key: int | None = None
+    lastrowid: int | None = None
     """The rowid of the last inserted row."""
-    names: tuple[str, ...] = ()
+    column_names: tuple[str, ...] = ()
     """The column names in the RETURNING clause."""
 
 
@@ -98,43 +98,45 @@ class ReplicatedCursor(SQLiteCursorWrapper):
         """Return the result of the last statement. Call this before any rows are fetched."""
         if error is not None:
             return StatementResult(None, error=f"{type(error).__name__}: {error}")
-        return StatementResult(self._digest(), *self._count_and_key())
+        return StatementResult(self._digest(), *self._rowcount_and_lastrowid())
 
     def _digest(self) -> ResultDigest | None:
         return None if self._rows is None else ResultDigest(self._rows)
 
-    def _count_and_key(self) -> tuple[int, int | None]:
+    def _rowcount_and_lastrowid(self) -> tuple[int, int | None]:
         if self._blind_result is None:
             return super().rowcount, super().lastrowid
-        count, key, _ = self._blind_result
-        if key is None:
-            key = super().lastrowid
-        return count, key
+        rowcount, lastrowid, _ = self._blind_result
+        if lastrowid is None:
+            lastrowid = super().lastrowid
+        return rowcount, lastrowid
 
     @property
     def rowcount(self) -> int:
         """The changed row count. If the application reads this value, a replay must match it."""
         result = self.recorded_result
         if result is None or result.error:
-            return self._count_and_key()[0]
-        result.count_seen = True
-        return result.count
+            rowcount, _ = self._rowcount_and_lastrowid()
+            return rowcount
+        result.rowcount_was_read = True
+        return result.rowcount
 
     @property
     def lastrowid(self) -> int | None:
         """The last inserted rowid. If the application reads this value, a replay must match it."""
         result = self.recorded_result
         if result is None or result.error:
-            return self._count_and_key()[1]
-        result.key_seen = True
-        return result.key
+            _, lastrowid = self._rowcount_and_lastrowid()
+            return lastrowid
+        result.lastrowid_was_read = True
+        return result.lastrowid
 
     @property
     def description(self) -> Any:
         """The DB-API description of the result columns. For blind writes, it is emulated."""
         if self._blind_result is None:
             return super().description
-        names = self._blind_result.names
+        names = self._blind_result.column_names
         if not names:
             return None
         return tuple((name, None, None, None, None, None, None) for name in names)

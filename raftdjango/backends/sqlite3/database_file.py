@@ -34,7 +34,7 @@ FILE_CHECK_INTERVAL_S = 0.001
 
 A raftnode cannot create a new file and start serving it within this time.
 """
-INDEX_MISMATCH = (
+INDEX_MISMATCH_ADVICE = (
     "An index does not match its table, and the raftnode has been asked to repair it. If you have "
     "upgraded SQLite, Python or the time zone data, restart the raftnode on this machine and then "
     "the application processes, so that they all use the same versions."
@@ -47,7 +47,7 @@ class DatabaseFile:
     def __init__(self, path: str) -> None:
         """Raise `ClusterUnavailable` if the file has been lost and not yet replaced."""
         self._path = os.path.abspath(path)  # noqa: PTH100 - the working directory may change
-        self.identity = self._present_identity()
+        self.identity = self._identity_on_disk()
         """The device and inode numbers of the file that the connection has open."""
         self.raise_if_lost()
         if self.identity is None:
@@ -82,7 +82,7 @@ class DatabaseFile:
 
     def is_current(self) -> bool:
         """Return whether the database path still refers to the connection's file."""
-        identity = self._present_identity()
+        identity = self._identity_on_disk()
         if self.identity is None:
             self.identity = identity  # The file was created for this connection.
         return identity == self.identity
@@ -103,9 +103,9 @@ class DatabaseFile:
 
     def identities(self) -> list[tuple[int, int] | None]:
         """Return the current device and inode numbers of the database, `-wal` and `-shm` files."""
-        return [self._present_identity(suffix) for suffix in ("", "-wal", "-shm")]
+        return [self._identity_on_disk(suffix) for suffix in ("", "-wal", "-shm")]
 
-    def _present_identity(self, suffix: str = "") -> tuple[int, int] | None:
+    def _identity_on_disk(self, suffix: str = "") -> tuple[int, int] | None:
         try:
             status = os.stat(self._path + suffix)  # noqa: PTH116 - several times faster than Path
         except OSError:
@@ -129,7 +129,7 @@ class CorruptionReporter(DatabaseErrorWrapper):
         if may_be_corruption(error):
             report_corruption(get_settings().group_dir(group_of(self.wrapper.alias)))
         if is_index_mismatch(error):
-            error.args = (f"{error}. {INDEX_MISMATCH}",)
+            error.args = (f"{error}. {INDEX_MISMATCH_ADVICE}",)
         if isinstance(error, sqlite3.OperationalError):
             explanation = explain_missing_table(str(error), self.wrapper.alias)
             if explanation:

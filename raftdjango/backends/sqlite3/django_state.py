@@ -49,7 +49,7 @@ class DjangoState:
 
     def next_mode(self, name: str | None) -> modes.Mode:
         """Return the mode for a new transaction. `name` is the mode in its BEGIN statement."""
-        name = modes.NAMES.get(name or self.wrapper.transaction_mode or "")  # type: ignore[attr-defined]
+        name = modes.MODE_BY_SQL_NAME.get(name or self.wrapper.transaction_mode or "")  # type: ignore[attr-defined]
         if name is None and self.serves_safe_request:
             name = modes.DEFERRED
         self.serves_safe_request = False

@@ -4,6 +4,10 @@ The local SQLite transaction may be rolled back at any time, either to yield the
 move to a newer snapshot. The history records each statement and the result that the application
 received, so a replay can bring a new local transaction to the same state. `Executor.prepare`
 performs this replay, if necessary, before each statement.
+
+A statement passes through three layers. `Executor.execute` acquires the locks and records the
+statement in the history. `Executor.execute_locally` captures the statement's changes, and is also
+used by replays. `LocalTransaction.run` passes the statement to SQLite.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from raftdjango.backends.sqlite3 import conflicts, size_checks
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.capture.packing import Packer, PackingFailed
 from raftdjango.backends.sqlite3.history import History, StatementResult
-from raftdjango.backends.sqlite3.keys import Keys
+from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
 from raftdjango.backends.sqlite3.modes import DEFERRED, Mode
 from raftdjango.backends.sqlite3.planner import Planner
@@ -44,16 +48,16 @@ if TYPE_CHECKING:
     from raftdjango.entries import LockedRow
     from raftdjango.exceptions import TransactionConflict
 
-LOCAL_WAIT_S = 1.0
+SQLITE_LOCK_TIMEOUT_S = 1.0
 """Time to wait for SQLite's own write lock before yielding the cluster's write lock."""
 
 
 @dataclass(slots=True)
-class Progress:
+class TransactionState:
     """The mutable state of a single transaction."""
 
     mode: Mode
-    keys: Keys
+    keys: KeyTracker
     lock_at_next_query: bool
     """Whether the next query acquires the write lock. After a yield, queries run without it."""
     history: History = field(default_factory=History)
@@ -71,7 +75,7 @@ class Progress:
     """Whether the transaction ran without the write lock because of a leader or raftnode outage."""
     was_sent_in_chunks: bool = False
     """Whether the transaction was proposed in chunks. A retry uses one entry and the write lock."""
-    local_wait_s: float = 0.0
+    sqlite_lock_wait_s: float = 0.0
     """Total time spent waiting for another connection to release SQLite's own write lock."""
 
 
@@ -84,16 +88,18 @@ class Executor:
         self.proposer = proposer
         self.planner = Planner(local, proposer)
         self.packer = Packer(local.capture, lambda: proposer.client)
-        self.aborted: ReplicationError | None = None
+        self.abort_error: ReplicationError | None = None
         """The error that aborted the transaction. Statements re-raise this error until rollback."""
         self.rejects_writes = False
         """True while locking, replaying or committing, to stop signal handlers from writing."""
         self.start(Mode())
 
-    def start(self, mode: Mode) -> Progress:
+    def start(self, mode: Mode) -> TransactionState:
         """Discard the state of the previous transaction, and return the new transaction's state."""
-        self.progress = Progress(mode, Keys(self.local), lock_at_next_query=mode.name != DEFERRED)
-        return self.progress
+        self.state = TransactionState(
+            mode, KeyTracker(self.local), lock_at_next_query=mode.name != DEFERRED
+        )
+        return self.state
 
     # -- Statements -------------------------------------------------------------------------------
 
@@ -110,7 +116,7 @@ class Executor:
             if hold and kind is StatementKind.WRITE and not has_waited:
                 locked_tables = hold.locked_tables
             journal_start = self.local.capture.length() if locked_tables else 0
-            if not self._try_perform(statement):
+            if not self._try_execute_locally(statement):
                 continue
             # If the statement changed rows that another transaction has locked, wait for those
             # locks and re-execute the statement before the application sees the row count. To avoid
@@ -125,15 +131,15 @@ class Executor:
 
         Return False if no replay is pending or if the savepoint is unknown.
         """
-        progress = self.progress
-        if progress.is_caught_up or not self.track_savepoint(statement.kind, statement.parsed.name):
+        state = self.state
+        if state.is_caught_up or not self.track_savepoint(statement.kind, statement.parsed.name):
             return False
-        progress.history.add(statement.step(StatementResult(None)))
+        state.history.add(statement.step(StatementResult(None)))
         return True
 
     def _prepare_statement(self, kind: StatementKind, for_update: WaitPolicy | None) -> None:
-        progress = self.progress
-        if kind in SAVEPOINT_KINDS and progress.is_caught_up:
+        state = self.state
+        if kind in SAVEPOINT_KINDS and state.is_caught_up:
             return
         may_lock = for_update in (
             None,
@@ -143,14 +149,14 @@ class Executor:
             writes=kind in WRITE_KINDS, needs_lock=for_update is WaitPolicy.WAIT, may_lock=may_lock
         )
         if may_lock:
-            progress.lock_at_next_query = False
+            state.lock_at_next_query = False
 
-    def _try_perform(self, statement: UserStatement) -> bool:
+    def _try_execute_locally(self, statement: UserStatement) -> bool:
         """Run a statement. Return False if it was interrupted to yield the write lock."""
         try:
-            self.perform(statement)
+            self.execute_locally(statement)
         except Interrupted:
-            self._yield_in_statement()
+            self._yield_after_interrupt()
             return False
         except Exception as error:
             if not isinstance(error, ReplicationError):
@@ -165,11 +171,11 @@ class Executor:
         rows = changed_rows(self.local.capture, journal_start, tables)
         return self.lock_rows(rows, WaitPolicy.WAIT) is not None
 
-    def perform(self, statement: UserStatement) -> None:
+    def execute_locally(self, statement: UserStatement) -> None:
         """Run a statement in the local transaction, either for the first time or in a replay."""
         kind = statement.kind
         if kind in WRITE_KINDS:
-            history = self.progress.history
+            history = self.state.history
             history.has_writes = True
             if kind is StatementKind.SCHEMA or statement.as_statement:
                 history.changes_schema = True
@@ -191,14 +197,14 @@ class Executor:
         except PackingFailed as failure:
             cause = failure.cause
             if isinstance(cause, ReplicationError):
-                self.finish(cause)
+                self.roll_back_and_unlock(cause)
             else:
-                self.finish(conflicts.packing_failed(cause))
+                self.roll_back_and_unlock(conflicts.packing_failed(cause))
             raise cause from None
 
     def track_savepoint(self, kind: StatementKind, name: str) -> bool:
         """Update the savepoint stack for a statement. Return False if the savepoint is unknown."""
-        is_known = self.progress.history.track_savepoint(kind, name)
+        is_known = self.state.history.track_savepoint(kind, name)
         if is_known and kind is StatementKind.ROLLBACK_TO:
             self.local.capture.sync_after_rollback()
         return is_known
@@ -207,7 +213,7 @@ class Executor:
         """Add an executed statement to the history, together with its result or error."""
         result = statement.cursor.last_result(error)
         statement.cursor.recorded_result = result
-        self.progress.history.add(statement.step(result))
+        self.state.history.add(statement.step(result))
         if self.lock.hold is not None:
             self.lock.hold.has_progressed = True
 
@@ -221,8 +227,8 @@ class Executor:
         The lock is required if `writes` or `needs_lock` is set, or if the transaction has already
         written. With `may_lock`, the transaction's first query also tries to acquire the lock.
         """
-        progress = self.progress
-        writes |= progress.history.has_writes
+        state = self.state
+        writes |= state.history.has_writes
         self.rejects_writes = True
         while True:
             try:
@@ -230,30 +236,30 @@ class Executor:
                 if writes and not self.lock.begin_writing():
                     continue
                 must_upgrade = writes and self.local.state is not LocalState.WRITING
-                if must_upgrade or not progress.is_caught_up:
+                if must_upgrade or not state.is_caught_up:
                     self.catch_up(writes=writes)
             except Interrupted:
-                self._yield_in_statement()
+                self._yield_after_interrupt()
             else:
-                self.rejects_writes = progress.is_ending
+                self.rejects_writes = state.is_ending
                 return
 
     def _ensure_lock(self, *, is_required: bool, may_lock: bool) -> None:
-        """Yield the write lock if that was requested, then acquire the lock if it is needed."""
+        """Yield the write lock if a yield was requested, then acquire the lock if it is needed."""
         if self.lock.must_yield():
             self.yield_lock()
         if self.lock.hold is not None:
             return
-        if is_required or (may_lock and self.progress.lock_at_next_query):
+        if is_required or (may_lock and self.state.lock_at_next_query):
             self.wait_for_lock(optional=not is_required)
 
     def wait_for_lock(self, *, optional: bool) -> None:
         """Acquire the write lock. On failure, abort the transaction unless `optional` is set."""
         try:
-            if self.lock.acquire(self.progress.mode, optional=optional):
+            if self.lock.acquire(self.state.mode, optional=optional):
                 self.close_local()
             else:
-                self.progress.had_outage = True
+                self.state.had_outage = True
         except ClusterUnavailable as error:
             if not optional:
                 self._abort(error)
@@ -273,11 +279,11 @@ class Executor:
         if hold is None:
             return
         if hold.is_lost:
-            self.progress.had_outage = True
-        elif self.progress.autocommit_statement is None:
-            self.progress.keys.reserve(self.proposer, hold.token)
+            self.state.had_outage = True
+        elif self.state.autocommit_statement is None:
+            self.state.keys.reserve(self.proposer, hold.token)
 
-    def _yield_in_statement(self) -> None:
+    def _yield_after_interrupt(self) -> None:
         hold = self.lock.hold
         if hold and not hold.has_progressed:
             limit_s = hold.limits.total_s
@@ -287,7 +293,7 @@ class Executor:
                 self._abort(conflicts.held_too_long(limit_s))
         self.yield_lock()
 
-    def lock_rows(self, rows: list[LockedRow], wanted: WaitPolicy) -> list[LockedRow] | None:
+    def lock_rows(self, rows: list[LockedRow], wait_policy: WaitPolicy) -> list[LockedRow] | None:
         """Lock rows, and return the rows that other transactions have already locked.
 
         Return None if the rows may have changed since they were read.
@@ -296,18 +302,18 @@ class Executor:
         is_writing = self.local.state is LocalState.WRITING
         # Never wait for rows while holding the write lock, because the transaction that has locked
         # the rows needs the write lock to finish.
-        first_attempt = (
-            WaitPolicy.NOWAIT if lock.hold is not None and wanted is WaitPolicy.WAIT else wanted
-        )
-        index, unavailable_rows = lock.acquire_rows(rows, first_attempt, at_once=is_writing)
+        initial_policy = wait_policy
+        if lock.hold is not None and wait_policy is WaitPolicy.WAIT:
+            initial_policy = WaitPolicy.NOWAIT
+        log_index, unavailable_rows = lock.acquire_rows(rows, initial_policy, at_once=is_writing)
         if unavailable_rows:
-            if wanted is WaitPolicy.NOWAIT:
+            if wait_policy is WaitPolicy.NOWAIT:
                 raise _row_locked_error(unavailable_rows[0])
-            if wanted is WaitPolicy.WAIT:
+            if wait_policy is WaitPolicy.WAIT:
                 self.yield_lock()
                 lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True)
                 return None
-        if index and not is_writing and index > self.local.snapshot().index:
+        if log_index and not is_writing and log_index > self.local.snapshot().index:
             self.close_local()
             return unavailable_rows or None
         return unavailable_rows
@@ -316,16 +322,16 @@ class Executor:
 
     def close_local(self) -> None:
         """Roll back the local transaction. A later replay can restore the transaction's state."""
-        progress = self.progress
-        history = progress.history
-        state = self.local.state
-        if progress.is_caught_up:
-            if state is LocalState.WRITING:
-                progress.keys.record_used_keys()
-            elif state is LocalState.READING and history.count and not history.snapshot.index:
+        state = self.state
+        history = state.history
+        local_state = self.local.state
+        if state.is_caught_up:
+            if local_state is LocalState.WRITING:
+                state.keys.record_used_keys()
+            elif local_state is LocalState.READING and history.count and not history.snapshot.index:
                 # The snapshot is only recorded in advance if `catch_up` opened the transaction.
                 history.snapshot = self.local.snapshot()
-        progress.is_caught_up = False
+        state.is_caught_up = False
         self.local.close()
 
     def catch_up(self, *, writes: bool) -> None:
@@ -334,30 +340,30 @@ class Executor:
         There is nothing to replay before a transaction's first statement, or for a statement
         outside `atomic()`.
         """
-        progress = self.progress
+        state = self.state
         snapshot = self._open_local(writes=writes)
-        table_with_lost_keys = progress.keys.advance_past_leases() if writes else None
-        if progress.history.count:
+        table_with_lost_keys = state.keys.advance_past_leases() if writes else None
+        if state.history.count:
             self._replay(snapshot, table_with_lost_keys)
         else:
-            progress.history.savepoints.clear()  # The rollback discarded all savepoints.
-        if progress.autocommit_statement is not None:
+            state.history.savepoints.clear()  # The rollback discarded all savepoints.
+        if state.autocommit_statement is not None:
             try:
-                progress.error_after_commit = None
-                self.perform(progress.autocommit_statement)
+                state.error_after_commit = None
+                self.execute_locally(state.autocommit_statement)
             except sqlite3.Error as error:
-                progress.error_after_commit = error
-        progress.history.snapshot = snapshot
-        progress.is_caught_up = True
+                state.error_after_commit = error
+        state.history.snapshot = snapshot
+        state.is_caught_up = True
 
     def _open_local(self, *, writes: bool) -> Snapshot:
         """Roll back the local transaction, begin a new transaction, and return its snapshot."""
         self.close_local()
-        self.progress.blind_plan = None
+        self.state.blind_plan = None
         if not writes:
-            self.local.capture.follow_schema()
-            self.local.open_to_read()
-        elif not self._open_to_write():
+            self.local.capture.sync_schema()
+            self.local.begin_read()
+        elif not self._begin_write():
             raise Interrupted
         return self.local.snapshot()
 
@@ -367,42 +373,42 @@ class Executor:
         Also abort if another transaction has used a primary key that this transaction has already
         returned to the application. In that case, `table_with_lost_keys` is the affected table.
         """
-        progress = self.progress
+        state = self.state
         conflict: TransactionConflict | None
         if table_with_lost_keys:
-            conflict = conflicts.key_taken(table_with_lost_keys)
+            conflict = conflicts.key_already_used(table_with_lost_keys)
         else:
             conflict = replay(
-                progress.history,
+                state.history,
                 self.local,
                 snapshot,
-                perform=self.perform,
+                execute_locally=self.execute_locally,
                 must_yield=self.lock.must_yield,
             )
         if conflict is not None:
-            had_outage = progress.had_outage
-            conflicts.add_advice(conflict, progress.mode, snapshot.index, had_outage=had_outage)
-            self.lock.report_event(conflicts.lock_event(progress.mode, had_outage=had_outage))
+            had_outage = state.had_outage
+            conflicts.add_advice(conflict, state.mode, snapshot.index, had_outage=had_outage)
+            self.lock.report_event(conflicts.lock_event(state.mode, had_outage=had_outage))
             self._abort(conflict)
 
-    def _open_to_write(self) -> bool:
-        wait_s = LOCAL_WAIT_S if self.lock.hold else self.lock.timeout_s
-        if self.local.open_to_write(wait_s):
+    def _begin_write(self) -> bool:
+        timeout_s = SQLITE_LOCK_TIMEOUT_S if self.lock.hold else self.lock.timeout_s
+        if self.local.begin_write(timeout_s):
             return True
-        self.progress.local_wait_s += wait_s
-        if self.progress.local_wait_s >= self.lock.timeout_s:
+        self.state.sqlite_lock_wait_s += timeout_s
+        if self.state.sqlite_lock_wait_s >= self.lock.timeout_s:
             self.lock.report_event(LockEvent.CONFLICT_LOCAL_FILE)
-            self._abort(conflicts.local_file_locked(self.progress.local_wait_s))
+            self._abort(conflicts.local_file_locked(self.state.sqlite_lock_wait_s))
         return False
 
-    def renew(self, wait: Callable[[], object]) -> None:
+    def renew_snapshot(self, wait: Callable[[], object]) -> None:
         """Call `wait` to wait for newer data, then move the transaction to a new snapshot."""
         if self.local.state is LocalState.WRITING:
             self.close_local()  # Holding SQLite's write lock would block the applier.
         wait()
         self.close_local()
 
-    def follow_schema(self, *, needs_lock: bool) -> None:
+    def sync_schema(self, *, needs_lock: bool) -> None:
         """Ensure that `local.spec()` matches the schema that the next query will see."""
         self.prepare(needs_lock=needs_lock)
         while self.local.state is LocalState.READING and not self.local.capture.is_current:
@@ -412,21 +418,21 @@ class Executor:
     # -- Ending a transaction ---------------------------------------------------------------------
 
     def _abort(self, error: ReplicationError) -> NoReturn:
-        self.finish(error)
+        self.roll_back_and_unlock(error)
         raise error
 
-    def finish(self, error: ReplicationError | None) -> None:
+    def roll_back_and_unlock(self, error: ReplicationError | None) -> None:
         """Roll back and release all locks. If `error` is given, mark the transaction as aborted."""
-        self.aborted = error
-        self.progress.is_caught_up = False
+        self.abort_error = error
+        self.state.is_caught_up = False
         try:
             self.local.close()
         finally:
             self.lock.release_all()
 
     def raise_if_aborted(self) -> None:
-        if self.aborted is not None:
-            raise copy.copy(self.aborted) from self.aborted.__cause__
+        if self.abort_error is not None:
+            raise copy.copy(self.abort_error) from self.abort_error.__cause__
 
 
 def _row_locked_error(row: LockedRow) -> OperationalError:

@@ -32,7 +32,7 @@ class ConnectionOwner(Protocol):
 
 
 _owners: weakref.WeakSet[ConnectionOwner] = weakref.WeakSet()
-_unclosed_connections: dict[str, list[LockedConnection]] = {}
+_unclosed_connections_by_path: dict[str, list[LockedConnection]] = {}
 """The inherited connections that could not be closed, keyed by database path."""
 
 
@@ -47,7 +47,7 @@ def close_inherited(connection: LockedConnection, path: str, *cursors: sqlite3.C
     # Also, if a thread held the lock at the time of the fork, the lock will never be released,
     # because that thread does not exist in the child.
     if connection.may_have_spilled or not connection.lock.acquire(blocking=False):
-        _unclosed_connections.setdefault(path, []).append(connection)
+        _unclosed_connections_by_path.setdefault(path, []).append(connection)
         return
     try:
         for cursor in cursors:
@@ -59,7 +59,7 @@ def close_inherited(connection: LockedConnection, path: str, *cursors: sqlite3.C
 
 def check_can_open(path: str) -> None:
     """Raise `OperationalError` if an inherited connection to this file could not be closed."""
-    if path in _unclosed_connections:
+    if path in _unclosed_connections_by_path:
         raise OperationalError(
             f"SQLite cannot open {path!r} in this process, because the process was forked while "
             "another thread was using the database or a migration was altering its tables. Use a "

@@ -25,13 +25,13 @@ STEP_BYTES = 600
 """Approximate memory usage of one step, excluding its SQL and parameters."""
 UNCOMPACTED_STEPS = 16
 """Number of initial steps that are stored without compaction, to keep short transactions fast."""
-SHARED_BYTES_MIN = 1_000
+INTERNED_BYTES_MIN = 1_000
 """Minimum size of a parameter to deduplicate. This helps when a row is saved repeatedly."""
 STEPS_WITH_ROWS_MAX = 10_000
 """Maximum number of steps that keep their result rows for use in conflict messages."""
-WRAPPER_STEPS_MAX = 16
+SEARCHED_STEPS_MAX = 16
 """Number of recent steps to search, since cursor wrappers may execute extra statements."""
-KEPT_BYTES_MAX = 1_000
+STORED_RESULT_BYTES_MAX = 1_000
 """Maximum size of a result whose rows are stored. For larger results, only a hash is stored."""
 
 
@@ -48,10 +48,10 @@ class ResultDigest:
             text = repr(row)  # Unlike `==`, `repr()` distinguishes 1 from 1.0.
             digest.update(text.encode("utf-8", "surrogatepass"))
             size += len(text)
-            if size <= KEPT_BYTES_MAX:
+            if size <= STORED_RESULT_BYTES_MAX:
                 kept_rows.append(row)
         self.hash = digest.digest()
-        self.rows = kept_rows if size <= KEPT_BYTES_MAX else None
+        self.rows = kept_rows if size <= STORED_RESULT_BYTES_MAX else None
         """The rows, if the result is small. They are used to name the changed row in a conflict."""
 
 
@@ -60,12 +60,13 @@ class StatementResult:
     """The observable result of a statement: its rows, row count and last rowid, or its error."""
 
     digest: ResultDigest | None
-    count: int = -1
-    key: int | None = None
+    rowcount: int = -1
+    lastrowid: int | None = None
     error: str = ""
-    count_seen: bool = False
+    """The exception's class name and message, or an empty string if the statement succeeded."""
+    rowcount_was_read: bool = False
     """Whether the application has read `rowcount`."""
-    key_seen: bool = False
+    lastrowid_was_read: bool = False
     """Whether the application has read `lastrowid`."""
 
     def matches(self, replayed: StatementResult) -> bool:
@@ -75,8 +76,8 @@ class StatementResult:
         return (
             original_hash == replayed_hash
             and self.error == replayed.error
-            and (not self.count_seen or self.count == replayed.count)
-            and (not self.key_seen or self.key == replayed.key)
+            and (not self.rowcount_was_read or self.rowcount == replayed.rowcount)
+            and (not self.lastrowid_was_read or self.lastrowid == replayed.lastrowid)
         )
 
 
@@ -109,8 +110,8 @@ class History:
     has_writes: bool = False
     """Whether the transaction has attempted a write."""
     changes_schema: bool = False
-    _size: int = 0
-    _shared: dict[tuple[type, Any], Any] = field(default_factory=dict)
+    _size_bytes: int = 0
+    _interned_values: dict[tuple[type, Any], Any] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:
@@ -122,25 +123,29 @@ class History:
         should_store = self.is_complete and self.count < STEPS_MAX
         if should_store and self.count >= UNCOMPACTED_STEPS:
             step = self._compact(step)
-            should_store = self._size <= max(BYTES_MAX, 4 * get_settings().transaction_bytes_max)
+            should_store = self._size_bytes <= max(
+                BYTES_MAX, 4 * get_settings().transaction_bytes_max
+            )
         if should_store:
             self.steps.append(step)
         else:
             self.steps.clear()
-            self._shared.clear()
+            self._interned_values.clear()
         self.count += 1
 
     def _compact(self, step: HistoryStep) -> HistoryStep:
         """Return the step with its SQL and large parameters deduplicated, and track its size."""
-        self._size += STEP_BYTES
+        self._size_bytes += STEP_BYTES
         if step.result.digest is not None and self.count >= STEPS_WITH_ROWS_MAX:
             step.result.digest.rows = None
         params = step.params
-        if type(params) is tuple and size_of(params) >= SHARED_BYTES_MIN:
-            params = tuple([self._intern(value, SHARED_BYTES_MIN) for value in params])
-            self._size += VALUE_BYTES * len(params)
+        if type(params) is tuple and size_of(params) >= INTERNED_BYTES_MIN:
+            params = tuple([self._intern(value, INTERNED_BYTES_MIN) for value in params])
+            self._size_bytes += VALUE_BYTES * len(params)
         else:
-            self._size += sum(map(estimate_memory, params if type(params) is list else [params]))
+            self._size_bytes += sum(
+                map(estimate_memory, params if type(params) is list else [params])
+            )
         sql = self._intern(step.sql)
         return HistoryStep(sql, params, step.many, step.as_statement, step.result)
 
@@ -149,12 +154,12 @@ class History:
         if type(value) is not str and type(value) is not bytes:
             return value
         if len(value) < length_min:
-            self._size += len(value)
+            self._size_bytes += len(value)
             return value
         key = type(value), value
-        if key not in self._shared:
-            self._size += len(value)
-        return self._shared.setdefault(key, value)
+        if key not in self._interned_values:
+            self._size_bytes += len(value)
+        return self._interned_values.setdefault(key, value)
 
     def track_savepoint(self, kind: StatementKind, name: str) -> bool:
         """Update the savepoint stack for a statement. Return False if the savepoint is unknown."""
@@ -188,4 +193,4 @@ class History:
 
     def _recent_positions(self) -> range:
         """Return the positions of the last few steps, newest first."""
-        return range(len(self.steps))[::-1][:WRAPPER_STEPS_MAX]
+        return range(len(self.steps))[::-1][:SEARCHED_STEPS_MAX]

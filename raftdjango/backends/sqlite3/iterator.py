@@ -25,11 +25,11 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.connection import LockedConnection
     from raftdjango.backends.sqlite3.cursor import Rows
 
-IDLE_MAX = 2
-"""Maximum number of idle connections in a `ChunkPool`."""
+IDLE_CONNECTIONS_MAX = 2
+"""Maximum number of idle connections in a `IteratorConnectionPool`."""
 
 
-class ChunkPool:
+class IteratorConnectionPool:
     """A small pool of read-only connections for the iterators of one `DatabaseWrapper`."""
 
     def __init__(self) -> None:
@@ -49,7 +49,7 @@ class ChunkedCursor(SQLiteCursorWrapper):
     """Streams the rows of a query from a dedicated read-only connection."""
 
     connection: LockedConnection
-    pool: ChunkPool | None = None
+    pool: IteratorConnectionPool | None = None
     closes_connection = False
     """Whether `close()` closes the connection instead of returning it to the pool."""
 
@@ -77,7 +77,7 @@ class ChunkedCursor(SQLiteCursorWrapper):
         self.pool = None
         if pool is not None:
             pool.in_use.discard(self)
-            if self.closes_connection or len(pool.idle) >= IDLE_MAX:
+            if self.closes_connection or len(pool.idle) >= IDLE_CONNECTIONS_MAX:
                 self.connection.close()
             else:
                 pool.idle.append(self.connection)

@@ -4,7 +4,7 @@ SQLite assigns these keys by counting up from the largest key ever used in the t
 yield, the next lock holder would be assigned the same keys that the yielding transaction has
 already returned to the application. To prevent this, a transaction reserves its keys with a
 `KeyLease` before it yields, and every lock holder skips past all leased keys. A replay then passes
-the original keys as explicit parameters (see `Keys.pin`).
+the original keys as explicit parameters (see `KeyTracker.pin`).
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class ReturnedKeys(NamedTuple):
     """Pairs of (position of a NULL parameter, key that SQLite assigned in its place)."""
 
 
-class Keys:
+class KeyTracker:
     """Tracks the auto-increment keys of one transaction. All dictionaries are keyed by table."""
 
     def __init__(self, local: LocalTransaction) -> None:
@@ -53,9 +53,9 @@ class Keys:
         """The value of SQLite's counter at the end of the local transaction, if keys were used."""
         self._max_own_key: dict[str, int] = {}
         """The largest key that this transaction has used."""
-        self._first_unreserved: dict[str, int] = {}
+        self._first_unreserved_key: dict[str, int] = {}
         """The first key that was returned to the application but is not protected by a lease."""
-        self._reserved: dict[str, range] = {}
+        self._lease_by_table: dict[str, range] = {}
 
     def advance_past_leases(self) -> str | None:
         """Advance SQLite's counters past all leased keys at the start of a local transaction.
@@ -69,7 +69,7 @@ class Keys:
         self._max_own_key = {}
         for table, last_leased in connection.rows(_LEASES_SQL):
             self._max_key_at_begin[table] = max(last_leased, counters.get(table, 0))
-            own_lease = self._reserved.get(table, range(0))
+            own_lease = self._lease_by_table.get(table, range(0))
             # If this transaction owns the latest lease, stop just before that lease. SQLite then
             # assigns the same keys again, even for raw SQL.
             new_counter = own_lease.start - 1 if last_leased in own_lease else last_leased
@@ -81,23 +81,23 @@ class Keys:
                 )
                 counters[table] = new_counter
         self._counter_at_begin = counters
-        for table, key in self._first_unreserved.items():
+        for table, key in self._first_unreserved_key.items():
             if key <= self._max_key_at_begin.get(table, 0):
                 return table
         return None
 
-    def pin(self, returned: ReturnedKeys, step: HistoryStep) -> HistoryStep:
+    def pin(self, returned_keys: ReturnedKeys, step: HistoryStep) -> HistoryStep:
         """Return a copy of an INSERT step, with NULL parameters replaced by the assigned keys."""
-        table = returned.table
+        table = returned_keys.table
         params = list(step.params)
         counter = self._counter_at_begin.get(table, 0)
         max_key = self._max_key_at_begin.get(table, 0)
-        for position, key in returned.by_position:
+        for position, key in returned_keys.by_position:
             # Skip the keys of existing rows, which an upsert also returns.
             if params[position : position + 1] == [None] and key > counter:
                 params[position] = key
                 if key > max_key:
-                    self._first_unreserved.setdefault(table, key)
+                    self._first_unreserved_key.setdefault(table, key)
                     self._max_own_key[table] = max(key, self._max_own_key.get(table, 0))
         return HistoryStep(step.sql, tuple(params), step.many, step.as_statement, step.result)
 
@@ -143,14 +143,14 @@ class Keys:
                 result = proposer.propose_auxiliary(lease, LEASE_TIMEOUT_S, token=token)
             except OperationalError:
                 return False
-            first_needed = self._first_unreserved.get(table, first_key)
+            first_needed = self._first_unreserved_key.get(table, first_key)
             if result.kind is not ApplyResultKind.APPLIED or result.first_key > first_needed:
                 all_granted = False
                 continue
-            self._first_unreserved.pop(table, None)
-            own_lease = self._reserved.setdefault(table, range(first_key, first_key))
+            self._first_unreserved_key.pop(table, None)
+            own_lease = self._lease_by_table.setdefault(table, range(first_key, first_key))
             if own_lease.stop == first_key:
-                self._reserved[table] = range(own_lease.start, last_key + 1)
+                self._lease_by_table[table] = range(own_lease.start, last_key + 1)
         return all_granted
 
     def _read_counters(self) -> dict[str, int]:

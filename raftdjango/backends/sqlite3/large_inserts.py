@@ -119,9 +119,9 @@ def _measure_inserts(
 class InsertChunk(NamedTuple):
     """The rows of one `Stage` command. To save memory, they stay encoded until they are sent."""
 
-    first: int
+    first_row_id: int
     """The id under which the first row is staged. The other rows have consecutive ids."""
-    length: int
+    row_count: int
     data: bytes
 
 
@@ -144,40 +144,40 @@ def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequenc
 
 def _split(inserts: Sequence[Insert], chunks: list[InsertChunk]) -> Iterator[Operation]:
     """Append the chunks to be staged to `chunks`, and yield the final write-set's operations."""
-    first = secrets.randbits(62)
+    first_row_id = secrets.randbits(62)
     for table, table_inserts in groupby(inserts, attrgetter("table")):
-        table_chunks = list(_make_chunks((insert.row for insert in table_inserts), first))
+        table_chunks = list(_make_chunks((insert.row for insert in table_inserts), first_row_id))
         if len(table_chunks) < CHUNKS_MIN or len(table.columns) > STAGED_COLUMNS_MAX:
             for chunk in table_chunks:
                 yield from (Insert(table, row) for row in iterate_rows(chunk.data, COLUMNS_MAX))
         else:
             chunks += table_chunks
-            row_count = sum(chunk.length for chunk in table_chunks)
+            row_count = sum(chunk.row_count for chunk in table_chunks)
             # Copy all chunks with a single statement. With one statement per chunk, SQLite would
             # journal the index pages again for each chunk.
-            yield InsertStaged(table, first, row_count)
-            first += row_count
+            yield InsertStaged(table, first_row_id, row_count)
+            first_row_id += row_count
 
 
-def _make_chunks(rows: Iterable[Row], first: int) -> Iterator[InsertChunk]:
+def _make_chunks(rows: Iterable[Row], first_row_id: int) -> Iterator[InsertChunk]:
     data = bytearray()
-    length = 0
+    row_count = 0
     for row in rows:
         data += pack_row(row)
-        length += 1
-        if len(data) >= CHUNK_BYTES or length == CHUNK_ROWS:
-            yield InsertChunk(first, length, bytes(data))
-            first += length
+        row_count += 1
+        if len(data) >= CHUNK_BYTES or row_count == CHUNK_ROWS:
+            yield InsertChunk(first_row_id, row_count, bytes(data))
+            first_row_id += row_count
             data = bytearray()
-            length = 0
-    if length:
-        yield InsertChunk(first, length, bytes(data))
+            row_count = 0
+    if row_count:
+        yield InsertChunk(first_row_id, row_count, bytes(data))
 
 
 def stage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
     """Stage the chunks on every node. If this fails, the transaction has not written anything."""
     for number, chunk in enumerate(chunks, 1):
-        body = Stage(chunk.first, unpack_rows(chunk.data, STAGED_COLUMNS_MAX))
+        body = Stage(chunk.first_row_id, unpack_rows(chunk.data, STAGED_COLUMNS_MAX))
         try:
             result = proposer.propose_auxiliary(body, get_settings().commit_timeout_s)
         except CommitUncertain as error:
@@ -195,5 +195,5 @@ def unstage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
     with suppress(DatabaseError):
         for start in range(0, len(chunks), UNSTAGE_BATCH_CHUNKS):
             batch = chunks[start : start + UNSTAGE_BATCH_CHUNKS]
-            row_count = sum(chunk.length for chunk in batch)
-            proposer.propose_auxiliary(Unstage(batch[0].first, row_count), UNSTAGE_TIMEOUT_S)
+            row_count = sum(chunk.row_count for chunk in batch)
+            proposer.propose_auxiliary(Unstage(batch[0].first_row_id, row_count), UNSTAGE_TIMEOUT_S)

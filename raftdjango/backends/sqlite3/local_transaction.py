@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.triggers import Capture
 
 STATE_SQL = "SELECT schema_version, applied_index, applied_term FROM main.raftdjango_state"
-_ROLLBACK = "ROLLBACK /* raftdjango */"
+_ROLLBACK_SQL = "ROLLBACK /* raftdjango */"
 """The backend's own ROLLBACK statement, with a comment that makes its text unique.
 
 Otherwise, a ROLLBACK from the application would hit the statement cache and bypass the guard.
 """
-NOT_SET_UP = (
+NOT_SET_UP_MESSAGE = (
     "This database has not been set up for replication yet. To set it up, start the raftnode with "
     "'manage.py raftnode'."
 )
-SPILL = f"PRAGMA main.cache_spill = -{8 * 1024}"
+ALLOW_SPILL_SQL = f"PRAGMA main.cache_spill = -{8 * 1024}"
 """Allows dirty pages beyond 8 MiB to spill to disk. Used from a migration's first DDL statement."""
-NEVER_SPILL = f"PRAGMA main.cache_spill = -{2**31 - 1}"
+NEVER_SPILL_SQL = f"PRAGMA main.cache_spill = -{2**31 - 1}"
 """Keeps all dirty pages in memory. Used until a migration's first DDL statement."""
 
 
@@ -100,7 +100,7 @@ class LocalTransaction:
         self.capture.set_temp_store("FILE")
         # Overwriting a dropped table is slow, and unnecessary on a connection that never commits.
         connection.unguarded("PRAGMA main.secure_delete = OFF")
-        connection.unguarded(NEVER_SPILL, NEVER_SPILL.replace("main", "temp"))
+        connection.unguarded(NEVER_SPILL_SQL, NEVER_SPILL_SQL.replace("main", "temp"))
         self.is_migrating = True
         try:
             yield
@@ -115,20 +115,20 @@ class LocalTransaction:
         """During a migration, allow SQLite to spill uncommitted pages to the write-ahead log."""
         if self.is_migrating and not self.connection.may_have_spilled:
             self.connection.may_have_spilled = True
-            self.connection.unguarded(SPILL)
+            self.connection.unguarded(ALLOW_SPILL_SQL)
 
-    def open_to_read(self) -> None:
+    def begin_read(self) -> None:
         """Begin a read transaction. SQLite takes the snapshot at the first read."""
         self.connection.unguarded("BEGIN")
         self.state = LocalState.READING
         self.guard.transaction_open = True
 
-    def open_to_write(self, wait_s: float) -> bool:
-        """Begin a write transaction. Return False if SQLite is still locked after `wait_s`."""
+    def begin_write(self, timeout_s: float) -> bool:
+        """Begin a write transaction. Return False if SQLite is still locked after `timeout_s`."""
         connection = self.connection
         capture = self.capture
         original_timeout_ms = self._busy_timeout_ms()
-        connection.unguarded(f"PRAGMA busy_timeout = {int(1000 * wait_s)}")
+        connection.unguarded(f"PRAGMA busy_timeout = {int(1000 * timeout_s)}")
         try:
             while True:
                 capture.prepare_journal()
@@ -136,7 +136,7 @@ class LocalTransaction:
                 if capture.is_current:
                     break
                 self.close()  # Another connection has changed the schema.
-                capture.follow_schema()
+                capture.sync_schema()
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode & 0xFF not in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
                 raise
@@ -165,9 +165,9 @@ class LocalTransaction:
             capture.forbid_changes()
             self.guard.transaction_open = False
             if connection.in_transaction:
-                connection.unguarded(_ROLLBACK)
+                connection.unguarded(_ROLLBACK_SQL)
             if connection.may_have_spilled:
-                connection.unguarded(NEVER_SPILL)
+                connection.unguarded(NEVER_SPILL_SQL)
                 connection.may_have_spilled = False
             capture.sync_after_rollback()
             capture.invalidate_statement_cache()
@@ -185,11 +185,11 @@ class LocalTransaction:
             self.close()
             self._set_up()
             if was_open:
-                self.capture.follow_schema()
-                self.open_to_read()
+                self.capture.sync_schema()
+                self.begin_read()
             rows = self._state_rows()
         if not rows:
-            raise ClusterUnavailable(NOT_SET_UP)
+            raise ClusterUnavailable(NOT_SET_UP_MESSAGE)
         return Snapshot(*rows[0])
 
     def _state_rows(self) -> list[Any]:

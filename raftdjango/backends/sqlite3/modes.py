@@ -13,10 +13,10 @@ if TYPE_CHECKING:
 
 IMMEDIATE = "IMMEDIATE"
 DEFERRED = "DEFERRED"
-NAMES = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
-DEFAULT_HOLD_LIMIT_S = 30.0
+MODE_BY_SQL_NAME = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
+HOLD_LIMIT_S = 30.0
 """Maximum time that a busy transaction may hold the write lock while others are waiting."""
-READER_LIMIT_S = 1.0
+READER_HOLD_LIMIT_S = 1.0
 """Maximum time that a transaction may block other transactions before its first write.
 
 The limit is short because a reader never blocks writers on stock SQLite.
@@ -30,7 +30,7 @@ class Mode(NamedTuple):
     """IMMEDIATE, DEFERRED, or None if the application has not set a mode."""
     idle_s: float | None = None
     """Maximum idle time while other transactions are waiting. If None, the settings apply."""
-    limit_s: float = DEFAULT_HOLD_LIMIT_S
+    limit_s: float = HOLD_LIMIT_S
     """Maximum time for holding the write lock while other transactions are waiting."""
 
     @property

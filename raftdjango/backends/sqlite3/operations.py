@@ -84,8 +84,10 @@ class BulkCreate:
             query.objs = objs[start : start + batch_size]
             sql = compile_sql()
             batches.append((objs[start], sql, compiler.key_positions))
-            if checks_size and parse_insert(sql[0][0]):
-                size += size_of(sql[0][1])
+            if checks_size:
+                insert_sql, params = sql[0]
+                if parse_insert(insert_sql):
+                    size += size_of(params)
             if (
                 size > bytes_max
                 and query.get_meta().db_table.lower() not in replication.capture.project.tables

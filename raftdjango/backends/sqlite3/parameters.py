@@ -32,7 +32,9 @@ def copy_params(params: Any) -> Any:
     return params
 
 
-def positional(sql: str, params: Any, convert: Callable[..., str]) -> tuple[str, tuple[Any, ...]]:
+def to_positional(
+    sql: str, params: Any, convert: Callable[..., str]
+) -> tuple[str, tuple[Any, ...]]:
     """Convert a statement to the form used in entries: `?` placeholders and a tuple of values.
 
     `convert` is the cursor's `convert_query` method.

@@ -39,10 +39,12 @@ if TYPE_CHECKING:
 
 ALLOWED_BUILTINS = frozenset({"count", "coalesce", "ifnull", "nullif", "binary", "nocase", "rtrim"})
 """The functions and collations that a blind write may use, unless the project overrides them."""
-COMPILED_MAX = 256
+COMPILED_STATEMENTS_MAX = 256
 """Maximum number of statements to remember as having compiled successfully."""
 DELETED_ROWS_MIN = 500
 """Minimum number of rows for a `delete()` to be a blind write. Smaller deletes are captured."""
+_NO_LIMIT = -1
+"""The LIMIT value that SQLite treats as unlimited."""
 
 
 class WriteContext(Enum):
@@ -75,7 +77,7 @@ class Planner:
         self._local = local
         self._capture = local.capture
         self._proposer = proposer
-        self._compiled: set[str] = set()
+        self._compiled_statements: set[str] = set()
         """The SQL of recent `ChangeWhere` operations that SQLite compiled successfully."""
 
     def plan(self, statement: UserStatement, context: WriteContext) -> ExecutedPlan | BlindPlan:
@@ -111,11 +113,13 @@ class Planner:
         insert = by_key.parse_insert(sql)
         if insert is None or large_inserts.is_large(insert.row_count, size_of(values)):
             return None
-        operations = by_key.inserts(spec, insert, values)
+        operations = by_key.build_inserts(spec, insert, values)
         return None if operations is None else BlindPlan(operations)
 
     def _plan_update_or_delete(self, spec: TableSpec, sql: str, values: Row) -> BlindPlan | None:
-        change = by_key.change_by_key(spec, sql, values) or self._by_condition(spec, sql, values)
+        change = by_key.change_by_key(spec, sql, values) or self._change_by_condition(
+            spec, sql, values
+        )
         if change is None:
             return None
         if type(change) is BlindUpdate and self._may_reassign_orphan(spec, change):
@@ -127,18 +131,18 @@ class Planner:
 
         SQLite would reject such an update, but the applier checks only foreign keys that change.
         """
-        assigned = dict(update.changes).keys()
+        assigned_positions = dict(update.changes).keys()
         conditions = [
             condition
             for positions, condition in spec.orphan_conditions
-            if not assigned.isdisjoint(positions)
+            if not assigned_positions.isdisjoint(positions)
         ]
         if not conditions:
             return False
         key_column = quote(spec.table.columns[spec.table.key[0]])
         keys = [key for (key,) in update.keys]
-        rows = f"main.{quote(spec.name)} WHERE {key_column} IN ({', '.join('?' * len(keys))})"
-        sql = f"SELECT 1 FROM {rows} AND ({' OR '.join(conditions)})"
+        source = f"main.{quote(spec.name)} WHERE {key_column} IN ({', '.join('?' * len(keys))})"
+        sql = f"SELECT 1 FROM {source} AND ({' OR '.join(conditions)})"
         try:
             return bool(self._local.connection.rows(sql, keys))
         except sqlite3.Error:
@@ -150,17 +154,17 @@ class Planner:
         Return None if the statement matches too few rows or if deleting them could fail.
         """
         local = self._local
-        change = self._by_condition(spec, sql, values)
+        change = self._change_by_condition(spec, sql, values)
         if change is None:
             return None
-        rows = f"FROM {quote(change.table.name)} {change.sql}"
-        count_sql = f"SELECT count(*) FROM (SELECT 1 {rows} LIMIT ?)"
+        from_clause = f"FROM {quote(change.table.name)} {change.sql}"
+        count_sql = f"SELECT count(*) FROM (SELECT 1 {from_clause} LIMIT ?)"
         # Count up to the threshold first, and then without a limit.
-        for limit in (DELETED_ROWS_MIN, -1):
+        for limit in (DELETED_ROWS_MIN, _NO_LIMIT):
             ((row_count,),) = local.connection.rows(count_sql, (*change.parameters, limit))
             if row_count < DELETED_ROWS_MIN:
                 return None
-        program = local.explainer.program(f"DELETE {rows}", change.parameters)
+        program = local.explainer.program(f"DELETE {from_clause}", change.parameters)
         has_immediate_checks = any(
             opcode == "FkCounter" and not deferred for _, opcode, deferred, *_ in program
         )
@@ -180,7 +184,7 @@ class Planner:
             or self._proposer.client.format_version() < WHERE_FORMAT_VERSION
         ):
             return None
-        cache = self._capture.derived  # This cache is cleared when the schema changes.
+        cache = self._capture.derived_cache  # This cache is cleared when the schema changes.
         if (keyword, name) not in cache:
             cache[keyword, name] = self._read_eligible_spec(keyword, name)
         spec: TableSpec | None = cache[keyword, name]
@@ -220,18 +224,18 @@ class Planner:
         except sqlite3.Error:
             return True  # Fall back to local execution, which will report the error.
 
-    def _by_condition(self, spec: TableSpec, sql: str, values: Row) -> ChangeWhere | None:
+    def _change_by_condition(self, spec: TableSpec, sql: str, values: Row) -> ChangeWhere | None:
         change = change_where(spec, sql, values)
         if change is None or self._local.connection.overrides(ALLOWED_BUILTINS):
             return None
         # Compile the statement first. SQL that exceeds SQLite's nesting limit would halt the nodes.
         sql = f"{'UPDATE' if change.columns else 'DELETE FROM'} {quote(spec.name)} {change.sql}"
-        if sql not in self._compiled:
+        if sql not in self._compiled_statements:
             try:
                 self._local.explainer.program(sql, change.parameters)
             except sqlite3.Error:
                 return None  # Local execution will report any error in the original statement.
-            if len(self._compiled) >= COMPILED_MAX:
-                self._compiled.clear()
-            self._compiled.add(sql)
+            if len(self._compiled_statements) >= COMPILED_STATEMENTS_MAX:
+                self._compiled_statements.clear()
+            self._compiled_statements.add(sql)
         return change

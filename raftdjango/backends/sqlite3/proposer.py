@@ -20,9 +20,14 @@ if TYPE_CHECKING:
     from raftdjango.client import NodeClient, Outcome
     from raftdjango.entries import ApplyResult, Body
 
-FORMAT_VERSION_WAIT_S = 3.0
+FORMAT_VERSION_TIMEOUT_S = 3.0
 """Time that a new cluster may need to determine which format version all its nodes support."""
-FORMAT_VERSION_POLL_S = 0.25
+FORMAT_VERSION_POLL_INTERVAL_S = 0.25
+
+
+def _expiry_time_ms(client: NodeClient, timeout_s: float) -> int:
+    """Return the cluster time at which a new command expires, which is after twice its timeout."""
+    return client.cluster_time_ms() + int(2 * 1000 * timeout_s)
 
 
 class Proposer:
@@ -34,7 +39,7 @@ class Proposer:
         self._client: NodeClient | None = None
         self.last_index = 0
         """The log index of the last write-set that this connection proposed."""
-        self.commits = 0
+        self.commit_count = 0
         """The number of write-sets from this connection that were applied successfully."""
         self.fence = b""
         """The fencing token of the migration lock, added to each write-set during a migration."""
@@ -100,7 +105,7 @@ class Proposer:
         """
         client = self.client
         proposal_id = token + proposal_ids.next()
-        command = Command(proposal_id, client.cluster_time_ms() + int(timeout_s * 2000), body)
+        command = Command(proposal_id, _expiry_time_ms(client, timeout_s), body)
         outcome = client.propose(proposal_id, encode_command(command), timeout_s=timeout_s)
         return outcome.apply_result
 
@@ -110,14 +115,14 @@ class Proposer:
         record_sync_point(self._django.path, requested_at, index)
         record_write(self._django.alias, index)
         if is_applied:
-            self.commits += 1
+            self.commit_count += 1
 
     def encode(self, body: Body, proposal_id: bytes) -> bytes:
         """Encode a command for the log. Raise `TransactionTooLarge` if it exceeds the limit."""
         client = self.client
         if isinstance(body, WriteSet) and self.fence:
             body = replace(body, fence=self.fence)
-        expires_at_ms = client.cluster_time_ms() + int(get_settings().commit_timeout_s * 2000)
+        expires_at_ms = _expiry_time_ms(client, get_settings().commit_timeout_s)
         command = encode_command(
             Command(proposal_id, expires_at_ms, body), format_version=client.format_version()
         )
@@ -138,7 +143,7 @@ class Proposer:
 
     def wait_for_format_version(self, format_version: int) -> None:
         """Wait briefly for a newly bootstrapped cluster to reach the given format version."""
-        deadline = time.monotonic() + FORMAT_VERSION_WAIT_S
+        deadline = time.monotonic() + FORMAT_VERSION_TIMEOUT_S
         while self.client.format_version() < format_version and time.monotonic() < deadline:
-            time.sleep(FORMAT_VERSION_POLL_S)
+            time.sleep(FORMAT_VERSION_POLL_INTERVAL_S)
             self.refresh(get_settings().commit_timeout_s)

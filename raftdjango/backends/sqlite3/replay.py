@@ -12,7 +12,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.backends.sqlite3 import conflicts
-from raftdjango.backends.sqlite3.apply_errors import SCHEMA_CHANGED
+from raftdjango.backends.sqlite3.apply_errors import SCHEMA_CHANGED_MESSAGE
 from raftdjango.backends.sqlite3.capture.triggers import STATEMENT
 from raftdjango.backends.sqlite3.cursor import ReplicatedCursor, UserStatement
 from raftdjango.backends.sqlite3.history import ResultDigest
@@ -32,13 +32,16 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
     from raftdjango.entries import Row, Table
 
+_UNKNOWN_INDEX = -1
+"""A log index that precedes every write, so that all tables are treated as changed."""
+
 
 def replay(
     history: History,
     local: LocalTransaction,
     snapshot: Snapshot,
     *,
-    perform: Callable[[UserStatement], None],
+    execute_locally: Callable[[UserStatement], None],
     must_yield: Callable[[], bool],
 ) -> TransactionConflict | None:
     """Execute the history on a new snapshot. Return a conflict if any result has changed."""
@@ -48,8 +51,9 @@ def replay(
     if snapshot.schema_version != history.snapshot.schema_version:
         # Replaying a table rebuild would drop any columns that have been added in the meantime.
         if history.changes_schema:
-            return TransactionConflict(SCHEMA_CHANGED)
-        old_index = -1  # A schema change erases the record of which tables were written.
+            return TransactionConflict(SCHEMA_CHANGED_MESSAGE)
+        # A schema change erases the record of which tables were written.
+        old_index = _UNKNOWN_INDEX
     has_new_writes = (
         old_index != snapshot.index
         and TableChanges(local.connection.cursor()).last(ANY_TABLE) > old_index
@@ -60,7 +64,7 @@ def replay(
         history.steps,
         local,
         old_index,
-        perform=perform,
+        execute_locally=execute_locally,
         must_yield=must_yield,
         has_new_writes=has_new_writes,
     )
@@ -85,7 +89,7 @@ def _replay_steps(
     local: LocalTransaction,
     old_index: int,
     *,
-    perform: Callable[[UserStatement], None],
+    execute_locally: Callable[[UserStatement], None],
     must_yield: Callable[[], bool],
     has_new_writes: bool,
 ) -> TransactionConflict | None:
@@ -99,7 +103,9 @@ def _replay_steps(
             has_written = True
         if kind is StatementKind.READ and not has_new_writes and not has_written:
             continue  # The data is unchanged, so the query's original result is still valid.
-        conflict = _replay_step(local, perform, step, old_index, has_new_writes=has_new_writes)
+        conflict = _replay_step(
+            local, execute_locally, step, old_index, has_new_writes=has_new_writes
+        )
         if conflict is not None:
             return conflict
     return None
@@ -107,7 +113,7 @@ def _replay_steps(
 
 def _replay_step(
     local: LocalTransaction,
-    perform: Callable[[UserStatement], None],
+    execute_locally: Callable[[UserStatement], None],
     step: HistoryStep,
     old_index: int,
     *,
@@ -115,19 +121,20 @@ def _replay_step(
 ) -> TransactionConflict | None:
     """Re-execute one statement, and return a conflict if the application could see a difference.
 
-    `old_index` is the log index of the transaction's previous snapshot, or -1 after a schema
-    change. `has_new_writes` indicates whether other transactions have written since that snapshot.
+    `old_index` is the log index of the transaction's previous snapshot, or `_UNKNOWN_INDEX` after a
+    schema change. `has_new_writes` indicates whether other transactions have written since that
+    snapshot.
     """
     original = step.result
     with closing(local.connection.cursor(ComparingCursor)) as cursor:
         statement = UserStatement(
             cursor, step.sql, step.params, many=step.many, as_statement=step.as_statement
         )
-        replayed = _execute(statement, perform, original)
+        replayed = _execute(statement, execute_locally, original)
         if original.matches(replayed):
             # The application may still read these values later.
-            original.count = replayed.count
-            original.key = replayed.key
+            original.rowcount = replayed.rowcount
+            original.lastrowid = replayed.lastrowid
             return None
         if step.kind is StatementKind.READ and not (replayed.error or original.error):
             return _read_conflict(local, step, statement, replayed, old_index)
@@ -135,15 +142,17 @@ def _replay_step(
         return conflicts.write_changed(original, replayed)
     if step.kind is StatementKind.PRAGMA:
         return None
-    return TransactionConflict(conflicts.NONDETERMINISTIC)
+    return TransactionConflict(conflicts.NONDETERMINISTIC_MESSAGE)
 
 
 def _execute(
-    statement: UserStatement, perform: Callable[[UserStatement], None], original: StatementResult
+    statement: UserStatement,
+    execute_locally: Callable[[UserStatement], None],
+    original: StatementResult,
 ) -> StatementResult:
     """Execute a statement and return its result, which may describe an error."""
     try:
-        perform(statement)
+        execute_locally(statement)
         return statement.cursor.last_result()
     except (ReplicationError, Interrupted):
         raise
@@ -171,7 +180,7 @@ def _read_conflict(
     if not changed_by_others and not _has_written(local, tables):
         return None
     if changes.last(ANY_TABLE) <= old_index:
-        return TransactionConflict(conflicts.NONDETERMINISTIC)
+        return TransactionConflict(conflicts.NONDETERMINISTIC_MESSAGE)
     table = next(iter(tables)) if len(tables) == 1 else ""
     key: Row = ()
     if table:
@@ -184,7 +193,11 @@ def _has_written(local: LocalTransaction, tables: Iterable[str]) -> bool:
     origins = local.capture.read().origins()
     if any(operation == STATEMENT for _, operation in origins) or (origins and ANY_TABLE in tables):
         return True
-    names = {fold_case(local.capture.specs[number].name) for number, _ in origins if number}
+    names = {
+        fold_case(local.capture.specs[spec_number].name)
+        for spec_number, _ in origins
+        if spec_number
+    }
     return not names.isdisjoint(map(fold_case, tables))
 
 

@@ -37,7 +37,7 @@ def _socket_client(django: DjangoState) -> NodeClient:
     return SocketClient(django.alias, pooled=True, starter=starter_for(django.alias))
 
 
-class Parts(NamedTuple):
+class ConnectionComponents(NamedTuple):
     """The replaceable components of a connection. The defaults use the local raftnode."""
 
     client: Callable[[DjangoState], NodeClient] = _socket_client
@@ -45,8 +45,8 @@ class Parts(NamedTuple):
     consistency: type[ConsistencyTracker] = ConsistencyTracker
 
 
-_DEFAULT_PARTS = Parts()
-part_overrides: dict[str, Parts] = {}
+_DEFAULT_COMPONENTS = ConnectionComponents()
+component_overrides: dict[str, ConnectionComponents] = {}
 """The components that new connections use instead of the defaults, keyed by alias."""
 
 
@@ -66,7 +66,7 @@ class Replication:
         """Create the components for a SQLite connection that `replicate()` has prepared."""
         django = self.django
         proposer = self.proposer
-        parts = part_overrides.get(django.alias, _DEFAULT_PARTS)
+        components = component_overrides.get(django.alias, _DEFAULT_COMPONENTS)
         self.capture = local.capture
         lock = WriteLock(
             django.alias,
@@ -74,9 +74,9 @@ class Replication:
             client=lambda: proposer.client,
             new_client=partial(_new_client, django),
         )
-        self.consistency = parts.consistency(django, local, proposer.refresh)
+        self.consistency = components.consistency(django, local, proposer.refresh)
         executor = Executor(local, lock, proposer)
-        self.transaction = Transaction(parts.committer(django, executor, self.consistency))
+        self.transaction = Transaction(components.committer(django, executor, self.consistency))
         self._is_attached = True
 
     def detach(self, *, in_child: bool = False) -> None:
@@ -102,7 +102,7 @@ class Replication:
     @property
     def is_aborted(self) -> bool:
         """Whether the open transaction has been aborted and can only be rolled back."""
-        return self._is_attached and self.transaction.executor.aborted is not None
+        return self._is_attached and self.transaction.executor.abort_error is not None
 
     @property
     def has_write_lock(self) -> bool:
@@ -146,7 +146,7 @@ def may_keep_file_open(alias: str) -> bool:
     This is only allowed if a permanently running raftnode keeps the file open anyway. In
     development and in tests, the file is often deleted or replaced.
     """
-    return alias not in part_overrides and bool(raw_settings().get("NODES"))
+    return alias not in component_overrides and bool(raw_settings().get("NODES"))
 
 
 def replication_of(connection: Any) -> Replication:
@@ -157,7 +157,7 @@ def replication_of(connection: Any) -> Replication:
 
 def catch_up(alias: str) -> None:
     """If the raftnode is started on demand, bring the database file up to date before reading."""
-    if alias not in part_overrides and (starter := starter_for(alias)):
+    if alias not in component_overrides and (starter := starter_for(alias)):
         starter.catch_up(database_path(alias))
 
 
@@ -167,7 +167,7 @@ def check_installed(alias: str) -> None:
     Without the app, the management commands, system checks and admin page are missing. A system
     check cannot detect this, because Django only runs the checks of installed applications.
     """
-    if not part_overrides and apps.apps_ready and not apps.is_installed("raftdjango"):
+    if not component_overrides and apps.apps_ready and not apps.is_installed("raftdjango"):
         raise ImproperlyConfigured(
             f"DATABASES[{alias!r}] uses the engine {ENGINE!r}, but 'raftdjango' is not in "
             "INSTALLED_APPS. Add this line to your settings: "
@@ -177,7 +177,7 @@ def check_installed(alias: str) -> None:
 
 def _set_up(alias: str) -> None:
     """Start an on-demand raftnode for a new database, or raise if the file must be adopted."""
-    if alias in part_overrides:
+    if alias in component_overrides:
         return
     if instructions := adoption_instructions(database_path(alias)):
         raise ClusterUnavailable(instructions)
@@ -186,4 +186,4 @@ def _set_up(alias: str) -> None:
 
 
 def _new_client(django: DjangoState) -> NodeClient:
-    return part_overrides.get(django.alias, _DEFAULT_PARTS).client(django)
+    return component_overrides.get(django.alias, _DEFAULT_COMPONENTS).client(django)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.database_file import DatabaseFile
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 
-IDLE_MAX = 8
+IDLE_CONNECTIONS_MAX = 8
 """Maximum number of idle connections that a process keeps for each database."""
 SAFE_ATTRIBUTES = frozenset(
     {"fetch", "getlimit", "in_transaction", "is_customized", "lock", "rows", "text_factory"}
@@ -130,7 +130,7 @@ class IdleConnections:
     """
 
     def __init__(self) -> None:
-        self._idle: dict[str, deque[ReusableConnection]] = {}
+        self._idle_by_alias: dict[str, deque[ReusableConnection]] = {}
         self.serves_requests = False
 
     def on_request_started(self, **kwargs: object) -> None:
@@ -140,8 +140,8 @@ class IdleConnections:
         """Return a connection to the pool. Close it if the pool is full or the reset fails."""
         # Task workers close their connections between tasks, but never send `request_started`.
         self.serves_requests = True
-        idle = self._idle.setdefault(alias, deque())
-        if len(idle) < IDLE_MAX and reusable.reset():
+        idle = self._idle_by_alias.setdefault(alias, deque())
+        if len(idle) < IDLE_CONNECTIONS_MAX and reusable.reset():
             idle.append(reusable)
         else:
             reusable.local.connection.close()
@@ -152,7 +152,7 @@ class IdleConnections:
         """Remove and return the most recently used matching connection, if there is one."""
         with suppress(LookupError):
             while True:
-                reusable = self._idle[alias].pop()
+                reusable = self._idle_by_alias[alias].pop()
                 if reusable.matches(file, options):
                     return reusable
                 reusable.local.connection.close()
@@ -160,7 +160,7 @@ class IdleConnections:
 
     def close(self) -> None:
         """Close all idle connections."""
-        for idle in list(self._idle.values()):
+        for idle in list(self._idle_by_alias.values()):
             with suppress(IndexError):
                 while True:
                     idle.pop().local.connection.close()

@@ -134,13 +134,13 @@ class SQLCompiler(compiler.SQLCompiler):
             return super().execute_sql(result_type, *args, **kwargs)
         self.connection.ensure_connection()
         transaction = replication_of(self.connection).transaction
-        if not transaction.takes_locks:
+        if not transaction.needs_locks:
             return super().execute_sql(result_type, *args, **kwargs)
-        wanted = self._wait_policy()
-        transaction.for_update = wanted
+        wait_policy = self._wait_policy()
+        transaction.for_update = wait_policy
         self._locks_rows = True
         try:
-            rows = self._fetch_locked_rows(transaction, wanted, result_type)
+            rows = self._fetch_locked_rows(transaction, wait_policy, result_type)
         finally:
             transaction.for_update = None
             self._locks_rows = False
@@ -155,46 +155,46 @@ class SQLCompiler(compiler.SQLCompiler):
         return WaitPolicy.WAIT
 
     def _fetch_locked_rows(
-        self, transaction: Transaction, wanted: WaitPolicy, result_type: Any
+        self, transaction: Transaction, wait_policy: WaitPolicy, result_type: Any
     ) -> list[Any]:
         """Execute the query repeatedly until every row in the result has been locked."""
         started_at = time.monotonic()
         for attempt in itertools.count(1):
-            transaction.follow_schema()
+            transaction.sync_schema()
             cursor = super().execute_sql(CURSOR)
             if cursor is None:  # Django determined that the result is empty without running SQL.
                 return []
             rows = _fetch_and_close(cursor, result_type)
-            if self._needs_write_lock(wanted):
-                transaction.progress.history.forget(cursor.recorded_result)
-                wanted = WaitPolicy.WAIT
-                transaction.for_update = wanted
+            if self._needs_write_lock(wait_policy):
+                transaction.state.history.forget(cursor.recorded_result)
+                wait_policy = WaitPolicy.WAIT
+                transaction.for_update = wait_policy
                 continue
             source_rows = [self._source_rows(row) for row in rows]
-            if self._try_lock(transaction, source_rows, wanted, cursor.recorded_result):
+            if self._try_lock(transaction, source_rows, wait_policy, cursor.recorded_result):
                 break
-            if _is_starving(wanted, attempt, started_at):
+            if _is_starving(wait_policy, attempt, started_at):
                 # On a slow machine, other consumers may finish every job before it can be locked.
                 transaction.acquire_write_lock()
         if not rows:
             # Acquiring the write lock later would trigger a replay, and a newly inserted row would
             # then cause a conflict in a read-only transaction.
-            transaction.progress.lock_at_next_query = False
-        elif wanted is WaitPolicy.SKIP and len(rows) <= KEY_PARAMETERS_MAX:
+            transaction.state.lock_at_next_query = False
+        elif wait_policy is WaitPolicy.SKIP and len(rows) <= KEY_PARAMETERS_MAX:
             self._restrict_replay(transaction, source_rows)
         return rows
 
-    def _needs_write_lock(self, wanted: WaitPolicy) -> bool:
+    def _needs_write_lock(self, wait_policy: WaitPolicy) -> bool:
         """Return whether a `skip_locked` or `nowait` query is unable to lock individual rows."""
-        if wanted is WaitPolicy.SKIP:
+        if wait_policy is WaitPolicy.SKIP:
             return not self._selects_model_key
-        return wanted is not WaitPolicy.WAIT and not self._tables
+        return wait_policy is not WaitPolicy.WAIT and not self._tables
 
     def _try_lock(
         self,
         transaction: Transaction,
         source_rows: list[list[LockedRow]],
-        wanted: WaitPolicy,
+        wait_policy: WaitPolicy,
         result: StatementResult,
     ) -> bool:
         """Lock the rows of a result. Return False if the query must be executed again.
@@ -203,11 +203,11 @@ class SQLCompiler(compiler.SQLCompiler):
         """
         # An outer join without a match has a NULL key, and there is no row to lock.
         rows = (row for joined_rows in source_rows for row in joined_rows if None not in row.key)
-        unavailable_rows = transaction.lock_rows(rows, wanted, result)
+        unavailable_rows = transaction.lock_rows(rows, wait_policy, result)
         if unavailable_rows:
             skipped_rows = itertools.filterfalse(set(unavailable_rows).isdisjoint, source_rows)
             self._add_filter(~self._primary_key_filter(list(skipped_rows)))
-        return unavailable_rows == []
+        return unavailable_rows is not None and not unavailable_rows
 
     def _restrict_replay(
         self, transaction: Transaction, source_rows: list[list[LockedRow]]
@@ -222,7 +222,7 @@ class SQLCompiler(compiler.SQLCompiler):
         self.query.clear_limits()
         self.query.set_limits(high=len(source_rows))
         sql, params = self.as_sql()
-        transaction.progress.history.rewrite(
+        transaction.state.history.rewrite(
             executed_sql, lambda step: replace(step, sql=sql, params=params)
         )
 
@@ -254,10 +254,10 @@ def _fetch_and_close(cursor: Any, result_type: Any) -> list[Any]:
         return list(cursor.fetchmany(1) if result_type == SINGLE else cursor.fetchall())
 
 
-def _is_starving(wanted: WaitPolicy, attempts: int, started_at: float) -> bool:
+def _is_starving(wait_policy: WaitPolicy, attempts: int, started_at: float) -> bool:
     """Return whether a `skip_locked` query has been failing to lock its rows for too long."""
     return (
-        wanted is WaitPolicy.SKIP
+        wait_policy is WaitPolicy.SKIP
         and attempts >= SKIP_LOCKED_ATTEMPTS_MAX
         and time.monotonic() - started_at > SKIP_LOCKED_TIMEOUT_S
     )

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
     from raftdjango.sql.tokenizer import Token
 
-TEXT_FACTOR = 3
+TEXT_SIZE_RATIO_MAX = 3
 """Maximum ratio between a number's size as text and its encoded size in a log entry."""
 _ORM_WRITE = re.compile(rf'UPDATE|DELETE|INSERT INTO {QUOTED_NAME_PATTERN} \([\w", ]*\) VALUES')
 """Matches the start of the writes that Django generates, which are never INSERT ... SELECT."""
@@ -104,7 +104,7 @@ def _may_skip_rows(local: LocalTransaction, table: str) -> bool:
 def _measure_query(
     statement: UserStatement, local: LocalTransaction, insert: _InsertSelect, bytes_max: int
 ) -> None:
-    remaining_bytes = TEXT_FACTOR * bytes_max
+    remaining_bytes = TEXT_SIZE_RATIO_MAX * bytes_max
     params = statement.params or ()
     with closing(sqlite3.Cursor(local.connection)) as cursor:
         cursor.execute(f"{insert.prefix} SELECT * FROM ({insert.query}) LIMIT 0", params)
@@ -128,11 +128,11 @@ def _parse_insert_select(sql: str) -> _InsertSelect | None:
     # A query with GROUP BY can be slow even if it returns few rows, so avoid executing it twice.
     if "INTO" not in words or "SELECT" not in words or {"CONFLICT", "GROUP"} & set(words):
         return None
-    into = words.index("INTO")
-    insert_start = _find_word(words[:into], {"INSERT", "REPLACE"})
-    if words[insert_start:into] not in _INSERT_ALL_KEYWORDS:
+    into_index = words.index("INTO")
+    insert_start = _find_word(words[:into_index], {"INSERT", "REPLACE"})
+    if words[insert_start:into_index] not in _INSERT_ALL_KEYWORDS:
         return None
-    table_index = into + 1
+    table_index = into_index + 1
     if _word_at(words, table_index + 1) == ".":
         table_index += 2  # Skip the schema name.
     query_start = table_index + 1

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.committer import Committer
     from raftdjango.backends.sqlite3.cursor import UserStatement
-    from raftdjango.backends.sqlite3.executor import Progress
+    from raftdjango.backends.sqlite3.executor import TransactionState
     from raftdjango.backends.sqlite3.history import StatementResult
     from raftdjango.backends.sqlite3.keys import ReturnedKeys
     from raftdjango.backends.sqlite3.write_lock import LockHold
@@ -60,11 +60,11 @@ def _without_watchdog(
     @functools.wraps(method)
     def wrapper(self: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> R:
         with self._mutex:
-            rejected_writes = self.executor.rejects_writes
+            was_rejecting_writes = self.executor.rejects_writes
             try:
                 return method(self, *args, **kwargs)
             finally:
-                self.executor.rejects_writes = rejected_writes
+                self.executor.rejects_writes = was_rejecting_writes
                 self._idle_since = time.monotonic()
 
     return wrapper
@@ -92,12 +92,12 @@ class Transaction:
         self._is_detached = False
 
     @property
-    def progress(self) -> Progress:
-        return self.executor.progress
+    def state(self) -> TransactionState:
+        return self.executor.state
 
     @property
-    def takes_locks(self) -> bool:
-        return self.committer.takes_locks
+    def needs_locks(self) -> bool:
+        return self.committer.needs_locks
 
     # -- Begin, execute and commit ----------------------------------------------------------------
 
@@ -107,14 +107,14 @@ class Transaction:
         if self.is_open:
             self.roll_back()
         self.consistency.before_transaction()
-        progress = self.executor.start(self.django.next_mode(mode_name))
+        state = self.executor.start(self.django.next_mode(mode_name))
         self.is_open = True
         try:
-            if progress.mode.name == modes.IMMEDIATE:
-                progress.had_outage = not self.lock.acquire(progress.mode, optional=True)
-                progress.lock_at_next_query = not progress.had_outage
-            self.local.open_to_read()
-            progress.is_caught_up = True
+            if state.mode.name == modes.IMMEDIATE:
+                state.had_outage = not self.lock.acquire(state.mode, optional=True)
+                state.lock_at_next_query = not state.had_outage
+            self.local.begin_read()
+            state.is_caught_up = True
         except BaseException:
             self.roll_back()
             raise
@@ -122,7 +122,7 @@ class Transaction:
     def _ensure_begun(self) -> None:
         """Begin a transaction implicitly, as `sqlite3` does when autocommit is disabled."""
         self.executor.raise_if_aborted()
-        if not self.is_open or self.executor.progress.is_ending:
+        if not self.is_open or self.executor.state.is_ending:
             self.begin()
 
     @_without_watchdog
@@ -139,7 +139,7 @@ class Transaction:
         if self.is_open and django.wrapper.autocommit and not django.is_beginning:
             # An exception from a signal handler interrupted a BEGIN, COMMIT or ROLLBACK.
             self.roll_back()
-        if self.executor.aborted is not None:
+        if self.executor.abort_error is not None:
             # SAVEPOINT must not fail. With autocommit disabled, Django would never exit `atomic()`.
             if kind is not StatementKind.SAVEPOINT:
                 self.executor.raise_if_aborted()
@@ -164,7 +164,7 @@ class Transaction:
             self._dispatch(statement)
         except (sqlite3.Error, MemoryError) as error:
             if local.state is not LocalState.IDLE and not local.connection.in_transaction:
-                self.executor.finish(conflicts.rolled_back(error))
+                self.executor.roll_back_and_unlock(conflicts.rolled_back(error))
             raise
 
     def _dispatch(self, statement: UserStatement) -> None:
@@ -178,7 +178,7 @@ class Transaction:
         ):
             self._ensure_begun()
             if kind is StatementKind.READ:
-                self.consistency.inside_transaction(self.committer.renew)
+                self.consistency.inside_transaction(self.committer.renew_snapshot)
             self.committer.execute(statement, self.for_update)
         elif kind is StatementKind.READ:
             self.consistency.before_statement()
@@ -192,22 +192,22 @@ class Transaction:
         size_checks.check_value_sizes(statement, self.local, bytes_max)
         if self.committer.try_autocommit_write(statement):
             return
-        progress = self.executor.start(self.django.next_mode(None))
-        progress.autocommit_statement = statement
-        progress.history.has_writes = True
+        state = self.executor.start(self.django.next_mode(None))
+        state.autocommit_statement = statement
+        state.history.has_writes = True
         self.is_open = True
         self.commit()
-        if progress.error_after_commit is not None:
-            raise progress.error_after_commit
+        if state.error_after_commit is not None:
+            raise state.error_after_commit
 
     @_without_watchdog
     def commit(self) -> None:
         """Commit the transaction. The transaction ends even if the commit fails."""
         self.executor.raise_if_aborted()
-        progress = self.progress
+        state = self.state
         self.executor.rejects_writes = True
-        should_commit = self.is_open and progress.history.has_writes and not progress.is_ending
-        progress.is_ending = True
+        should_commit = self.is_open and state.history.has_writes and not state.is_ending
+        state.is_ending = True
         try:
             if should_commit:
                 self.committer.commit()
@@ -218,11 +218,11 @@ class Transaction:
     def roll_back(self) -> None:
         """Roll back the transaction, and clear any error that aborted it."""
         self.executor.rejects_writes = True
-        self.progress.is_ending = True
+        self.state.is_ending = True
         if not self._is_detached:  # A signal handler may have closed the connection.
-            self.executor.finish(None)
+            self.executor.roll_back_and_unlock(None)
         self.is_open = False
-        self.executor.aborted = None
+        self.executor.abort_error = None
         self.executor.start(modes.Mode())
         self.committer.forget()
 
@@ -237,7 +237,7 @@ class Transaction:
         with self._mutex:
             self._is_detached = True
             self.is_open = False
-            self.executor.aborted = None
+            self.executor.abort_error = None
             self.local.state = LocalState.IDLE
             self.lock.forget()
         self.committer.forget()
@@ -279,12 +279,12 @@ class Transaction:
     def acquire_write_lock(self) -> None:
         """Acquire the write lock now, regardless of the transaction mode."""
         self._ensure_begun()
-        if self.takes_locks:
+        if self.needs_locks:
             self.executor.prepare(needs_lock=True)
 
     @_without_watchdog
     def lock_rows(
-        self, rows: Iterable[LockedRow], wanted: WaitPolicy, result: StatementResult
+        self, rows: Iterable[LockedRow], wait_policy: WaitPolicy, result: StatementResult
     ) -> list[LockedRow] | None:
         """Lock the rows returned by the query whose recorded result is `result`.
 
@@ -298,11 +298,12 @@ class Transaction:
         """
         unavailable_rows = None
         try:
-            if self.progress.is_caught_up:
-                unavailable_rows = self.executor.lock_rows(list(rows), wanted)
+            if self.state.is_caught_up:
+                unavailable_rows = self.executor.lock_rows(list(rows), wait_policy)
         finally:
-            if unavailable_rows != []:
-                self.progress.history.forget(result)
+            all_locked = unavailable_rows is not None and not unavailable_rows
+            if not all_locked:
+                self.state.history.forget(result)
         return unavailable_rows
 
     @_without_watchdog
@@ -316,12 +317,12 @@ class Transaction:
         result = insert()
         if self.lock.hold is not None:
             keys = get_keys(result)
-            progress = self.progress
-            progress.history.rewrite(keys.sql, functools.partial(progress.keys.pin, keys))
+            state = self.state
+            state.history.rewrite(keys.sql, functools.partial(state.keys.pin, keys))
         return result
 
     @_without_watchdog
-    def follow_schema(self) -> None:
+    def sync_schema(self) -> None:
         """Ensure that `local.spec()` matches the schema that the next query will see."""
         self._ensure_begun()
-        self.executor.follow_schema(needs_lock=self.for_update is WaitPolicy.WAIT)
+        self.executor.sync_schema(needs_lock=self.for_update is WaitPolicy.WAIT)

@@ -31,36 +31,36 @@ IDLE_CHECKS_MAX = 200
 
 # These collections are not protected by a lock, because a signal handler or a forked child could
 # deadlock on it. The threads are keyed by database alias.
-_watched: set[LockHold] = set()
-_threads: dict[str, threading.Thread] = {}
+_watched_holds: set[LockHold] = set()
+_thread_by_alias: dict[str, threading.Thread] = {}
 
 
 def watch(hold: LockHold) -> None:
     """Start watching a transaction that has just acquired the write lock."""
-    _watched.add(hold)
-    thread = _threads.get(hold.alias)
+    _watched_holds.add(hold)
+    thread = _thread_by_alias.get(hold.alias)
     if thread is None or not thread.is_alive():
         _start(hold.alias)
 
 
 def unwatch(hold: LockHold | None) -> None:
     """Stop watching a transaction that no longer holds the write lock."""
-    _watched.discard(hold)
+    _watched_holds.discard(hold)
 
 
-def held_by(thread_id: int) -> list[LockHold]:
+def holds_for_thread(thread_id: int) -> list[LockHold]:
     """Return the write locks held by the given thread."""
-    return [hold for hold in _watched.copy() if hold.thread_id == thread_id]
+    return [hold for hold in _watched_holds.copy() if hold.thread_id == thread_id]
 
 
 def _start(alias: str) -> None:
     thread = threading.Thread(target=_run, args=(alias,), name="raftdjango-watchdog", daemon=True)
-    _threads[alias] = thread
+    _thread_by_alias[alias] = thread
     thread.start()
 
 
-def _holds_for(alias: str) -> list[LockHold]:
-    return [hold for hold in _watched.copy() if hold.alias == alias]
+def _holds_for_alias(alias: str) -> list[LockHold]:
+    return [hold for hold in _watched_holds.copy() if hold.alias == alias]
 
 
 def _run(alias: str) -> None:
@@ -68,7 +68,7 @@ def _run(alias: str) -> None:
     while idle_checks < IDLE_CHECKS_MAX:
         time.sleep(CHECK_INTERVAL_S)
         idle_checks += 1
-        for hold in _holds_for(alias):
+        for hold in _holds_for_alias(alias):
             idle_checks = 0
             try:
                 _check(hold, hold.holder)
@@ -77,8 +77,10 @@ def _run(alias: str) -> None:
                 # A ReferenceError only means that the transaction's thread has exited.
                 if not isinstance(error, ReferenceError):
                     logger.exception("Failed to make a transaction yield the write lock.")
-    _threads.pop(alias, None)
-    if _holds_for(alias):  # A transaction acquired the lock just before this thread unregistered.
+    _thread_by_alias.pop(alias, None)
+    if _holds_for_alias(
+        alias
+    ):  # A transaction acquired the lock just before this thread unregistered.
         _start(alias)
 
 
@@ -131,4 +133,4 @@ def _release_reader(hold: LockHold, client: NodeClient, idle_s: float) -> bool:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_watched.clear)
+    os.register_at_fork(after_in_child=_watched_holds.clear)

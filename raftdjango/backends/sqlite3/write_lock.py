@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from django.conf import settings as django_settings
 
 from raftdjango.backends.sqlite3 import watchdog
-from raftdjango.backends.sqlite3.modes import DEFAULT_HOLD_LIMIT_S, IMMEDIATE, READER_LIMIT_S
+from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, IMMEDIATE, READER_HOLD_LIMIT_S
 from raftdjango.client import callers, proposal_ids
 from raftdjango.client.interface import as_sentence
 from raftdjango.conf import get_settings
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from raftdjango.client import NodeClient
     from raftdjango.entries import LockedRow
 
-WAIT_S = DEFAULT_HOLD_LIMIT_S + 5
+ACQUIRE_TIMEOUT_S = HOLD_LIMIT_S + 5
 """Timeout for acquiring the write lock. `OPTIONS["timeout"]` is used instead if it is longer."""
-GRACE_S = 1.0
+REVOCATION_GRACE_PERIOD_S = 1.0
 """Grace period before the cluster revokes a lock that its holder should have yielded."""
 QUEUE_TIMEOUT_S_MIN = 0.75
 """Minimum stall timeout for a queued request, long enough for three responses from the leader."""
@@ -116,7 +116,7 @@ class LockHold:
         if limits.reader_idle_s is None:
             return False
         if limits.reader_deadline is None and self.has_progressed:
-            limits.reader_deadline = now + READER_LIMIT_S
+            limits.reader_deadline = now + READER_HOLD_LIMIT_S
         return limits.reader_deadline is not None and now >= limits.reader_deadline
 
 
@@ -145,7 +145,7 @@ class WriteLock:
         self.token = b""
         """The transaction's lock id and proposal id. It is empty until the first lock request."""
         self.hold: LockHold | None = None
-        self._rows: set[LockedRow] = set()
+        self._locked_rows: set[LockedRow] = set()
         self._waited_s = 0.0
         """Time spent on unsuccessful requests for the write lock since it was last granted."""
 
@@ -156,12 +156,12 @@ class WriteLock:
         or the raftnode does not respond, return False within one election timeout instead.
         """
         settings = get_settings()
-        limits = self._limits_for(mode, yield_s=settings.lock_yield_ms / 1000)
+        limits = self._limits_for(mode, yield_timeout_s=settings.lock_yield_ms / 1000)
         timeout_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
         self._drop_hold()
         request = self._build_request(limits, timeout_s, optional=optional)
         requested_at = time.monotonic() - self._waited_s
-        deadline = requested_at + max(WAIT_S, self.timeout_s)
+        deadline = requested_at + max(ACQUIRE_TIMEOUT_S, self.timeout_s)
         if optional and self._alias in _unreachable_aliases:
             timeout_s = 0
         is_query = optional and not limits.is_firm
@@ -181,15 +181,15 @@ class WriteLock:
         self._give_up(state, deadline, optional=optional)
         return False
 
-    def _limits_for(self, mode: Mode, *, yield_s: float) -> HoldLimits:
+    def _limits_for(self, mode: Mode, *, yield_timeout_s: float) -> HoldLimits:
         is_firm = mode.name == IMMEDIATE
-        reader_idle_s = yield_s if mode.has_reader_limits else None
+        reader_idle_s = yield_timeout_s if mode.has_reader_limits else None
         if mode.idle_s is not None:
             idle_s = mode.idle_s
         elif is_firm or reader_idle_s:
             idle_s = self.timeout_s
         else:
-            idle_s = yield_s
+            idle_s = yield_timeout_s
         return HoldLimits(
             idle_s=idle_s, total_s=mode.limit_s, is_firm=is_firm, reader_idle_s=reader_idle_s
         )
@@ -200,8 +200,10 @@ class WriteLock:
         self.token = self.token or proposal_ids.next()
         return LockRequest(
             proposal_id=self.token,
-            hold_limit_ms=_milliseconds(limits.total_s + 2 * GRACE_S),
-            keep_alive_timeout_ms=_milliseconds(min(limits.idle_s, DEFAULT_HOLD_LIMIT_S) + GRACE_S),
+            hold_limit_ms=_milliseconds(limits.total_s + 2 * REVOCATION_GRACE_PERIOD_S),
+            keep_alive_timeout_ms=_milliseconds(
+                min(limits.idle_s, HOLD_LIMIT_S) + REVOCATION_GRACE_PERIOD_S
+            ),
             stall_timeout_ms=_milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN)),
             optional=optional,
             holder=f"process {os.getpid()} ({callers.program()})",
@@ -212,7 +214,7 @@ class WriteLock:
         """Record that the write lock was granted, and register the hold with the watchdog."""
         now = time.monotonic()
         if request.optional:
-            limits.reader_deadline = now + READER_LIMIT_S
+            limits.reader_deadline = now + READER_HOLD_LIMIT_S
         self.hold = LockHold(
             token=self.token,
             alias=self._alias,
@@ -253,7 +255,7 @@ class WriteLock:
 
         The request is sent at least once, even after the deadline, because the lock may be free.
         """
-        own_holds = watchdog.held_by(threading.get_ident())
+        own_holds = watchdog.holds_for_thread(threading.get_ident())
         later_holds = self._holds_on_later_databases(own_holds)
         holds_to_yield = [hold for hold in later_holds if not hold.limits.is_firm]
         request.wait_policy = (WaitPolicy.NOWAIT if holds_to_yield else WaitPolicy.WAIT).value
@@ -340,7 +342,7 @@ class WriteLock:
         If there is a deadlock or no leader, the transaction proceeds as if it had locked the rows.
         This is safe because a replay would detect any change to them.
         """
-        new_rows = [row for row in dict.fromkeys(rows) if row not in self._rows]
+        new_rows = [row for row in dict.fromkeys(rows) if row not in self._locked_rows]
         if not new_rows:
             return 0, []
         self.token = self.token or proposal_ids.next()
@@ -354,7 +356,7 @@ class WriteLock:
         state = self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
         unavailable_rows = [new_rows[position] for position in state.unavailable_positions]
         if state.granted or not unavailable_rows:
-            self._rows.update(set(new_rows).difference(unavailable_rows))
+            self._locked_rows.update(set(new_rows).difference(unavailable_rows))
         return state.index, unavailable_rows
 
     def release_write_lock(self) -> None:
@@ -385,7 +387,7 @@ class WriteLock:
         self._drop_hold()
         self.token = b""
         self._waited_s = 0.0
-        self._rows.clear()
+        self._locked_rows.clear()
 
     def _drop_hold(self) -> None:
         hold = self.hold

@@ -9,7 +9,7 @@ from raftdjango.backends.sqlite3.capture.guard import WritesVirtualTable
 from raftdjango.backends.sqlite3.capture.journal import new_pins
 from raftdjango.backends.sqlite3.capture.project_triggers import make_replicable
 from raftdjango.backends.sqlite3.cursor import UserStatement
-from raftdjango.backends.sqlite3.parameters import positional
+from raftdjango.backends.sqlite3.parameters import to_positional
 from raftdjango.backends.sqlite3.planner import ExecutedPlan, WriteContext
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import StatementKind
@@ -73,7 +73,7 @@ def _execute_as_sql(local: LocalTransaction, original: UserStatement) -> None:
         if local.connection.in_transaction:
             convert_query = original.cursor.convert_query
             for params in executed_params:
-                capture.record_statement(*positional(sql, params, convert_query), pins)
+                capture.record_statement(*to_positional(sql, params, convert_query), pins)
 
 
 def _replicable_sql(local: LocalTransaction, statement: UserStatement) -> str:

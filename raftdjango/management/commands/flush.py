@@ -16,7 +16,7 @@ from django.core.management import CommandError
 from django.core.management.commands import flush
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from raftdjango.backends.sqlite3.replication import part_overrides
+from raftdjango.backends.sqlite3.replication import component_overrides
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.management.uploaded_files import delete_uploaded_files, file_databases
@@ -84,7 +84,7 @@ class Command(OneDatabaseCommand, flush.Command):
         is_replicated = hasattr(creation, "unreplicated")
         with creation.unreplicated() if is_replicated else nullcontext():
             super().handle(**options)
-            if alias in part_overrides:  # This is true only for test databases.
+            if alias in component_overrides:  # This is true only for test databases.
                 delete_uploaded_files(alias, self.style)
         if is_replicated:
             creation.forget_changes()

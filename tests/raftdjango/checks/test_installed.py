@@ -16,7 +16,7 @@ from raftdjango.conf import ENGINE
 @pytest.fixture
 def connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConnectionHandler:
     """Return connections to a database that, unlike those of the suite, is not in test mode."""
-    monkeypatch.setattr(replication, "part_overrides", {})
+    monkeypatch.setattr(replication, "component_overrides", {})
     return ConnectionHandler({"default": {"ENGINE": ENGINE, "NAME": tmp_path / "db.sqlite3"}})
 
 

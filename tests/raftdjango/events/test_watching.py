@@ -247,7 +247,7 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
             watch(watched.Venue)
 
     def test_nodes_of_an_earlier_release_get_no_subscription(self) -> None:
-        self.enterContext(patch("raftdjango.backends.sqlite3.proposer.FORMAT_VERSION_WAIT_S", 0))
+        self.enterContext(patch("raftdjango.backends.sqlite3.proposer.FORMAT_VERSION_TIMEOUT_S", 0))
         self.enterContext(patch.object(InProcessClient, "format_version", return_value=8))
         with pytest.raises(ClusterUnavailable, match="earlier release"):
             watch(Tag)

@@ -15,7 +15,7 @@ from django.db import OperationalError, connection, connections, transaction
 from django.test import TransactionTestCase
 
 from raftdjango.backends.sqlite3.base import DatabaseWrapper
-from raftdjango.backends.sqlite3.replication import part_overrides
+from raftdjango.backends.sqlite3.replication import component_overrides
 from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.entries import Statement
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
@@ -39,7 +39,7 @@ class TestTestDatabase(TransactionTestCase):
     def test_connection_opened_before_the_test_database_is_rejected(self) -> None:
         """It would ignore `VERIFY` and injected conflicts."""
         with closing(connection.copy()) as early:
-            with mock.patch.dict(part_overrides, clear=True):
+            with mock.patch.dict(component_overrides, clear=True):
                 early.ensure_connection()
             with pytest.raises(ImproperlyConfigured, match="before it became a test database"):
                 early.cursor().execute("INSERT INTO backend_account VALUES (1, 'ada', 0)")
@@ -67,7 +67,7 @@ class TestTestDatabase(TransactionTestCase):
         finally:
             worker.close()
             worker.creation._destroy_test_db(worker.settings_dict["NAME"], verbosity=0)
-            connection.creation._switch_to_tests()
+            connection.creation._enter_test_mode()
 
     def test_keepdb_databases_have_a_stable_name(self) -> None:
         settings = {**connection.settings_dict, "TEST": {"NAME": None}}
@@ -84,7 +84,7 @@ class TestTestDatabase(TransactionTestCase):
             wrapper = DatabaseWrapper({**connection.settings_dict, **settings}, "default")
             names.add(Path(wrapper.creation._get_test_db_name()))
         assert len(names) == 2
-        assert all(name.parent.name.startswith(creation._PREFIX) for name in names)
+        assert all(name.parent.name.startswith(creation._DIRECTORY_PREFIX) for name in names)
 
     def test_a_name_in_the_settings_is_obeyed(self) -> None:
         settings = {**connection.settings_dict, "TEST": {"NAME": "/tmp/mine.db"}}
@@ -92,9 +92,9 @@ class TestTestDatabase(TransactionTestCase):
 
     def test_directories_of_killed_runs_are_removed(self) -> None:
         directory = Path(connection.settings_dict["NAME"]).parent
-        abandoned = directory.with_name(f"{creation._PREFIX}-999999999")
+        abandoned = directory.with_name(f"{creation._DIRECTORY_PREFIX}-999999999")
         abandoned.mkdir()
-        creation._remove_abandoned(directory.parent)
+        creation._remove_abandoned_directories(directory.parent)
         assert not abandoned.exists()
         assert directory.exists()
 

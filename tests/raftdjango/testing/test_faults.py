@@ -11,7 +11,7 @@ from django.db import DEFAULT_DB_ALIAS, IntegrityError, connection, transaction
 from django.db.models import F
 from django.test import TestCase, TransactionTestCase
 
-from raftdjango.backends.sqlite3.replication import part_overrides
+from raftdjango.backends.sqlite3.replication import component_overrides
 from raftdjango.client import Outcome
 from raftdjango.entries import ApplyResult, ApplyResultKind, Command, WriteSet
 from raftdjango.exceptions import (
@@ -310,7 +310,7 @@ def test_inject_works_in_test_databases_only(db: None) -> None:
     proposer = connection.replication.proposer
     assert isinstance(proposer.client, InProcessClient)
     with pytest.MonkeyPatch.context() as patch:
-        patch.delitem(part_overrides, DEFAULT_DB_ALIAS)
+        patch.delitem(component_overrides, DEFAULT_DB_ALIAS)
         patch.setattr(proposer, "_client", None)
         with pytest.raises(ImproperlyConfigured, match="not a test database"), inject(conflict):
             pass

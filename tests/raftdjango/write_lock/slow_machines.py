@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-from raftdjango.backends.sqlite3.write_lock import WAIT_S
+from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
 from raftdjango.client import proposal_ids
 from raftdjango.entries import BlindDelete, Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -71,7 +71,7 @@ class Traffic:
         cluster, began = self._cluster, self._cluster.now
         take = asking(token, hold_limit_ms=32_000, stall_timeout_ms=1000 * COMMIT_TIMEOUT_S)
         while not (state := client.lock(take, timeout_s=COMMIT_TIMEOUT_S)).granted:
-            if not state.waiting or cluster.now - began >= WAIT_S:
+            if not state.waiting or cluster.now - began >= ACQUIRE_TIMEOUT_S:
                 raise ClusterUnavailable(state.reason)
         waited_s = cluster.now - began
         body = WriteSet(cluster.version, (BlindDelete(NOTES, ((1,),)),))

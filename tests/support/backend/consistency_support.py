@@ -70,7 +70,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     for module in (consistent_reads, proposer, consistency_scopes):
         monkeypatch.setattr(module, "time", clock)
-    monkeypatch.setattr(consistent_reads, "_sync_points", {})
+    monkeypatch.setattr(consistent_reads, "_sync_point_by_path", {})
     return clock
 
 

@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from raftdjango.sql.determinism import RowExpression
 
 # Column affinities, grouped by how SQLite converts the values stored in the column.
-_NUMERIC = "INTEGER or NUMERIC"
-_REAL = "REAL"
-_OTHER = "TEXT or BLOB"
+_NUMERIC_AFFINITY = "INTEGER or NUMERIC"
+_REAL_AFFINITY = "REAL"
+_TEXT_OR_BLOB_AFFINITY = "TEXT or BLOB"
 
 
 class _Clause(NamedTuple):
@@ -89,8 +89,8 @@ def _parse(sql: str) -> tuple[str, tuple[_Clause, ...]] | None:
     sql = base.FORMAT_QMARK_REGEX.sub("?", sql).replace("%%", "%")
     if len(sql) > SQL_LENGTH_MAX:
         return None
-    text = casts.without_casts(sql)
-    expressions = parse_deterministic_change(text)
+    rewritten_sql = casts.without_casts(sql)
+    expressions = parse_deterministic_change(rewritten_sql)
     if expressions is None:
         return None
     clauses = []
@@ -98,20 +98,20 @@ def _parse(sql: str) -> tuple[str, tuple[_Clause, ...]] | None:
     for column, expression in reversed(expressions):
         start = expression.start
         end = expression.end
-        original = sql[start:end]
-        plain = text[start:end]
-        had_casts = original != plain
-        if had_casts and not _can_drop_casts(column, expression, plain):
+        original_sql = sql[start:end]
+        plain_sql = rewritten_sql[start:end]
+        had_casts = original_sql != plain_sql
+        if had_casts and not _can_drop_casts(column, expression, plain_sql):
             return None
         if column and expression.has_arithmetic:
-            if not casts.yields_number(plain):
+            if not casts.yields_number(plain_sql):
                 return None
             # SQLite versions differ in how they store -0.0. Adding 0 turns -0.0 into 0.0 and leaves
             # all other numbers unchanged.
-            text = f"{text[:start]}({plain}) + 0 {text[end:]}"
-        conversions = casts.parameter_conversions(original)
+            rewritten_sql = f"{rewritten_sql[:start]}({plain_sql}) + 0 {rewritten_sql[end:]}"
+        conversions = casts.parameter_conversions(original_sql)
         clauses.append(_Clause(column, expression, had_casts, conversions))
-    return text, tuple(reversed(clauses))
+    return rewritten_sql, tuple(reversed(clauses))
 
 
 def _can_drop_casts(column: str, expression: RowExpression, plain_sql: str) -> bool:
@@ -151,14 +151,19 @@ def _convert(spec: TableSpec, clause: _Clause, parameters: Row) -> Row | None:
     names = expression.names - {quote(spec.name)}
     if not names <= spec.positions.keys():
         return None
-    target = _affinity(spec, clause.column) if clause.column else None
-    sources = {_affinity(spec, name) for name in names}
-    affinities = sources if target is None else sources | {target}
-    if not affinities or _OTHER in affinities:
+    target_affinity = _affinity(spec, clause.column) if clause.column else None
+    source_affinities = {_affinity(spec, name) for name in names}
+    affinities = (
+        source_affinities if target_affinity is None else source_affinities | {target_affinity}
+    )
+    if not affinities or _TEXT_OR_BLOB_AFFINITY in affinities:
         is_safe = _is_safe_unconverted(clause, parameters, mixes_affinities=len(affinities) > 1)
         return parameters if is_safe else None
     return _convert_numeric(
-        clause, parameters, real_to_numeric=target is _NUMERIC and _REAL in sources
+        clause,
+        parameters,
+        real_to_numeric=target_affinity is _NUMERIC_AFFINITY
+        and _REAL_AFFINITY in source_affinities,
     )
 
 
@@ -187,8 +192,8 @@ def _is_safe_unconverted(clause: _Clause, parameters: Row, *, mixes_affinities: 
 def _affinity(spec: TableSpec, quoted_column: str) -> str:
     position = spec.positions[quoted_column]
     if position in spec.real:
-        return _REAL
-    return _NUMERIC if position in spec.numeric else _OTHER
+        return _REAL_AFFINITY
+    return _NUMERIC_AFFINITY if position in spec.numeric else _TEXT_OR_BLOB_AFFINITY
 
 
 def _to_numbers(clause: _Clause, parameters: Row) -> Row | None:

@@ -54,11 +54,13 @@ def parse_insert(sql: str) -> PlainInsert | None:
     returning = _quoted_names(tail)[1::2]  # Skip the table name that qualifies each column.
     row = f"({_placeholders(len(columns))})"
     row_count = len(f"{values}, ") // len(f"{row}, ")
-    expected = f"INSERT INTO {quote(table)} ({', '.join(map(quote, columns))}) VALUES "
-    expected += ", ".join([row] * row_count)
+    expected_sql = f"INSERT INTO {quote(table)} ({', '.join(map(quote, columns))}) VALUES "
+    expected_sql += ", ".join([row] * row_count)
     if returning:
-        expected += " RETURNING " + ", ".join(f"{quote(table)}.{quote(name)}" for name in returning)
-    if sql != expected or len(set(columns)) != len(columns):
+        expected_sql += " RETURNING " + ", ".join(
+            f"{quote(table)}.{quote(name)}" for name in returning
+        )
+    if sql != expected_sql or len(set(columns)) != len(columns):
         return None
     return PlainInsert(table, columns, row_count, returning)
 
@@ -91,9 +93,9 @@ def _insert_layout(
     spec: TableSpec, names: tuple[str, ...], returning: tuple[str, ...]
 ) -> _InsertLayout | None:
     """Return the layout of an INSERT of these columns, or None if it cannot be a blind write."""
-    stored = spec.table.columns
+    stored_columns = spec.table.columns
     try:
-        columns = tuple(map(stored.index, names))
+        columns = tuple(map(stored_columns.index, names))
         key = tuple(map(columns.index, spec.table.key))
     except ValueError:
         return None
@@ -104,23 +106,27 @@ def _insert_layout(
     return _InsertLayout(columns, key, numeric, positions, generated_names)
 
 
-def _has_constant_defaults(spec: TableSpec, inserted: tuple[str, ...]) -> bool:
+def _has_constant_defaults(spec: TableSpec, inserted_columns: tuple[str, ...]) -> bool:
     """Return whether the columns omitted from an INSERT have the same default on every node."""
-    return all(is_literal(sql) for name, sql in spec.defaults.items() if name not in inserted)
+    return all(
+        is_literal(sql) for name, sql in spec.defaults.items() if name not in inserted_columns
+    )
 
 
 def _returned_columns(
     spec: TableSpec, returning: tuple[str, ...]
 ) -> tuple[tuple[int, ...], tuple[str, ...]]:
     """Return the stored columns' positions and generated columns' names for the apply result."""
-    stored = spec.table.columns
+    stored_columns = spec.table.columns
     names = dict.fromkeys(filter(None, (*returning, spec.rowid_key)))
-    positions = tuple(stored.index(name) for name in names if name in stored)
-    generated_names = tuple(name for name in names if name not in stored)
+    positions = tuple(stored_columns.index(name) for name in names if name in stored_columns)
+    generated_names = tuple(name for name in names if name not in stored_columns)
     return positions, generated_names
 
 
-def inserts(spec: TableSpec, insert: PlainInsert, values: Row) -> tuple[BlindInsert, ...] | None:
+def build_inserts(
+    spec: TableSpec, insert: PlainInsert, values: Row
+) -> tuple[BlindInsert, ...] | None:
     """Return one operation for each row of the INSERT, or None if it cannot be a blind write."""
     layout = _insert_layout(spec, insert.columns, insert.returning)
     width = len(insert.columns)
@@ -136,9 +142,9 @@ def inserts(spec: TableSpec, insert: PlainInsert, values: Row) -> tuple[BlindIns
                 # Without AUTOINCREMENT, SQLite can reuse the key of a deleted row, but the applier
                 # never does.
                 return None
-            (key,) = layout.key
-            columns = columns[:key] + columns[key + 1 :]
-            row = row[:key] + row[key + 1 :]
+            (key_index,) = layout.key
+            columns = columns[:key_index] + columns[key_index + 1 :]
+            row = row[:key_index] + row[key_index + 1 :]
         operations.append(
             BlindInsert(
                 spec.table,
@@ -153,13 +159,16 @@ def inserts(spec: TableSpec, insert: PlainInsert, values: Row) -> tuple[BlindIns
 
 
 def set_insert_result(
-    statement: UserStatement, spec: TableSpec, first: BlindInsert, apply_result: ApplyResult
+    statement: UserStatement,
+    spec: TableSpec,
+    first_operation: BlindInsert,
+    apply_result: ApplyResult,
 ) -> None:
     """Set the cursor's row count, last rowid and result rows as if it had executed the INSERT."""
     insert = parse_insert(statement.sql)
     assert insert is not None
-    names = [first.table.columns[position] for position in first.returning]
-    names.extend(first.returning_names)
+    names = [first_operation.table.columns[position] for position in first_operation.returning]
+    names.extend(first_operation.returning_names)
     stored_rows = [dict(zip(names, row, strict=True)) for row in apply_result.rows]
     rows = [
         tuple(fetched_value(row[name], spec.types[name]) for name in insert.returning)
@@ -180,7 +189,7 @@ class _ChangeByKey(NamedTuple):
 
     positions: tuple[int, ...]
     """The positions of the columns that an UPDATE assigns."""
-    nulls: tuple[bool, ...]
+    null_flags: tuple[bool, ...]
     """For each assigned column, whether the value is a literal NULL rather than a parameter."""
     key_count: int
     """The number of primary key values, which are the statement's last parameters."""
@@ -193,13 +202,15 @@ def change_by_key(spec: TableSpec, sql: str, parameters: Row) -> BlindUpdate | B
     `DELETE FROM t WHERE t.key IN (%s, %s)`.
     """
     change = _parse_change(spec, sql)
-    if change is None or len(parameters) != change.nulls.count(False) + change.key_count:
+    if change is None or len(parameters) != change.null_flags.count(False) + change.key_count:
         return None
     keys = _distinct_keys(spec, parameters[-change.key_count :])
     if keys is None:
         return None
-    assigned = iter(parameters)
-    values = tuple([None if is_null else next(assigned) for is_null in change.nulls])
+    remaining_parameters = iter(parameters)
+    values = tuple(
+        [None if is_null else next(remaining_parameters) for is_null in change.null_flags]
+    )
     numeric = [index for index, position in enumerate(change.positions) if position in spec.numeric]
     changes = tuple(zip(change.positions, with_numbers(values, numeric), strict=True))
     return BlindUpdate(spec.table, keys, changes) if changes else BlindDelete(spec.table, keys)
@@ -215,7 +226,7 @@ def _parse_change(spec: TableSpec, sql: str) -> _ChangeByKey | None:
     if len(spec.table.key) > 1 or not key_count or where not in key_conditions:
         return None
     if head == f"DELETE FROM {table}":
-        return _ChangeByKey((), (), key_count)
+        return _ChangeByKey(positions=(), null_flags=(), key_count=key_count)
     update_prefix = f"UPDATE {table} SET "
     if not head.startswith(update_prefix):
         return None
@@ -224,7 +235,7 @@ def _parse_change(spec: TableSpec, sql: str) -> _ChangeByKey | None:
 
 def _parse_assignments(spec: TableSpec, assignments: str, key_count: int) -> _ChangeByKey | None:
     positions: list[int] = []
-    nulls: list[bool] = []
+    null_flags: list[bool] = []
     for assignment in assignments.split(", "):
         column, _, value = assignment.partition(" = ")
         position = spec.positions.get(column)
@@ -233,8 +244,8 @@ def _parse_assignments(spec: TableSpec, assignments: str, key_count: int) -> _Ch
         if position in spec.table.key or position in positions:
             return None
         positions.append(position)
-        nulls.append(value == "NULL")
-    return _ChangeByKey(tuple(positions), tuple(nulls), key_count)
+        null_flags.append(value == "NULL")
+    return _ChangeByKey(tuple(positions), tuple(null_flags), key_count)
 
 
 def _distinct_keys(spec: TableSpec, values: Row) -> tuple[Row, ...] | None:

@@ -35,25 +35,25 @@ def gather_assigned_columns(
     """Return the journal with an `ASSIGNED` row before each update, listing the updated columns."""
     if not any(spec.database_has_triggers for spec in specs.values()):
         return rows
-    return [(number, op, tuple(values)) for number, op, values in _gather(rows, specs)]
+    return [(spec_number, op, tuple(values)) for spec_number, op, values in _gather(rows, specs)]
 
 
 def _gather(rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]) -> list[_GatheredRow]:
-    gathered: list[_GatheredRow] = []
-    assigned: defaultdict[tuple[int, Row], list[int]] = defaultdict(list)
+    gathered_rows: list[_GatheredRow] = []
+    assigned_by_row: defaultdict[tuple[int, Row], list[int]] = defaultdict(list)
     pending_replaces: Counter[tuple[int, Row]] = Counter()
-    for number, op, values in rows:
-        if not number:
-            gathered.append((number, op, values))
+    for spec_number, op, values in rows:
+        if not spec_number:
+            gathered_rows.append((spec_number, op, values))
             continue
-        table = specs[number].table
-        row_id = (number, table.key_of(values))
+        table = specs[spec_number].table
+        row_id = (spec_number, table.key_of(values))
         if op == UPDATE_BEGINS:
-            assigned = defaultdict(list)
+            assigned_by_row = defaultdict(list)
         elif op == UPDATE_BEGINS + REPLACING:
             pending_replaces[row_id] += 1
         elif op.startswith(ASSIGNED):
-            assigned[row_id].append(int(op[1:]))
+            assigned_by_row[row_id].append(int(op[1:]))
         elif op == DELETED and pending_replaces[row_id]:
             raise NotReplicable(
                 f'An update of the table "{table.name}" cannot be replicated. It replaces a '
@@ -64,8 +64,8 @@ def _gather(rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]) -> list[
             if pending_replaces[row_id] > 0:
                 pending_replaces[row_id] -= 1
             # The list is not copied, because later `ASSIGNED` records may still extend it.
-            gathered.append((number, ASSIGNED, assigned[row_id]))
-            gathered.append((number, op, values))
+            gathered_rows.append((spec_number, ASSIGNED, assigned_by_row[row_id]))
+            gathered_rows.append((spec_number, op, values))
         else:
-            gathered.append((number, op, values))
-    return gathered
+            gathered_rows.append((spec_number, op, values))
+    return gathered_rows

@@ -82,10 +82,12 @@ class WritesVirtualTable(NotReplicable):
 class Guard:
     """The authorizer callback, which also records information about the last statement."""
 
-    def __init__(self, captured: Mapping[str, Table], lock: AbstractContextManager[Any]) -> None:
-        self._captured = captured
+    def __init__(
+        self, captured_tables: Mapping[str, Table], lock: AbstractContextManager[Any]
+    ) -> None:
+        self._captured_tables = captured_tables
         self._lock = lock
-        self._unlocked_depth = 0
+        self._disabled_depth = 0
         self._as_statement_depth = 0
         self.is_executing = False
         """Whether a Django cursor is currently executing a statement that may change rows."""
@@ -127,9 +129,9 @@ class Guard:
     @property
     def expects_changes(self) -> bool:
         """Whether a write may be passed to SQLite, because it is expected or will fail anyway."""
-        return self.is_executing or self._unlocked_depth > 0 or not self.transaction_open
+        return self.is_executing or self._disabled_depth > 0 or not self.transaction_open
 
-    def unlocked(self) -> Self:
+    def disabled(self) -> Self:
         """Return a reentrant context manager that disables all checks, for internal statements.
 
         The guard acts as its own context manager to minimize overhead on this hot path.
@@ -138,10 +140,10 @@ class Guard:
 
     def __enter__(self) -> None:
         self._lock.__enter__()  # The watchdog thread uses this context manager too.
-        self._unlocked_depth += 1
+        self._disabled_depth += 1
 
     def __exit__(self, *error: object) -> None:
-        self._unlocked_depth -= 1
+        self._disabled_depth -= 1
         self._lock.__exit__(None, None, None)
 
     @contextmanager
@@ -181,7 +183,7 @@ class Guard:
         """Allow, ignore or deny an action. See `sqlite3_set_authorizer()` for the arguments."""
         if self.observer is not None:
             self.observer(action, first, second, database, trigger)
-        if action in _READ_ACTIONS or self._unlocked_depth:
+        if action in _READ_ACTIONS or self._disabled_depth:
             return sqlite3.SQLITE_OK
         if action in _WRITE_ACTIONS:
             table = first or ""
@@ -227,7 +229,7 @@ class Guard:
 
     def _authorize_rowid_update(self, table: str) -> int:
         """Authorize an update of "ROWID", which may be the hidden rowid or an ordinary column."""
-        if table not in self._captured or "ROWID" in self._captured[table].columns:
+        if table not in self._captured_tables or "ROWID" in self._captured_tables[table].columns:
             return self._authorize_write(table, "main", None)
         return self._deny(
             f'The rowid of the table "{table}" cannot be updated, because it is not the primary '
@@ -254,7 +256,7 @@ class Guard:
             return self._deny(
                 f'Cannot write to the table "{table}" outside a replicated transaction.'
             )
-        if self._as_statement_depth or table in self._captured:
+        if self._as_statement_depth or table in self._captured_tables:
             return sqlite3.SQLITE_OK
         return self._authorize_uncaptured_write(table, trigger)
 
@@ -281,7 +283,7 @@ class Guard:
         A write to a view is captured in the underlying tables. A write to a virtual table must be
         executed on every node, either by a trigger or by a statement that is replicated as SQL.
         """
-        if table not in self.project.virtual or trigger in self.project.unconditional:
+        if table not in self.project.virtual or trigger in self.project.unconditional_triggers:
             return sqlite3.SQLITE_OK
         if trigger is not None:
             return self._deny(

@@ -53,18 +53,18 @@ _CHANGE_OPS = frozenset({INSERTED, NEW, DELETED})
 def operations(journal: Journal) -> Iterator[Operation]:
     """Yield the operations for the journal rows that have not been packed."""
     old: Row = ()
-    assigned: Row = ()
+    assigned_positions: Row = ()
     conflict_clause: str | None = None
     rows = gather_assigned_columns(journal.rows, journal.specs)
-    for number, op, values in merge_self_updates(rows, journal.specs):
+    for spec_number, op, values in merge_self_updates(rows, journal.specs):
         if op == STATEMENT:
             yield _decode_statement(values)
             continue
-        assert number is not None
-        spec = journal.specs[number]
+        assert spec_number is not None
+        spec = journal.specs[spec_number]
         row = values[: len(spec.table.columns)]
         if op in _CHANGE_OPS:
-            change = _row_change(spec, op, old, row, assigned)
+            change = _row_change(spec, op, old, row, assigned_positions)
             if conflict_clause is None and not journal.has_raw_text:
                 yield change
             else:
@@ -74,7 +74,7 @@ def operations(journal: Journal) -> Iterator[Operation]:
         elif op == OLD:
             old = row
         elif op == ASSIGNED:
-            assigned = values
+            assigned_positions = values
         elif op == REPLACING:
             conflict_clause = str(values[0])
 
@@ -86,14 +86,14 @@ def _decode_statement(values: Row) -> Statement:
 
 
 def _row_change(
-    spec: TableSpec, op: str, old: Row, row: Row, assigned: Row
+    spec: TableSpec, op: str, old: Row, row: Row, assigned_positions: Row
 ) -> Insert | Update | Delete:
     table = spec.table
     if op == INSERTED:
         _require_key(table, row)
         return Insert(table, row)
     if op == NEW:
-        return _build_update(spec, old, row, assigned)
+        return _build_update(spec, old, row, assigned_positions)
     return Delete(table, _require_key(table, row), row_digest(row))
 
 
@@ -124,11 +124,11 @@ def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[L
 
 def _unpacked_changed_rows(journal: Journal, tables: Container[str]) -> list[LockedRow]:
     changed = []
-    for number, op, values in journal.rows:
+    for spec_number, op, values in journal.rows:
         if op not in {OLD, DELETED}:
             continue
-        assert number is not None
-        table = journal.specs[number].table
+        assert spec_number is not None
+        table = journal.specs[spec_number].table
         if table.name in tables:
             key = table.key_of(values)
             if RawText not in map(type, key):
@@ -136,7 +136,7 @@ def _unpacked_changed_rows(journal: Journal, tables: Container[str]) -> list[Loc
     return changed
 
 
-def _build_update(spec: TableSpec, old: Row, new: Row, assigned: Row) -> Update:
+def _build_update(spec: TableSpec, old: Row, new: Row, assigned_positions: Row) -> Update:
     """Return an `Update` that fires the same triggers on every node as the original update did.
 
     If an `Update` contains no changes, the applier only checks the row's before-image.
@@ -145,7 +145,9 @@ def _build_update(spec: TableSpec, old: Row, new: Row, assigned: Row) -> Update:
     changes = changes_between(old, new)
     _require_key(table, new)
     if spec.update_of is not None:
-        positions = {position for position, _ in changes} | spec.update_of.intersection(assigned)
+        positions = {position for position, _ in changes} | spec.update_of.intersection(
+            assigned_positions
+        )
         if not positions:
             # Assign a column that appears in no `UPDATE OF` clause, so that only triggers without a
             # column list fire.

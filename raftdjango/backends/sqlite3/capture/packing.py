@@ -61,7 +61,7 @@ class Packer:
         self.failure: BaseException | None = None
         """The packing error to report from `run()`. The driver discards errors from callbacks."""
         self._is_large = False
-        self._earlier_rows = 0
+        self._earlier_row_count = 0
         """Number of journal rows from previous statements. Tracked only in large transactions."""
         self._measured: tuple[int, int] | None = None
         """The position of the last measured but unpacked row, and the entry size up to that row."""
@@ -80,8 +80,8 @@ class Packer:
         self._measured = None
         self.failure = None
         if self._is_large:
-            self._earlier_rows = self._capture.length()
-            self._is_large = self._earlier_rows > 0
+            self._earlier_row_count = self._capture.length()
+            self._is_large = self._earlier_row_count > 0
         try:
             self._is_writing = True
             write()
@@ -123,8 +123,8 @@ class Packer:
     def _pack_or_measure(self) -> None:
         """Pack the new rows. If the statement may still affect the rows, only check their size."""
         capture = self._capture
-        if self._earlier_rows and self._measured is None:
-            self._pack(capture.read(until=self._earlier_rows))
+        if self._earlier_row_count and self._measured is None:
+            self._pack(capture.read(until=self._earlier_row_count))
         self._is_large = True
         after, size = self._measured or (0, 0)
         journal = capture.read(after)
@@ -163,8 +163,14 @@ class Packer:
         """
         if self._capture.guard.replace_clause is not None:
             return True
-        numbers = {number for number, op, _ in journal.rows if op not in {INSERTED, DELETED}}
-        specs = [journal.specs[number] for number in numbers if number in journal.specs]
+        spec_numbers = {
+            spec_number for spec_number, op, _ in journal.rows if op not in {INSERTED, DELETED}
+        }
+        specs = [
+            journal.specs[spec_number]
+            for spec_number in spec_numbers
+            if spec_number in journal.specs
+        ]
         return any(spec.has_actions or spec.update_of is not None for spec in specs)
 
 

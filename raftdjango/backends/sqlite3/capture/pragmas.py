@@ -13,7 +13,7 @@ from functools import cache
 
 logger = logging.getLogger("raftdjango.backends")
 
-_QUERIES = frozenset(
+_READ_ONLY_PRAGMAS = frozenset(
     {
         "foreign_key_check",
         "foreign_key_list",
@@ -28,7 +28,7 @@ _QUERIES = frozenset(
     }
 )
 """Read-only pragmas, whose argument specifies what to inspect rather than a value to set."""
-_CONNECTION_ONLY = frozenset(
+_CONNECTION_PRAGMAS = frozenset(
     {
         "analysis_limit",
         "automatic_index",
@@ -69,7 +69,7 @@ _CURRENT_VALUES = {
     "writable_schema": _OFF,
 }
 _VACUUM_HINT = "To reclaim free pages, run 'manage.py raftctl vacuum' on each machine."
-_IGNORED_HINTS = {
+_HINT_BY_IGNORED_PRAGMA = {
     "auto_vacuum": _VACUUM_HINT,
     "cache_spill": "Connections keep a transaction's modified pages in memory.",
     "encoding": "The raftnode created the database file with UTF-8 encoding.",
@@ -84,26 +84,30 @@ _IGNORED_HINTS = {
     "wal_checkpoint": "The raftnode runs checkpoints automatically.",
 }
 """The pragmas that are ignored, each with an explanation to include in the warning."""
-_COMMANDS = frozenset({"incremental_vacuum", "optimize", "wal_checkpoint"})
+_COMMAND_PRAGMAS = frozenset({"incremental_vacuum", "optimize", "wal_checkpoint"})
 """Pragmas that modify the database file even when they are executed without an argument."""
 
 
 def is_allowed(name: str, argument: str | None) -> bool:
     """Return whether SQLite may execute the PRAGMA."""
     if argument is None:
-        return name not in _COMMANDS
+        return name not in _COMMAND_PRAGMAS
     value = argument.strip("'\"").lower()
-    return name in _QUERIES or name in _CONNECTION_ONLY or value in _CURRENT_VALUES.get(name, ())
+    return (
+        name in _READ_ONLY_PRAGMAS
+        or name in _CONNECTION_PRAGMAS
+        or value in _CURRENT_VALUES.get(name, ())
+    )
 
 
 def is_setting(name: str, argument: str | None) -> bool:
     """Return whether an allowed PRAGMA may change a connection setting."""
-    return argument is not None and name not in _QUERIES
+    return argument is not None and name not in _READ_ONLY_PRAGMAS
 
 
 def is_ignored(name: str) -> bool:
     """Return whether to ignore the PRAGMA. Log a warning the first time it is ignored."""
-    if name not in _IGNORED_HINTS:
+    if name not in _HINT_BY_IGNORED_PRAGMA:
         return False
     _warn_once(name)
     return True
@@ -112,5 +116,5 @@ def is_ignored(name: str) -> bool:
 @cache
 def _warn_once(name: str) -> None:
     logger.warning(
-        "PRAGMA %s has no effect on a replicated database. %s", name, _IGNORED_HINTS[name]
+        "PRAGMA %s has no effect on a replicated database. %s", name, _HINT_BY_IGNORED_PRAGMA[name]
     )

@@ -52,9 +52,9 @@ class ProjectTriggers:
 
     tables: frozenset[str] = frozenset()
     """The lowercase names of the tables and views that have triggers."""
-    conditional: bool = False
+    has_conditional_triggers: bool = False
     """Whether at least one trigger fires only in application processes."""
-    unconditional: frozenset[str] = frozenset()
+    unconditional_triggers: frozenset[str] = frozenset()
     """The names of the triggers that fire on every node."""
     has_actions: bool = False
     """Whether foreign key actions can change rows in tables that a statement does not mention."""
@@ -83,8 +83,8 @@ def read_triggers(connection: sqlite3.Connection) -> ProjectTriggers:
     shadows = shadow_tables(virtual).intersection(relation.name for relation in relations)
     return ProjectTriggers(
         tables=tables,
-        conditional=any(CONDITION in trigger.sql for trigger in triggers),
-        unconditional=frozenset(
+        has_conditional_triggers=any(CONDITION in trigger.sql for trigger in triggers),
+        unconditional_triggers=frozenset(
             trigger.name for trigger in triggers if CONDITION not in trigger.sql
         ),
         has_actions=_has_foreign_key_actions(relations),

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.capture.triggers import JournalRow
     from raftdjango.entries import Row, Table
 
-    Identity = tuple[str, Row]
+    RowId = tuple[str, Row]
 
 
 @dataclass(slots=True)
@@ -57,25 +57,25 @@ class _Merger:
     def __init__(self, specs: Mapping[int, TableSpec]) -> None:
         self._specs = specs
         self._steps: list[JournalRow | _Update] = []
-        self._images: dict[Identity, Row | None] = {}
+        self._image_by_row_id: dict[RowId, Row | None] = {}
         """The state of each row after the steps so far, or None if the row has been deleted."""
 
     def add_rows(self, rows: Sequence[JournalRow]) -> None:
         old: Row = ()
-        for number, op, values in rows:
+        for spec_number, op, values in rows:
             if op == STATEMENT:
-                self._images.clear()
-            spec = None if number is None else self._specs.get(number)
-            if number is None or spec is None or not spec.has_actions:
-                self._steps.append((number, op, values))
+                self._image_by_row_id.clear()
+            spec = None if spec_number is None else self._specs.get(spec_number)
+            if spec_number is None or spec is None or not spec.has_actions:
+                self._steps.append((spec_number, op, values))
                 continue
             row = values[: len(spec.table.columns)]
             if op == OLD:
                 old = row
             elif op == NEW:
-                self._add_update(_Update(number, spec.table, old, row, captured_old=old))
+                self._add_update(_Update(spec_number, spec.table, old, row, captured_old=old))
             else:
-                self._steps.append((number, op, values))
+                self._steps.append((spec_number, op, values))
                 self._track_image(spec.table, op, row)
 
     def merged_rows(self) -> Iterator[JournalRow]:
@@ -89,31 +89,36 @@ class _Merger:
     def _track_image(self, table: Table, op: str, row: Row) -> None:
         if op == MOVES_TO:
             # Any row that already has this key is deleted without a record in the journal.
-            self._images.pop(_identity(table, row), None)
+            self._image_by_row_id.pop(_row_id(table, row), None)
         elif op == INSERTED:
-            self._images[_identity(table, row)] = row
+            self._image_by_row_id[_row_id(table, row)] = row
         elif op == DELETED:
-            self._images[_identity(table, row)] = None
+            self._image_by_row_id[_row_id(table, row)] = None
 
     def _add_update(self, update: _Update) -> None:
-        source = _identity(update.table, update.old)
-        target = _identity(update.table, update.new)
-        image = self._images.get(source)
-        is_stale = source in self._images and (image is None or not _same_row(image, update.old))
-        if is_stale or (target != source and self._images.get(target) is not None):
+        source = _row_id(update.table, update.old)
+        target = _row_id(update.table, update.new)
+        image = self._image_by_row_id.get(source)
+        is_stale = source in self._image_by_row_id and (
+            image is None or not _same_row(image, update.old)
+        )
+        if is_stale or (target != source and self._image_by_row_id.get(target) is not None):
             self._repair(update, source, image)
         self._steps.append(update)
-        self._images[source] = None
+        self._image_by_row_id[source] = None
         # A repair may have changed `update.new`, so `target` cannot be reused here.
-        self._images[_identity(update.table, update.new)] = update.new
+        self._image_by_row_id[_row_id(update.table, update.new)] = update.new
 
-    def _repair(self, update: _Update, source: Identity, image: Row | None) -> None:
+    def _repair(self, update: _Update, source: RowId, image: Row | None) -> None:
         """Correct an update's before-image, and merge the update with any steps that it caused."""
         start = self._first_consequence(update)
-        first = None if start is None else self._steps[start]
-        if isinstance(first, _Update) and _identity(update.table, first.captured_old) == source:
-            was_corrected = first.old is not first.captured_old
-            update.old = first.old if was_corrected else update.captured_old
+        first_step = None if start is None else self._steps[start]
+        if (
+            isinstance(first_step, _Update)
+            and _row_id(update.table, first_step.captured_old) == source
+        ):
+            was_corrected = first_step.old is not first_step.captured_old
+            update.old = first_step.old if was_corrected else update.captured_old
         elif image is not None:
             update.old = image
         if start is not None:
@@ -144,7 +149,7 @@ class _Merger:
         current_row = update.new
         for step in self._steps[start:]:
             if isinstance(step, _Update) and _starts_from(step, update.table, current_row):
-                self._images.pop(_identity(step.table, step.captured_old), None)
+                self._image_by_row_id.pop(_row_id(step.table, step.captured_old), None)
                 current_row = step.new
             else:
                 remaining.append(step)
@@ -160,7 +165,7 @@ def _results_in(step: _Update, table: Table, row: Row) -> bool:
     return step.table.name == table.name and _same_row(step.new, row)
 
 
-def _identity(table: Table, row: Row) -> Identity:
+def _row_id(table: Table, row: Row) -> RowId:
     return table.name, table.key_of(row)
 
 

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 JOURNAL_PARENT = "raftdjango_journal_parent"
 """The empty table referenced by the journal's deliberately violated foreign key."""
 TRIGGER_PREFIX = "raftdjango_capture_"
-_RELOAD = "raftdjango_reload"
+_RELOAD_NAME = "raftdjango_reload"
 _SCHEMA_COOKIE_SQL = "PRAGMA main.schema_version"
 """The query that reads SQLite's schema cookie. The value is specific to each machine."""
 WIDTH_MIN = 32
@@ -136,7 +136,7 @@ class Journal(NamedTuple):
     packed: Sequence[PackedRows] = ()
     positions: Mapping[Table, int] = {}
     """The index by which the packed operations refer to each table."""
-    foreign_keys_hold: bool | None = None
+    foreign_keys_valid: bool | None = None
     """The result of the local foreign key check, or None if the check is left to the applier."""
 
     @property
@@ -154,7 +154,7 @@ class Journal(NamedTuple):
 
         Packed rows are included unless `packed` is false.
         """
-        origins = {(number, op) for number, op, _ in self.rows}
+        origins = {(spec_number, op) for spec_number, op, _ in self.rows}
         if self.has_raw_text:
             origins.add((None, RAW_TEXT))
         if packed:
@@ -163,9 +163,9 @@ class Journal(NamedTuple):
         return origins
 
     @property
-    def needs_no_foreign_keys(self) -> bool:
+    def can_disable_foreign_keys(self) -> bool:
         """Whether foreign keys were checked locally and all cascading changes were captured."""
-        return bool(self.foreign_keys_hold) and all(op != STATEMENT for _, op in self.origins())
+        return bool(self.foreign_keys_valid) and all(op != STATEMENT for _, op in self.origins())
 
 
 class Capture:
@@ -173,15 +173,15 @@ class Capture:
 
     def __init__(self, connection: LockedConnection) -> None:
         self.connection = connection
-        self.installed: dict[str, Table] = {}
+        self.captured_tables: dict[str, Table] = {}
         """The tables that have capture triggers. The guard denies writes to other tables."""
-        self.guard = Guard(self.installed, connection.lock)
+        self.guard = Guard(self.captured_tables, connection.lock)
         self.specs: dict[int, TableSpec] = {}
         """Table specs keyed by spec number. A table can have several specs during a migration."""
         self._spec_cache: dict[str, TableSpec] = {}
-        self._version: int | None = None
+        self._schema_version: int | None = None
         """A lower bound on the replicated schema version of the specs, or None if unknown."""
-        self.derived: dict[Hashable, Any] = {}
+        self.derived_cache: dict[Hashable, Any] = {}
         """A cache for values derived from specs, cleared whenever the schema may have changed."""
         self.on_growth: Callable[[], bool] = bool
         """Called periodically as the journal grows. Returning True aborts the current statement."""
@@ -208,11 +208,13 @@ class Capture:
         """Create the journal. This is done lazily because most connections only read."""
         columns = ", ".join(f"c{position}" for position in range(self._width))
         # A bound method or a closure would keep the connection alive.
-        get_clause = partial(getattr, self.guard, "replace_clause")
+        get_replace_clause = partial(getattr, self.guard, "replace_clause")
         on_growth = partial(methodcaller("on_growth"), weakref.proxy(self))
         with self.connection.lock:
             # Call the base class method so that these functions are not tracked as user-defined.
-            sqlite3.Connection.create_function(self.connection, _CONFLICT_FUNCTION, 0, get_clause)
+            sqlite3.Connection.create_function(
+                self.connection, _CONFLICT_FUNCTION, 0, get_replace_clause
+            )
             sqlite3.Connection.create_function(self.connection, _GROWTH_FUNCTION, 0, on_growth)
         self.connection.unguarded(
             # Some SQLite builds zero out deleted data by default. That is wasted work on this
@@ -270,8 +272,10 @@ class Capture:
 
     def reset_last_write(self) -> None:
         """Reset `last_insert_rowid()` and `changes()` to 0, as on a new connection."""
-        clear = f"DELETE FROM temp.{JOURNAL_PARENT}"
-        self.connection.unguarded(f"INSERT INTO temp.{JOURNAL_PARENT} VALUES (0)", clear, clear)
+        clear_sql = f"DELETE FROM temp.{JOURNAL_PARENT}"
+        self.connection.unguarded(
+            f"INSERT INTO temp.{JOURNAL_PARENT} VALUES (0)", clear_sql, clear_sql
+        )
 
     def foreign_keys_enabled(self) -> bool:
         """Return whether `PRAGMA foreign_keys` is enabled."""
@@ -287,7 +291,7 @@ class Capture:
         """Whether the triggers and specs match the schema of the current snapshot."""
         return self.connection.rows(_SCHEMA_COOKIE_SQL) == self._schema_cookie
 
-    def follow_schema(self) -> None:
+    def sync_schema(self) -> None:
         """Drop all triggers and specs if the schema has changed. Call outside a transaction."""
         if not self.is_current:
             self._reset_schema_state()
@@ -299,12 +303,14 @@ class Capture:
         """
         if self._has_journal and not self._recently_written:
             return
-        self.follow_schema()
+        self.sync_schema()
         if not self._has_journal:
             self._create_journal()
-        missing_tables = [name for name in self._recently_written if name not in self.installed]
+        missing_tables = [
+            name for name in self._recently_written if name not in self.captured_tables
+        ]
         self._recently_written.clear()
-        for name in missing_tables[: max(0, KEPT_TABLES_MAX - len(self.installed))]:
+        for name in missing_tables[: max(0, KEPT_TABLES_MAX - len(self.captured_tables))]:
             with suppress(NotReplicable):  # The table's creation may have been rolled back.
                 self._create_triggers(self.spec(name))
         self._changed_in_transaction = False
@@ -320,16 +326,16 @@ class Capture:
                 "PRAGMA writable_schema = ON",
                 "DELETE FROM temp.sqlite_master WHERE type = 'trigger'",
                 "PRAGMA writable_schema = OFF",
-                f"SAVEPOINT {_RELOAD}",
+                f"SAVEPOINT {_RELOAD_NAME}",
             )
             # Rolling back DDL forces SQLite to reload the catalog. `PRAGMA writable_schema = RESET`
             # would be more explicit, but older versions of SQLite ignore it.
             try:
-                self.connection.unguarded(f"CREATE TEMP TABLE {_RELOAD} (nothing_at_all)")
+                self.connection.unguarded(f"CREATE TEMP TABLE {_RELOAD_NAME} (nothing_at_all)")
             finally:
-                self.connection.unguarded(f"ROLLBACK TO {_RELOAD}", f"RELEASE {_RELOAD}")
+                self.connection.unguarded(f"ROLLBACK TO {_RELOAD_NAME}", f"RELEASE {_RELOAD_NAME}")
             self._has_created_triggers = False
-        self.installed.clear()
+        self.captured_tables.clear()
         self.specs.clear()
         self._clear_spec_cache()
         self._recently_written.clear()
@@ -346,8 +352,8 @@ class Capture:
         self._spec_cache.clear()
         self._project = None
         self.guard.replicable_tables.clear()
-        self.derived.clear()
-        self._version = None
+        self.derived_cache.clear()
+        self._schema_version = None
 
     def sync_schema_version(self, version: int) -> int:
         """Ensure that no spec is older than the given replicated schema version, and return it.
@@ -355,9 +361,9 @@ class Capture:
         Call this outside a transaction, after reading the version. A spec may then be newer than
         the version, but that is safe because the applier rejects such a write as a conflict.
         """
-        if version != self._version:
-            self.follow_schema()
-            self._version = version
+        if version != self._schema_version:
+            self.sync_schema()
+            self._schema_version = version
         return version
 
     # -- Capture triggers -----------------------------------------------------------------------
@@ -390,23 +396,23 @@ class Capture:
         while self._width < len(spec.table.columns):
             self.connection.unguarded(f"ALTER TABLE temp.{JOURNAL} ADD COLUMN c{self._width}")
             self._width += 1
-        number = next(self._spec_numbers)
-        self.specs[number] = spec
+        spec_number = next(self._spec_numbers)
+        self.specs[spec_number] = spec
         self._has_created_triggers = True
-        for name, (event, body) in _TriggerBuilder(number, spec).build().items():
+        for name, (event, body) in _TriggerBuilder(spec_number, spec).build().items():
             self.connection.unguarded(
-                f"CREATE TEMP TRIGGER {TRIGGER_PREFIX}{number}_{name} {event}"
+                f"CREATE TEMP TRIGGER {TRIGGER_PREFIX}{spec_number}_{name} {event}"
                 f" ON main.{quote(spec.name)} BEGIN {body} END"
             )
-        self.installed[spec.name] = spec.table
+        self.captured_tables[spec.name] = spec.table
 
     def drop_triggers(self) -> None:
         """Drop the capture triggers, because DDL could break them or fail because of them."""
         self.schema_changed()
-        if self.installed:
+        if self.captured_tables:
             names = schema.names(self.connection, "trigger", database="temp")
             self.connection.unguarded(*[f"DROP TRIGGER temp.{quote(name)}" for name in names])
-            self.installed.clear()
+            self.captured_tables.clear()
 
     def schema_changed(self) -> None:
         """Invalidate the cached specs after DDL in the open transaction."""
@@ -422,21 +428,21 @@ class Capture:
         if not self._changed_in_transaction:
             return
         self._clear_spec_cache()
-        self.installed.clear()
+        self.captured_tables.clear()
         for name in schema.names(self.connection, "trigger", database="temp"):
             match = re.fullmatch(rf"{TRIGGER_PREFIX}(\d+)_insert", name)
             if match:
                 spec = self.specs[int(match[1])]
-                self.installed[spec.name] = spec.table
+                self.captured_tables[spec.name] = spec.table
         if self._has_journal:
             cursor = self.connection.execute(f"SELECT * FROM temp.{JOURNAL}")
             self._width = len(cursor.description) - _METADATA_COLUMNS
         if not self.connection.in_transaction:
             self._changed_in_transaction = False
             self.specs = {
-                number: spec
-                for number, spec in self.specs.items()
-                if self.installed.get(spec.name) is spec.table
+                spec_number: spec
+                for spec_number, spec in self.specs.items()
+                if self.captured_tables.get(spec.name) is spec.table
             }
 
     # -- User-defined triggers ------------------------------------------------------------------
@@ -458,7 +464,7 @@ class Capture:
                 f'The table "{match[0]}" is a shadow table of a virtual table and cannot be used '
                 "in a replicated write. Write to the virtual table instead."
             )
-        if project.conditional:
+        if project.has_conditional_triggers:
             self.connection.unguarded(INSERT_MARKER_SQL)
         self._prepare_for_replace(project, sql)
 
@@ -491,7 +497,7 @@ class Capture:
         self.guard.replace_clause = None
         if self.project.tables and self.guard.is_recursive:
             self._set_recursion(enabled=False)
-        if self.project.conditional:
+        if self.project.has_conditional_triggers:
             self.connection.unguarded(DELETE_MARKER_SQL)
 
     # -- The journal ----------------------------------------------------------------------------
@@ -544,10 +550,12 @@ class Capture:
         sql_ops = {op for _, op in origins} & {REPLACING, STATEMENT, RAW_TEXT}
         if not (sql_ops and self.foreign_keys_enabled()):
             return journal
-        written_tables = {self.specs[number].name.lower() for number, _ in origins if number}
-        return journal._replace(foreign_keys_hold=self._foreign_keys_hold(written_tables))
+        written_tables = {
+            self.specs[spec_number].name.lower() for spec_number, _ in origins if spec_number
+        }
+        return journal._replace(foreign_keys_valid=self._check_foreign_keys(written_tables))
 
-    def _foreign_keys_hold(self, written_tables: set[str]) -> bool | None:
+    def _check_foreign_keys(self, written_tables: set[str]) -> bool | None:
         """Check foreign keys involving these tables, or return None if the applier checks them.
 
         For SQL statements, the applier relies on SQLite's own foreign key checks. However, if any
@@ -568,9 +576,9 @@ class Capture:
         foreign keys whose values changed.
         """
         suspects = {
-            (self.specs[number].name, op)
-            for number, op in journal.origins()
-            if number and op[0] == ORPHAN
+            (self.specs[spec_number].name, op)
+            for spec_number, op in journal.origins()
+            if spec_number and op[0] == ORPHAN
         }
         return any(
             (table, f"{ORPHAN}{rowid}") in suspects
@@ -585,20 +593,27 @@ class Capture:
         Packed rows cannot be split, so the result may also include earlier rows.
         """
         if not self._has_journal:
-            return Journal([], {})
+            return Journal(rows=[], specs={})
         sql = self._select_rows_sql()
         with self.connection.lock:
             records, has_raw_text = read_any_text(
                 self.connection, lambda: self.connection.rows(sql, (after + 1, until))
             )
         packed: Sequence[PackedRows] = ()
+        # Each record consists of the spec number, the kind of row, and the values.
         if records and records[0][1] == PACKED:
             part_count = records.pop(0)[2]
             packed = self._packed[:part_count]
         if after:
             packed = [packed_rows for packed_rows in packed if packed_rows.last_seq > after]
         rows = [(record[0], record[1], record[2:]) for record in records]
-        return Journal(rows, dict(self.specs), has_raw_text, packed, self.positions)
+        return Journal(
+            rows=rows,
+            specs=dict(self.specs),
+            has_raw_text=has_raw_text,
+            packed=packed,
+            positions=self.positions,
+        )
 
     def _select_rows_sql(self) -> str:
         # Select only the value columns that are in use. The journal has at least `WIDTH_MIN`
@@ -618,8 +633,8 @@ class Capture:
 class _TriggerBuilder:
     """Generates the SQL for the capture triggers of one table."""
 
-    def __init__(self, number: int, spec: TableSpec) -> None:
-        self._number = number
+    def __init__(self, spec_number: int, spec: TableSpec) -> None:
+        self._spec_number = spec_number
         self._spec = spec
         self._table = spec.table
         self._old = self._column_references("OLD")
@@ -633,37 +648,40 @@ class _TriggerBuilder:
         new = self._new
         record_clause, before_update = self._replace_statements()
         if self._spec.update_of:
-            before_update += self._record(UPDATE_BEGINS, self._old_key)
-        after_insert = record_clause + self._record(INSERTED, new) + self._check_growth(new)
-        after_update = record_clause + self._record(OLD, old) + self._record(NEW, new)
+            before_update += self._record_sql(UPDATE_BEGINS, self._old_key)
+        after_insert = record_clause + self._record_sql(INSERTED, new) + self._growth_check_sql(new)
+        after_update = record_clause + self._record_sql(OLD, old) + self._record_sql(NEW, new)
         triggers = {
             "insert": ("AFTER INSERT", after_insert),
-            "update": ("AFTER UPDATE", after_update + self._check_growth(old, new)),
-            "delete": ("AFTER DELETE", self._record(DELETED, old) + self._check_growth(old)),
+            "update": ("AFTER UPDATE", after_update + self._growth_check_sql(old, new)),
+            "delete": (
+                "AFTER DELETE",
+                self._record_sql(DELETED, old) + self._growth_check_sql(old),
+            ),
         }
         if before_update:
             triggers["begin"] = ("BEFORE UPDATE", before_update)
         for position in self._spec.update_of or ():
             triggers[f"of_{position}"] = (
                 f"AFTER UPDATE OF {quote(self._table.columns[position])}",
-                self._record(f"{ASSIGNED}{position}", self._old_key),
+                self._record_sql(f"{ASSIGNED}{position}", self._old_key),
             )
-        for index, (positions, is_orphan) in enumerate(self._spec.orphan_conditions):
-            triggers[f"orphan_{index}"] = self._orphan_trigger(positions, is_orphan)
+        for index, (positions, orphan_condition) in enumerate(self._spec.orphan_conditions):
+            triggers[f"orphan_{index}"] = self._orphan_trigger(positions, orphan_condition)
         return triggers
 
     def _column_references(self, image: str) -> dict[int, str]:
         columns = enumerate(self._table.columns)
         return {position: f"{image}.{quote(column)}" for position, column in columns}
 
-    def _record(self, op: str, values: dict[int, str], where: str | None = None) -> str:
+    def _record_sql(self, op: str, values: dict[int, str], where: str | None = None) -> str:
         """Return a statement that appends a row to the journal, optionally under a condition."""
         names = ", ".join(f"c{position}" for position in values)
-        row = f"{self._number}, '{op}', 1, {', '.join(values.values())}"
+        row = f"{self._spec_number}, '{op}', 1, {', '.join(values.values())}"
         source = f"VALUES ({row})" if where is None else f"SELECT {row} WHERE {where}"
         return f"INSERT INTO {JOURNAL} (spec, op, guard, {names}) {source};"
 
-    def _check_growth(self, *images: dict[int, str]) -> str:
+    def _growth_check_sql(self, *images: dict[int, str]) -> str:
         """Return a statement that calls `Capture.on_growth` when a size check is due."""
         long_columns = [
             position
@@ -695,12 +713,14 @@ class _TriggerBuilder:
         key_changed = " OR ".join(
             f"{self._old[position]} IS NOT {self._new[position]}" for position in self._table.key
         )
-        record_clause = self._record(REPLACING, {0: clause}, may_replace)
-        before_update = self._record(UPDATE_BEGINS + REPLACING, self._old_key, may_replace)
-        before_update += self._record(MOVES_TO, self._new_key, f"{may_replace} AND ({key_changed})")
+        record_clause = self._record_sql(REPLACING, {0: clause}, may_replace)
+        before_update = self._record_sql(UPDATE_BEGINS + REPLACING, self._old_key, may_replace)
+        before_update += self._record_sql(
+            MOVES_TO, self._new_key, f"{may_replace} AND ({key_changed})"
+        )
         return record_clause, before_update
 
-    def _orphan_trigger(self, positions: tuple[int, ...], is_orphan: str) -> tuple[str, str]:
+    def _orphan_trigger(self, positions: tuple[int, ...], orphan_condition: str) -> tuple[str, str]:
         """Return the event and body of the trigger that records `ORPHAN` rows for a foreign key."""
         columns = ", ".join(quote(self._table.columns[position]) for position in positions)
         is_unchanged = " AND ".join(
@@ -708,7 +728,8 @@ class _TriggerBuilder:
         )
         body = (
             f"INSERT INTO {JOURNAL} (spec, op, guard)"
-            f" SELECT {self._number}, '{ORPHAN}' || _rowid_, 1 FROM main.{quote(self._table.name)}"
-            f" WHERE _rowid_ = NEW._rowid_ AND {is_unchanged} AND {is_orphan};"
+            f" SELECT {self._spec_number}, '{ORPHAN}' || _rowid_, 1"
+            f" FROM main.{quote(self._table.name)}"
+            f" WHERE _rowid_ = NEW._rowid_ AND {is_unchanged} AND {orphan_condition};"
         )
         return f"AFTER UPDATE OF {columns}", body

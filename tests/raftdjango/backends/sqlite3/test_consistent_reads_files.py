@@ -27,7 +27,7 @@ committed = pytest.mark.django_db(transaction=True)
 def rebuilt(node: Node, clock: Clock) -> Node:
     """Simulate a database rebuilt from the log, which is behind this process's sync point."""
     proven = clock.now, applied_index() + 1
-    consistent_reads._sync_points[str(connection.settings_dict["NAME"])] = proven
+    consistent_reads._sync_point_by_path[str(connection.settings_dict["NAME"])] = proven
     connection.close()
     return node
 
@@ -58,7 +58,7 @@ def test_a_bound_inside_an_open_block_asks_again_after_the_file_was_lost(rebuilt
 @committed
 def test_sync_point_is_valid_once_the_new_file_has_caught_up(node: Node, clock: Clock) -> None:
     proven = clock.now, applied_index()
-    consistent_reads._sync_points[str(connection.settings_dict["NAME"])] = proven
+    consistent_reads._sync_point_by_path[str(connection.settings_dict["NAME"])] = proven
     connection.close()
     with bounded(30):
         assert balance() == 0

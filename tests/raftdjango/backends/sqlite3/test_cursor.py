@@ -74,13 +74,13 @@ class TestIterator(TransactionTestCase):
     def test_iterator_connections_are_reused_and_closed(self) -> None:
         for _ in range(5):
             list(Account.objects.iterator())
-        assert len(connection._chunk_pool.idle) == 1
+        assert len(connection._iterator_pool.idle) == 1
         running = Account.objects.iterator(chunk_size=2)
         next(running)
         connection.close()
-        assert connection._chunk_pool.idle == []
+        assert connection._iterator_pool.idle == []
         running.close()
-        assert connection._chunk_pool.idle == []
+        assert connection._iterator_pool.idle == []
 
     def test_an_iterator_reads_its_blocks_own_rows(self) -> None:
         with transaction.atomic():

@@ -7,7 +7,7 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models import F
 
 from raftdjango.backends.sqlite3 import large_inserts
-from raftdjango.backends.sqlite3.keys import Keys
+from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.client.own_writes import recording
 from raftdjango.entries import Stage, Unstage
@@ -195,13 +195,13 @@ def test_few_rows_locks_updates_reads_and_old_formats_are_not_chunked(monkeypatc
 
 def test_an_insert_that_gets_no_lease_sends_the_rows_of_its_replay(monkeypatch):
     def lose_the_lock(*_):
-        monkeypatch.setattr(Keys, "reserve", reserve)
+        monkeypatch.setattr(KeyTracker, "reserve", reserve)
         connection.replication.transaction.lock.release_write_lock()
         elsewhere(lambda: Account.objects.create(name="other"))
         return False
 
-    reserve = Keys.reserve
-    monkeypatch.setattr(Keys, "reserve", lose_the_lock)
+    reserve = KeyTracker.reserve
+    monkeypatch.setattr(KeyTracker, "reserve", lose_the_lock)
     values = ", ".join(["(%s, %s)"] * 13)
     with transaction.atomic():
         raw(f'INSERT INTO "backend_account" ("name", "balance") VALUES {values}', [*range(26)])

@@ -204,7 +204,7 @@ def test_conflict_is_reported_with_its_transaction_mode(notes, mode, events):
 @with_database
 def test_waiter_that_times_out_reports_gave_up(notes, monkeypatch, settings):
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
-    monkeypatch.setattr(write_lock, "WAIT_S", 0)
+    monkeypatch.setattr(write_lock, "ACQUIRE_TIMEOUT_S", 0)
     monkeypatch.setattr(connection.replication.transaction.lock, "timeout_s", 0.1)
     with kept_open(names), transaction_mode("DEFERRED"), pytest.raises(ClusterUnavailable):
         with transaction.atomic():

@@ -351,7 +351,7 @@ def test_ten_times_the_rows_take_ten_times_the_work(monkeypatch, tmp_path, prepa
 
 def test_a_block_that_ran_out_of_memory_does_not_seem_to_commit(monkeypatch):
     def out_of_memory(*args, **kwargs):
-        with connection.replication.capture.guard.unlocked():
+        with connection.replication.capture.guard.disabled():
             connection.connection.rollback()  # SQLite may do that after SQLITE_NOMEM.
         raise MemoryError
 

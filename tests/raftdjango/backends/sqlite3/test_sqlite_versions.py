@@ -12,7 +12,7 @@ import apsw
 import pytest
 
 from raftdjango.backends.sqlite3.blind.by_condition import change_where
-from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, inserts
+from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, build_inserts
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.sql.values import bound_row, to_number
 
@@ -131,7 +131,7 @@ def test_inserted_numbers_are_the_same_on_both_versions() -> None:
     draw = random.Random(1)
     for key in range(20_000):
         texts = [f"{draw.randrange(-(10**9), 10**9) / 10**6:.6f}" for _ in "rd"]
-        (row,) = inserts(spec, insert, (key, *texts)) or ()
+        (row,) = build_inserts(spec, insert, (key, *texts)) or ()
         for connection in (old, new):
             connection.execute("INSERT INTO t (id, r, d) VALUES (?, ?, ?)", row.values)
     assert shown(old.execute(ALL)) == shown(new.execute(ALL))

@@ -137,4 +137,4 @@ class TestInsideATestCase(TestCase):
                 with transaction.atomic():
                     fails(lambda: create(None), match="NOT NULL")
                     create("ada").delete()
-        assert len(connection.replication.transaction.progress.history.steps) <= 4, "savepoints"
+        assert len(connection.replication.transaction.state.history.steps) <= 4, "savepoints"

@@ -139,7 +139,7 @@ def test_a_writer_that_pauses_keeps_the_others_waiting(mode):
             ada = Account.objects.get(name="ada")
             other = threads.submit(elsewhere, add_one)
             wait_until(lambda: len(keeper()) > 1, "the other to wait")
-            time.sleep(modes.READER_LIMIT_S + 0.3)
+            time.sleep(modes.READER_HOLD_LIMIT_S + 0.3)
             ada.balance *= 10
             ada.save()
         other.result()
@@ -550,7 +550,7 @@ def test_a_statement_that_needs_longer_than_the_limit_fails_while_others_wait():
 @pytest.mark.usefixtures("patient")
 def test_lock_timeout_error_names_the_holder(monkeypatch):
     who = r"Nothing was written: The database is locked: process \d+ .* on test has held the write lock for"
-    monkeypatch.setattr(write_lock, "WAIT_S", 0)
+    monkeypatch.setattr(write_lock, "ACQUIRE_TIMEOUT_S", 0)
     with options(timeout=0.1), kept_open(names):
         for mode in ("IMMEDIATE", "DEFERRED"):
             with (
@@ -583,7 +583,7 @@ def test_a_query_and_a_write_wait_for_the_lock_only_once(monkeypatch):
                 transaction.atomic(),
             ):
                 create(f"after {names()}")
-            assert clock.now == number * (write_lock.WAIT_S + 1)
+            assert clock.now == number * (write_lock.ACQUIRE_TIMEOUT_S + 1)
 
 
 def without_node() -> Any:

@@ -63,7 +63,7 @@ def write_blindly(name: str) -> None:
 def write_or_give_up(name: str) -> None:
     connection.ensure_connection()
     connection.replication.transaction.lock.timeout_s = 0
-    with mock.patch.object(write_lock, "WAIT_S", 0.1):
+    with mock.patch.object(write_lock, "ACQUIRE_TIMEOUT_S", 0.1):
         write_blindly(name)
 
 

@@ -14,7 +14,7 @@ from django.db import IntegrityError, connections, transaction
 from django.test import TestCase, TransactionTestCase
 from django.test.testcases import _AssertNumQueriesContext
 
-from raftdjango.backends.sqlite3.replication import Parts, part_overrides
+from raftdjango.backends.sqlite3.replication import ConnectionComponents, component_overrides
 from raftdjango.client import Outcome
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import (
@@ -78,7 +78,9 @@ def become_worker() -> None:
     """Use the files of a node as its web worker; compare the databases of all nodes after each test."""
     leave_out()
     for alias in connections:
-        part_overrides[alias] = Parts(client=lambda django: CountingClient(django.alias))
+        component_overrides[alias] = ConnectionComponents(
+            client=lambda django: CountingClient(django.alias)
+        )
         connections[alias].creation = LiveCreation(connections[alias])
         _replicas[alias] = Replicas(NODE["replicas"][alias])
     TransactionTestCase._fixture_teardown = _compare_and_flush  # type: ignore[method-assign]

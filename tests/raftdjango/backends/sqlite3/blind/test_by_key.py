@@ -16,7 +16,7 @@ from django.db.models.functions import Upper
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, inserts
+from raftdjango.backends.sqlite3.blind.by_key import PlainInsert, build_inserts
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.sql.values import bound_row
 from tests.support.backend.blind_models import (
@@ -153,8 +153,8 @@ def test_only_columns_with_constant_defaults_may_be_omitted(default: str, consta
     with closing(sqlite3.connect(":memory:")) as raw:
         raw.execute(f"CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT, b {default})")
         spec = read_spec(raw, "t")
-    assert bool(inserts(spec, PlainInsert("t", ("id", "a"), 1, ()), (1, "a"))) is constant
-    assert inserts(spec, PlainInsert("t", ("id", "a", "b"), 1, ()), (1, "a", 2))
+    assert bool(build_inserts(spec, PlainInsert("t", ("id", "a"), 1, ()), (1, "a"))) is constant
+    assert build_inserts(spec, PlainInsert("t", ("id", "a", "b"), 1, ()), (1, "a", 2))
 
 
 def test_adapters_of_the_driver_are_used() -> None:

@@ -53,14 +53,14 @@ class TestCommitIsRejected(TransactionTestCase):
         capture = connection.replication.capture
         capture.prepare_journal()  # and are kept
         try:
-            with capture.guard.unlocked():
+            with capture.guard.disabled():
                 driver.execute("SAVEPOINT outermost")
             capture.guard.transaction_open = True
             capture.allow_changes()
             connection.replication.transaction.local.run(lambda: driver.execute(INSERT))
             self.assert_rejected(lambda: driver.execute("RELEASE outermost"))
         finally:
-            with capture.guard.unlocked():
+            with capture.guard.disabled():
                 driver.rollback()
             capture.guard.transaction_open = False
             capture.forbid_changes()

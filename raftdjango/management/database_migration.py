@@ -255,6 +255,6 @@ def _use_raftnode_temp_directory() -> None:
     directory = get_settings().data_dir
     # Tests run without a raftnode, possibly on a platform that cannot import the raftnode modules.
     if directory.is_dir():
-        from raftdjango.node.resources import keep_temporary_files_in
+        from raftdjango.node.resources import set_sqlite_temp_directory
 
-        keep_temporary_files_in(directory)
+        set_sqlite_temp_directory(directory)

@@ -17,7 +17,7 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.node.problems import Kind, Problems
+from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.tasks import Tasks
 from raftdjango.wire.peer_pb2 import History
 
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-OUTAGE_ELECTIONS = 4
+OUTAGE_ELECTION_TIMEOUTS = 4
 """Minimum time that a write waits for a leader, as a multiple of the election timeout."""
 
 
@@ -95,11 +95,11 @@ class Context:
         """The terms of the committed entries. Only set on a member whose database is open."""
         self.leaderless_since: float | None = self.now()
         """The monotonic time at which the node became leaderless, or None if it has a leader."""
-        elections_s = OUTAGE_ELECTIONS * self.settings.election_timeout_ms / 1000
-        self.outage_s = max(self.settings.commit_timeout_s / 2, elections_s)
+        election_wait_s = OUTAGE_ELECTION_TIMEOUTS * self.settings.election_timeout_ms / 1000
+        self.outage_threshold_s = max(self.settings.commit_timeout_s / 2, election_wait_s)
         """Time after which a missing leader counts as an outage rather than a normal election."""
         self.stopping = False
-        self.problems.watch(Kind.STOPPING, self._describe_stopping)
+        self.problems.watch(ProblemKind.STOPPING, self._describe_stopping)
         self.corruption = ""
         """A description of confirmed corruption in the database file, or "". While this is set,
         a snapshot is installed as a new file and the corrupt file is quarantined."""

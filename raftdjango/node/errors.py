@@ -45,11 +45,11 @@ class MustJoin(SnapshotNeeded):
 class DatabaseCorrupt(SnapshotNeeded):
     """SQLite cannot read the database."""
 
-    def __init__(self, database: Path, finding: str, index_min: int) -> None:
+    def __init__(self, database: Path, corruption: str, index_min: int) -> None:
         # Do not reword this text. Members of all supported releases search for it in each other's
         # error responses to find out whether they share the corruption (`members/majority.py`).
-        reason = f"its database is damaged ({finding})"
-        text = f"This node cannot start because its database is corrupt ({finding})."
+        reason = f"its database is damaged ({corruption})"
+        text = f"This node cannot start because its database is corrupt ({corruption})."
         super().__init__(reason, index_min, f"{text} {self.remedy(database)}")
 
     @staticmethod

@@ -32,7 +32,7 @@ from raftdjango.node.status.activity.exchange import ActivityExchange
 from raftdjango.node.status.clocks import member_clocks
 from raftdjango.node.status.member import RaftStatus
 from raftdjango.node.status.readiness import Readiness
-from raftdjango.node.status.reports import REPORT_S, MemberReports
+from raftdjango.node.status.reports import REPORT_INTERVAL_S, MemberReports
 from raftdjango.node.status.slowness import SlownessMonitor
 from raftdjango.node.tasks import run_periodically
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from raftdjango.node.status.machine import MachineInfo
     from raftdjango.wire.status import Status
 
-READINESS_CHECK_S = 0.2
+READINESS_CHECK_INTERVAL_S = 0.2
 """Interval between periodic readiness checks. Some events trigger an additional check."""
 
 
@@ -133,8 +133,8 @@ class Group:
                 "resync", f"{state.machine} resynced its database from another member."
             )
         self._components.start()
-        state.tasks.start(run_periodically(READINESS_CHECK_S, self._check_readiness))
-        state.tasks.start(run_periodically(REPORT_S, self._report))
+        state.tasks.start(run_periodically(READINESS_CHECK_INTERVAL_S, self._check_readiness))
+        state.tasks.start(run_periodically(REPORT_INTERVAL_S, self._send_reports))
 
     async def drain(self) -> None:
         """Let pending writes finish, transfer leadership, and archive the last entries."""
@@ -213,9 +213,9 @@ class Group:
 
     def _check_readiness(self) -> None:
         if self._readiness.has_changed():
-            self._report()
+            self._send_reports()
 
-    def _report(self) -> None:
+    def _send_reports(self) -> None:
         status = self.status()
         self._audit_trail.observe_status(status)
         self._audit_trail.save()

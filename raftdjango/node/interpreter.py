@@ -26,6 +26,8 @@ The event loop releases the GIL at every system call, many times per write. In m
 busy nodes, this value reduced a single client's latency by a third compared with Python's default
 of 5 ms, with no loss of throughput.
 """
+GC_THRESHOLDS = (20_000, 50, 100)
+"""The garbage collector's threshold for each generation. See `_tune_interpreter`."""
 
 
 class _UtcFormatter(logging.Formatter):
@@ -34,7 +36,7 @@ class _UtcFormatter(logging.Formatter):
     converter = staticmethod(time.gmtime)
 
 
-def log_to(stream: TextIO, level: int) -> None:
+def configure_logging(stream: TextIO, level: int) -> None:
     """Add a stream handler to the `raftdjango` logger, unless the logger already has a handler."""
     logger = logging.getLogger("raftdjango")
     if logger.handlers:
@@ -51,7 +53,7 @@ def run_node(
 ) -> str:
     """Run a node on a new event loop. Return the failure reason, or "" after a clean stop."""
 
-    async def announce(node: Node[Any]) -> None:
+    async def notify_when_ready(node: Node[Any]) -> None:
         await node.ready()
         on_ready()
 
@@ -62,7 +64,7 @@ def run_node(
             loop.add_signal_handler(signal_number, node.request_stop)
         await node.start(owns_process=True)
         _tune_interpreter()
-        node.tasks.start(announce(node))
+        node.tasks.start(notify_when_ready(node))
         await node.run()
         return node.failure
 
@@ -82,7 +84,7 @@ def _tune_interpreter() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.collect()
     gc.freeze()
-    gc.set_threshold(20_000, 50, 100)
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:

@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-Fetched = TypeVar("Fetched")
+SnapshotT = TypeVar("SnapshotT")
 """The type of the downloaded snapshot, which `_fetch` returns and `_install` accepts."""
 
 
-class LifeCycle(ABC, Generic[Fetched]):
+class LifeCycle(ABC, Generic[SnapshotT]):
     """Runs one database until the raftnode stops. `Member` and `Replica` implement the steps."""
 
     serves_while_fetching = True
@@ -120,7 +120,7 @@ class LifeCycle(ABC, Generic[Fetched]):
         finally:
             context.download_progress = None
 
-    async def _install_when_unlocked(self, fetched: Fetched) -> None:
+    async def _install_when_unlocked(self, fetched: SnapshotT) -> None:
         path = self.context.database
         try:
             while True:
@@ -161,7 +161,7 @@ class LifeCycle(ABC, Generic[Fetched]):
         """
 
     @abstractmethod
-    async def _fetch(self, snapshot_needed: SnapshotNeeded) -> Fetched | None:
+    async def _fetch(self, snapshot_needed: SnapshotNeeded) -> SnapshotT | None:
         """Download a snapshot, with no timeout. Return None to reopen without a snapshot."""
 
     @abstractmethod
@@ -169,7 +169,7 @@ class LifeCycle(ABC, Generic[Fetched]):
         """Stop the components and close any open files."""
 
     @abstractmethod
-    def _install(self, fetched: Fetched) -> None:
+    def _install(self, fetched: SnapshotT) -> None:
         """Replace the database with the downloaded snapshot. This runs in a thread."""
 
     @abstractmethod

@@ -39,38 +39,38 @@ Further proposals are rejected as busy.
 """
 HELD_BYTES_MAX = 64 * 1024 * 1024
 """Maximum total size of the forwarded proposals that a leader queues because of a lock."""
-TRANSFER_S = 2.0
+TRANSFER_TIMEOUT_S = 2.0
 """Timeout for transferring leadership to another node."""
-DRAIN_S = 2.0
+DRAIN_TIMEOUT_S = 2.0
 """How long a clean stop or a leadership transfer waits for the holder of the write lock, and how
 long a clean stop waits for pending proposals.
 """
 READY_LAG_MAX = 10_000
 """Maximum number of committed but unapplied entries that a ready node may have."""
 
-DISK_STALL_S = 5.0
+DISK_STALL_THRESHOLD_S = 5.0
 """A node is not ready while a write to its log has been running for longer than this."""
 
 LOG_COMPACT_BYTES = 32 * 1024 * 1024
 """Minimum number of reclaimable bytes that triggers a log compaction."""
-LOG_HELD_UP_BYTES = 64 * 1024 * 1024
+LOG_LAG_WARNING_BYTES = 64 * 1024 * 1024
 """Amount of log retained for a lagging member at which the status reports that member."""
-LOG_KEPT_BYTES = 128 * 1024 * 1024
+LOG_RETAINED_BYTES_MAX = 128 * 1024 * 1024
 """Maximum amount of log that is kept for an absent member. A member that is further behind
 downloads a snapshot, which takes no longer than catching up from the log would.
 """
-FEED_KEPT_BYTES = 1024 * 1024 * 1024
+FEED_RETAINED_BYTES_MAX = 1024 * 1024 * 1024
 """Maximum amount of log that is kept for a consumer of the feed, such as an unreachable archive."""
-ABSENCE_MS = 60_000
+ABSENCE_TIMEOUT_MS = 60_000
 """A member counts as absent if the leader has had no contact with it for this long."""
 ABSENCE_DATABASE_BYTES = 256 * 1024 * 1024
-"""The absence timeout grows by `ABSENCE_MS` each time the database grows by this many bytes.
+"""The absence timeout grows by `ABSENCE_TIMEOUT_MS` whenever the database grows by this many bytes.
 
 A member sends no messages while it joins or installs a snapshot. If the log were compacted during
 that time, the member would immediately need another snapshot.
 """
 
-SNAPSHOT_IDLE_S = 60.0
+SNAPSHOT_IDLE_TIMEOUT_S = 60.0
 """A snapshot or an unfinished upload is discarded after this long without a request."""
 
 LOG_INLINE_ENTRIES_MAX = 64
@@ -78,7 +78,7 @@ LOG_INLINE_ENTRIES_MAX = 64
 are written by the log thread.
 """
 LOG_INLINE_BYTES_MAX = 64 * 1024
-LOG_INLINE_S = 0.002
+LOG_INLINE_AVERAGE_S_MAX = 0.002
 """The event loop writes batches itself only while the average write time is below this limit."""
 APPLY_INLINE_ENTRIES_MAX = 64
 """Maximum number of entries in a batch that the event loop applies itself."""
@@ -87,12 +87,12 @@ APPLY_INLINE_BYTES_MAX = 32 * 1024
 than a few dozen rows also go to the applier thread, so the event loop is blocked for a few
 milliseconds at most.
 """
-APPLY_INLINE_S = 0.005
+APPLY_INLINE_AVERAGE_S_MAX = 0.005
 """The event loop applies batches itself only while the average apply time is below this limit. The
-limit is higher than `LOG_INLINE_S` because applying is mostly CPU work, which a thread would not
-finish any sooner.
+limit is higher than `LOG_INLINE_AVERAGE_S_MAX` because applying is mostly CPU work, which a thread
+would not finish any sooner.
 """
-APPLY_INLINE_IN_A_ROW = 64
+APPLY_INLINE_CONSECUTIVE_MAX = 64
 """Maximum number of consecutive batches that the event loop applies itself. The next batch goes to
 the applier thread, so that the thread can checkpoint SQLite's write-ahead log if necessary.
 """

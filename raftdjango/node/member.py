@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-BALANCE_S = 5.0
+BALANCE_INTERVAL_S = 5.0
 """Interval between checks of whether this node leads more than its share of the groups."""
 _REJOIN_NOTICE = (
     "The node will not vote until it has rejoined the cluster as a new member. To admit the node, "
@@ -84,7 +84,7 @@ class RaftNode(Node["Member"]):
         group that has no local data. Otherwise, the node sends a join request only after a peer has
         reported that a cluster exists.
         """
-        super().__init__(settings, databases, settings)
+        super().__init__(settings, databases, http=settings)
         self.join = join
         if join is not None:
             join.process = self.id
@@ -92,10 +92,10 @@ class RaftNode(Node["Member"]):
         self.connection_limits = ConnectionLimits()
 
     async def run(self) -> None:
-        self.tasks.start(run_periodically(BALANCE_S, self._balance))
+        self.tasks.start(run_periodically(BALANCE_INTERVAL_S, self._balance_leaders))
         await super().run()
 
-    def _balance(self) -> None:
+    def _balance_leaders(self) -> None:
         open_groups = [member.group for member in self.groups.values() if member.group]
         balance_leaders([group.raft.leadership for group in open_groups])
 
@@ -135,7 +135,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         self._retained.audit_trail.record("start", f"The raftnode on {context.machine} started.")
         self.group: Group | None = None
         """The open group, or None while the database is closed."""
-        self._closed = _ClosedStatus()
+        self._closed_status = _ClosedStatus()
         self._join_request = _initial_join_request(node, context)
         """The join request to send if the group has no data, or None if no join is needed."""
         self._plan: Plan | None = None
@@ -144,7 +144,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         """The last log index that was visible to applications before the database was closed."""
         self._must_resync = False
         """Whether to resync after reopening, because a downloaded snapshot was not installed."""
-        self._retry_index = 0
+        self._retry_index_min = 0
         """The minimum log index of the next snapshot, if the previous snapshot was too old."""
 
     @property
@@ -155,17 +155,18 @@ class Member(LifeCycle[FetchedSnapshot]):
     def open_session(self, connection: Responder) -> Session:
         if self.group is not None:
             return AppSession(connection, self.group)
-        return ClosedSession(connection, self.context, self, is_disk_full=self._closed.is_disk_full)
+        return ClosedSession(
+            connection, self.context, self, is_disk_full=self._closed_status.is_disk_full
+        )
 
     def status(self) -> Status:
         if self.group is not None:
             return self.group.status()
         context = self.context
-        reason = join_sentences(self.closed_reason, self._closed.remedy, context.wait_reason)
+        reason = join_sentences(self.closed_reason, self._closed_status.remedy, context.wait_reason)
         # Check for a lost log separately, because a full disk can prevent the plan's creation.
-        is_corrupt = isinstance(context.snapshot_needed, LogLost) or bool(
-            self._plan and self._plan.corruption
-        )
+        is_log_lost = isinstance(context.snapshot_needed, LogLost)
+        is_corrupt = is_log_lost or bool(self._plan and self._plan.corruption)
         return {
             "node": context.machine,
             "group": context.name,
@@ -186,7 +187,7 @@ class Member(LifeCycle[FetchedSnapshot]):
             "read_only": True,
             "differs": "",
             "damage": reason if is_corrupt else "",
-            "disk_low": self.closed_reason if self._closed.is_disk_full else "",
+            "disk_low": self.closed_reason if self._closed_status.is_disk_full else "",
             "health": down_health(describe_not_ready(context.machine, reason)),
         }
 
@@ -224,7 +225,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         if isinstance(snapshot_needed, MustJoin):
             assert self._join_request is not None
             self._plan = JoinPlan(members=members, request=self._join_request)
-            self._stay_closed(snapshot_needed.reason)
+            self._mark_closed(snapshot_needed.reason)
             return
         if isinstance(snapshot_needed, LogLost):
             successor = Successor(context, applied, members)
@@ -241,13 +242,13 @@ class Member(LifeCycle[FetchedSnapshot]):
             )
             self._visible_index = watermarks.read_watermarks(context.directory).applied_index
             remedy = _RESYNC_NOTICE
-        self._stay_closed(snapshot_needed.reason, remedy)
+        self._mark_closed(snapshot_needed.reason, remedy)
         self._log_closed(join_sentences(snapshot_needed.reason, remedy))
 
     def _resync_plan(
         self, snapshot_needed: SnapshotNeeded, members: Iterable[MemberRow], corruption: str
     ) -> Plan:
-        index_min = max(snapshot_needed.index_min, self._retry_index, 1)
+        index_min = max(snapshot_needed.index_min, self._retry_index_min, 1)
         return ResyncPlan(members=tuple(members), corruption=corruption, index_min=index_min)
 
     async def _fetch(self, snapshot_needed: SnapshotNeeded) -> FetchedSnapshot | None:
@@ -273,11 +274,11 @@ class Member(LifeCycle[FetchedSnapshot]):
             return
         self.group = None
         if self._process.stop.is_set():
-            self._stay_closed("The raftnode is stopping.")
+            self._mark_closed("The raftnode is stopping.")
         elif self.context.snapshot_needed is not None:
-            self._stay_closed(self.context.snapshot_needed.reason)
+            self._mark_closed(self.context.snapshot_needed.reason)
         else:
-            self._stay_closed("The raftnode is reopening the database.")
+            self._mark_closed("The raftnode is reopening the database.")
         await group.close()
         self._visible_index = group.database.applier.state.applied_index
 
@@ -287,7 +288,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         corruption = fetched.plan.corruption or self.context.corruption
         result = install_snapshot(self.context, fetched, self._visible_index)
         if isinstance(result, SnapshotTooOld):
-            self._retry_index = result.index_min
+            self._retry_index_min = result.index_min
             return
         if corruption or result.quarantined_database:
             self._retained.healed = self._healing_history.on_healed(
@@ -298,7 +299,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         self._retained.is_from_snapshot = not isinstance(fetched.plan, JoinPlan)
         self._join_request = None
         self._must_resync = False
-        self._retry_index = 0
+        self._retry_index_min = 0
 
     def _on_failure(self, error: Exception) -> Awaitable[None]:
         context = self.context
@@ -306,7 +307,7 @@ class Member(LifeCycle[FetchedSnapshot]):
         if not full_directories:
             raise error
         context.wait_reason = ""
-        self._stay_closed(describe_full_disk(context, full_directories[0]), is_disk_full=True)
+        self._mark_closed(describe_full_disk(context, full_directories[0]), is_disk_full=True)
         self._log_closed(self.closed_reason)
         return wait_for_space(context)
 
@@ -314,9 +315,9 @@ class Member(LifeCycle[FetchedSnapshot]):
         if self.group is not None:
             await self.group.drain()
 
-    def _stay_closed(self, reason: str, remedy: str = "", *, is_disk_full: bool = False) -> None:
+    def _mark_closed(self, reason: str, remedy: str = "", *, is_disk_full: bool = False) -> None:
         self.closed_reason = reason
-        self._closed = _ClosedStatus(remedy, is_disk_full)
+        self._closed_status = _ClosedStatus(remedy=remedy, is_disk_full=is_disk_full)
         # Creating the socket fails if the disk is full. In that case, `_open` tries again later.
         with suppress(OSError):
             self._reconnect_apps()

@@ -29,7 +29,7 @@ from raftdjango.data_dir.lock import DataDirInUse
 from raftdjango.data_dir.on_demand_files import FileLock, OnDemandReport, is_locked, write_report
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.node.errors import StartupError
-from raftdjango.node.interpreter import log_to, run_node
+from raftdjango.node.interpreter import configure_logging, run_node
 from raftdjango.node.member import RaftNode
 from raftdjango.node.sole_member import check_databases, check_logs
 from raftdjango.node.tasks import wait_until
@@ -41,12 +41,13 @@ LINGER_S = 3.0
 """How long an unused node keeps running. This covers the pause between two commands of a script and
 a reload of `runserver`.
 """
-READY_S = 5.0
+READY_TIMEOUT_S = 5.0
 """Timeout for the node to become ready. After that, the waiting application processes connect
 anyway and receive the reason why the node is not ready.
 """
-WATCH_S = 0.1
-LISTEN = "127.0.0.1:0"
+WATCH_INTERVAL_S = 0.1
+"""Interval between checks of whether the node should stop."""
+LISTEN_ADDRESS = "127.0.0.1:0"
 """The node has no peers, so it listens on any free port to avoid conflicts with other projects."""
 
 logger = logging.getLogger("raftdjango.node")
@@ -62,7 +63,7 @@ class OnDemandNode(RaftNode):
     ) -> None:
         # Without a secret, any user of this machine could download a snapshot of the database.
         secret = secrets.token_urlsafe(32)
-        super().__init__(replace(settings, listen=LISTEN, secret=secret), databases)
+        super().__init__(replace(settings, listen=LISTEN_ADDRESS, secret=secret), databases)
         self._running_lock = running_lock
         self._phase = "starting"
 
@@ -71,12 +72,12 @@ class OnDemandNode(RaftNode):
         logger.info(
             "The raftnode was started on demand and is listening on port %d.", self.http.address[1]
         )
-        self._report("starting")
-        self.tasks.start(self._announce())
-        watcher = asyncio.ensure_future(self._watch())
+        self._report_phase("starting")
+        self.tasks.start(self._report_when_ready())
+        watcher = asyncio.ensure_future(self._stop_when_unneeded())
         await self.stop.wait()
         # From now on, application processes wait for this node to exit and then start a new node.
-        self._report("stopping")
+        self._report_phase("stopping")
         await super().run()
         watcher.cancel()
 
@@ -90,7 +91,7 @@ class OnDemandNode(RaftNode):
     def _prepare_data_dir(self) -> None:
         check_logs(self.settings, self.databases)
 
-    def _report(self, phase: str) -> None:
+    def _report_phase(self, phase: str) -> None:
         self._phase = phase
         port = self.http.address[1]
         groups = list(self.databases)
@@ -98,42 +99,46 @@ class OnDemandNode(RaftNode):
             self._running_lock, OnDemandReport(phase, port, groups, secret=self.settings.secret)
         )
 
-    async def _announce(self) -> None:
+    async def _report_when_ready(self) -> None:
         """Unblock waiting processes once the node is ready and uses the latest format version."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(READY_S):
+            async with asyncio.timeout(READY_TIMEOUT_S):
                 await self.ready()
                 await wait_until(self._has_latest_format)
         if self._phase == "starting":
-            self._report("serving")
+            self._report_phase("serving")
 
     def _has_latest_format(self) -> bool:
         return all(group.context.format_version >= FORMAT_VERSION for group in self.groups.values())
 
-    async def _watch(self) -> None:
+    async def _stop_when_unneeded(self) -> None:
         """Stop the node if it is idle, `DATA_DIR` is claimed, or a file is moved or deleted."""
         loop = asyncio.get_running_loop()
         directory = self.settings.data_dir
         paths = (directory / layout.LOCK, *self.databases.values())
         inodes = {path: _inode(path) for path in paths}
-        used_at = loop.time()
+        last_used_at = loop.time()
         while True:
-            await asyncio.sleep(WATCH_S)
+            await asyncio.sleep(WATCH_INTERVAL_S)
             _exit_if_replaced(inodes)
             is_used = any(len(group.app_socket) for group in self.groups.values())
             if is_used or self._phase == "starting":
-                used_at = loop.time()
-            should_stop = loop.time() - used_at > LINGER_S or is_locked(directory / layout.CLAIM)
+                last_used_at = loop.time()
+            should_stop = loop.time() - last_used_at > LINGER_S or is_locked(
+                directory / layout.CLAIM
+            )
             if should_stop and not self.stop.is_set():
                 self.request_stop()
 
 
 def _exit_if_replaced(inodes: Mapping[Path, int | None]) -> None:
     """Exit immediately if any of the paths no longer refers to its original inode."""
-    replaced = [path for path, inode in inodes.items() if _inode(path) != inode]
-    if replaced:
+    replaced_paths = [path for path, inode in inodes.items() if _inode(path) != inode]
+    if replaced_paths:
         # A clean stop would write to the next node's files, which have the same names.
-        logger.warning("The raftnode is exiting because %s was moved or deleted.", replaced[0])
+        logger.warning(
+            "The raftnode is exiting because %s was moved or deleted.", replaced_paths[0]
+        )
         os._exit(1)
 
 
@@ -157,7 +162,7 @@ def main() -> None:
         USE_I18N=False,
     )
     django.setup()
-    log_to(sys.stderr, logging.INFO)
+    configure_logging(sys.stderr, logging.INFO)
     failure = ""
     try:
         if not is_locked(settings.data_dir / layout.CLAIM):

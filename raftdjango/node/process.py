@@ -19,7 +19,7 @@ from raftdjango.node.context import Process
 from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
 from raftdjango.node.link.http.server import HttpServer
-from raftdjango.node.resources import keep_temporary_files_in
+from raftdjango.node.resources import set_sqlite_temp_directory
 from raftdjango.node.tasks import Tasks
 
 if TYPE_CHECKING:
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-Role = TypeVar("Role", bound=LifeCycle[Any])
+LifeCycleT = TypeVar("LifeCycleT", bound=LifeCycle[Any])
 
 
-class Node(Process, ABC, Generic[Role]):
+class Node(Process, ABC, Generic[LifeCycleT]):
     """A raftnode: its databases, its HTTP server and the lock on its data directory."""
 
     kind = "raftnode"
@@ -48,11 +48,11 @@ class Node(Process, ABC, Generic[Role]):
         """
         super().__init__(settings)
         self.databases = dict(databases)
-        self.groups: dict[str, Role] = {}
+        self.groups: dict[str, LifeCycleT] = {}
         self.http = HttpServer(http, self)
         self.tasks = Tasks()
         self._lock = DataDirLock(settings.data_dir, takes_over=self.stops_on_demand_node)
-        self._life_cycles: list[asyncio.Task[None]] = []
+        self._life_cycle_tasks: list[asyncio.Task[None]] = []
 
     async def start(self, *, owns_process: bool = False) -> None:
         """Open all databases and start serving, or raise `StartupError` and leave nothing open.
@@ -63,7 +63,7 @@ class Node(Process, ABC, Generic[Role]):
         try:
             self._lock_data_dir()
             if owns_process:
-                keep_temporary_files_in(settings.data_dir)
+                set_sqlite_temp_directory(settings.data_dir)
             await self._check_identity()
             await self.http.start()
             self._prepare_data_dir()
@@ -77,7 +77,9 @@ class Node(Process, ABC, Generic[Role]):
                     f"The raftnode could not start: {error}. DATA_DIR is {settings.data_dir}."
                 ) from error
             raise
-        self._life_cycles = [asyncio.ensure_future(group.run()) for group in self.groups.values()]
+        self._life_cycle_tasks = [
+            asyncio.ensure_future(group.run()) for group in self.groups.values()
+        ]
         logger.info(
             "Started %s %s at %s (groups: %s; data directory: %s).",
             self.kind,
@@ -115,7 +117,7 @@ class Node(Process, ABC, Generic[Role]):
         await self.stop.wait()
         if not self.stop_now.is_set():
             logger.info("Stopping %s %s.", self.kind, self.settings.node_id)
-        await self._close("", self._life_cycles)
+        await self._close(reason="", shutdowns=self._life_cycle_tasks)
         logger.info("Stopped %s %s.", self.kind, self.settings.node_id)
 
     async def _close(self, reason: str, shutdowns: list[asyncio.Task[None]]) -> None:
@@ -135,4 +137,4 @@ class Node(Process, ABC, Generic[Role]):
         """Prepare `DATA_DIR`. This is called after the node has acquired the directory's lock."""
 
     @abstractmethod
-    def _make_group(self, name: str, database: Path) -> Role: ...
+    def _make_group(self, name: str, database: Path) -> LifeCycleT: ...

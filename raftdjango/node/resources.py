@@ -19,7 +19,7 @@ if IS_UNIX:  # raftctl also imports this file on Windows, which has no `resource
 if TYPE_CHECKING:
     from pathlib import Path
 
-OPEN_FILES_WANTED = 65_536
+OPEN_FILES_TARGET = 65_536
 OPEN_FILES_RESERVED = 128
 """Number of file descriptors that are reserved for the log, the database and the peers, and that
 application connections must not use.
@@ -30,7 +30,7 @@ peers also connect over HTTP.
 """
 
 
-def keep_temporary_files_in(directory: Path) -> None:
+def set_sqlite_temp_directory(directory: Path) -> None:
     """Make SQLite create its temporary files in a directory whose free space the node monitors.
 
     An entry that changes more than 64 KiB needs a temporary file, and a container may not have a
@@ -49,13 +49,13 @@ def keep_temporary_files_in(directory: Path) -> None:
 def raise_open_files_limit() -> None:
     """Raise the soft limit on open files, which is only 1,024 by default under systemd."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES_WANTED if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_WANTED)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    target = OPEN_FILES_TARGET if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_TARGET)
+    if soft != resource.RLIM_INFINITY and soft < target:
         with suppress(ValueError, OSError):  # On macOS, the real maximum is below the hard limit.
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
 
 
-def is_reserved(descriptor: int, reserved: int = OPEN_FILES_RESERVED) -> bool:
+def is_descriptor_reserved(descriptor: int, reserved: int = OPEN_FILES_RESERVED) -> bool:
     """Return whether a new connection uses a file descriptor that is reserved for the node.
 
     The operating system always allocates the lowest free descriptor, so all lower descriptors are

@@ -40,8 +40,8 @@ def check_databases(settings: Settings, databases: Mapping[str, Path]) -> None:
             if not is_lost(database):
                 with closing(connect_read_only(database)) as connection:
                     rows = read_members(connection)
-                ids = [row.node_id for row in rows if row.role is not MemberRole.EXPECTED]
-                _check_no_other_members(settings, database, ids)
+                member_ids = [row.node_id for row in rows if row.role is not MemberRole.EXPECTED]
+                _check_no_other_members(settings, database, member_ids)
 
 
 def check_logs(settings: Settings, groups: Iterable[str]) -> None:
@@ -50,9 +50,8 @@ def check_logs(settings: Settings, groups: Iterable[str]) -> None:
     The caller must hold the lock on `DATA_DIR`.
     """
     for directory in map(settings.group_dir, groups):
-        _check_no_other_members(
-            settings, directory, _members_in_log(settings, directory) or _known_peers(directory)
-        )
+        member_ids = _members_in_log(settings, directory) or _known_peers(directory)
+        _check_no_other_members(settings, directory, member_ids)
 
 
 def _check_log_owner(directory: Path, database: Path) -> None:
@@ -91,8 +90,9 @@ def _known_peers(directory: Path) -> list[str]:
         return []  # A corrupt file is reported later, when the group is opened.
 
 
-def _check_no_other_members(settings: Settings, path: Path, ids: Iterable[str]) -> None:
-    if others := sorted({member_name(member_id) for member_id in ids} - {settings.node_id}):
+def _check_no_other_members(settings: Settings, path: Path, member_ids: Iterable[str]) -> None:
+    names = {member_name(member_id) for member_id in member_ids}
+    if others := sorted(names - {settings.node_id}):
         raise StartupError(
             f"{path} belongs to a cluster that includes {', '.join(others)}, but this process is "
             f"node {settings.node_id} and RAFTDJANGO['NODES'] is not set. Use the cluster's "

@@ -47,7 +47,9 @@ def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> N
     for name, database in databases.items():
         check_socket_path(settings.socket_path(name))
         check_permissions(settings.group_dir(name), database)
-        check_file(database, has_identity=(settings.group_dir(name) / layout.IDENTITY).exists())
+        check_database_file(
+            database, has_identity=(settings.group_dir(name) / layout.IDENTITY).exists()
+        )
 
 
 def check_socket_path(path: Path) -> None:
@@ -63,8 +65,8 @@ def check_socket_path(path: Path) -> None:
 
 def check_permissions(group_dir: Path, database: Path) -> None:
     """Raise `StartupError` if a file is inaccessible, for example because root created it."""
-    log = group_dir / layout.LOG_DIR
-    files = [group_dir.parent / layout.LOCK, group_dir, log, log / layout.LOG_LOCK]
+    log_dir = group_dir / layout.LOG_DIR
+    files = [group_dir.parent / layout.LOCK, group_dir, log_dir, log_dir / layout.LOG_LOCK]
     files += [database.with_name(database.name + suffix) for suffix in ("", "-wal", "-shm")]
     files.append(lock_path(database))
     for path in files:
@@ -77,7 +79,7 @@ def check_permissions(group_dir: Path, database: Path) -> None:
             )
 
 
-def check_file(path: Path, *, has_identity: bool = False) -> None:
+def check_database_file(path: Path, *, has_identity: bool = False) -> None:
     """Raise `StartupError` if the database file has tables but was never adopted by a cluster.
 
     A corrupt file is accepted if `has_identity` is true, because the node may then be a member that
@@ -90,16 +92,18 @@ def check_file(path: Path, *, has_identity: bool = False) -> None:
         )
     try:
         # Do not open an empty database file, because SQLite would delete the `-wal` file.
-        problem = None if is_lost(path) else adoption_instructions(path)
+        instructions = None if is_lost(path) else adoption_instructions(path)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if has_identity and may_be_corruption(error):
             return
         raise StartupError(f"Database file {path} cannot be read: {error}.") from error
-    if problem:
-        raise StartupError(problem)
+    if instructions:
+        raise StartupError(instructions)
 
 
-def check_owner(path: Path, state: AppliedState, identity: Identity, group_dir: Path) -> None:
+def check_database_owner(
+    path: Path, state: AppliedState, identity: Identity, group_dir: Path
+) -> None:
     """Raise `StartupError` if the database belongs to another group or cluster."""
     if state.group_name and state.group_name != identity.group:
         raise StartupError(
@@ -114,11 +118,11 @@ def check_owner(path: Path, state: AppliedState, identity: Identity, group_dir: 
         )
 
 
-def check_state(
+def check_applied_state(
     path: Path, state: AppliedState, identity: Identity, log: LogReader, group_dir: Path
 ) -> None:
     """Raise `StartupError` if the database does not match the data directory's identity and log."""
-    check_owner(path, state, identity, group_dir)
+    check_database_owner(path, state, identity, group_dir)
     index = state.applied_index
     stop_index = _read_stop_index(group_dir)
     if 0 < index < stop_index:
@@ -135,7 +139,7 @@ def check_state(
     if index < index_min:
         # The file must be replaced anyway, so the next start must not reject the replacement for
         # being older than the stop index.
-        forget_stop_index(group_dir)
+        remove_stop_index(group_dir)
         raise DatabaseIncomplete(
             f"Database file {path} is at log index {index}, but the log begins at index "
             f"{log.first_index}, so the entries in between are missing. Replace the file with a "
@@ -179,7 +183,8 @@ def _check_log_covers_database(state: AppliedState, log: LogReader, group_dir: P
         )
     # A database with lost writes may have the same applied index as the snapshot that was about to
     # replace it, so compare the term and the time as well.
-    base = log.snapshot if index == log.first_index - 1 == log.last_index else None
+    is_at_base_of_empty_log = index == log.first_index - 1 == log.last_index
+    base = log.snapshot if is_at_base_of_empty_log else None
     if base and (base.term, base.time_ms) != (state.applied_term, state.time_ms):
         raise LogLost(
             f"The log and the database have different entries at index {index}.", group_dir
@@ -192,7 +197,7 @@ def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
     write_atomically(group_dir / layout.STOP_INDEX, f"{index}\n")
 
 
-def forget_stop_index(group_dir: Path) -> None:
+def remove_stop_index(group_dir: Path) -> None:
     """Remove the saved stop index. Call this before the database is replaced."""
     (group_dir / layout.STOP_INDEX).unlink(missing_ok=True)
 

@@ -160,9 +160,9 @@ async def cancel_on(event: asyncio.Event, work: Awaitable[T]) -> T:
     return task.result()
 
 
-def back_off(first_s: float, longest_s: float) -> Iterator[float]:
-    """Yield exponentially growing retry delays, from `first_s` up to a maximum of `longest_s`."""
-    delay_s = first_s
+def backoff_delays(initial_s: float, maximum_s: float) -> Iterator[float]:
+    """Yield exponentially growing retry delays, from `initial_s` up to a maximum of `maximum_s`."""
+    delay_s = initial_s
     while True:
-        yield min(delay_s, longest_s)
-        delay_s = min(2 * delay_s, longest_s)
+        yield min(delay_s, maximum_s)
+        delay_s = min(2 * delay_s, maximum_s)

@@ -43,7 +43,7 @@ NODE_LAYERS = [
     "database",
     "link",
     "context",
-    "errors limits pace problems resources tasks",
+    "duration_average errors limits problems resources tasks",
 ]
 layered = pytest.mark.parametrize(
     ("package", "layers"),

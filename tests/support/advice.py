@@ -10,16 +10,16 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from tests.support.waiting import wait_until, wait_while
 
-TESTS: dict[Kind, Callable[..., None]] = {}
+TESTS: dict[ProblemKind, Callable[..., None]] = {}
 """The registered test for each kind, from the modules imported so far."""
 _HEALTHY = "health"
-_seen: list[Kind | str] = []
+_seen: list[ProblemKind | str] = []
 
 
-def carries_out(*kinds: Kind):
+def carries_out(*kinds: ProblemKind):
     """Make a test fail unless it awaits these problems and then a healthy status."""
 
     def decorate(test):
@@ -36,7 +36,7 @@ def carries_out(*kinds: Kind):
     return decorate
 
 
-def await_problem(kind: Kind, get_status: Callable[[], dict]) -> str:
+def await_problem(kind: ProblemKind, get_status: Callable[[], dict]) -> str:
     """Wait until the health in a status shows this problem, and return its text and next step."""
 
     def shown() -> str | None:

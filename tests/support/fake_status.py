@@ -8,8 +8,8 @@ from typing import Any
 from unittest import mock
 
 from raftdjango.client.interface import unavailable_error
-from raftdjango.node.problems import Kind, Problems
-from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
+from raftdjango.node.problems import ProblemKind, Problems
+from raftdjango.node.status.condition import LAG_ENTRIES_MAX, evaluate_condition
 from raftdjango.node.status.reports import unreported_row
 from raftdjango.node.status.summary import down_health, summarize
 from raftdjango.ops.health import status as status_module
@@ -78,11 +78,11 @@ CLOSED_STATUS: dict[str, Any] = {
     "health": down_health("n1 is not ready: it reopens its database"),
 }
 """The status of a member whose database is closed."""
-WARNINGS = {"stuck_warning": Kind.STUCK_ENTRY, "disk_low": Kind.DISK_LOW}
+WARNINGS = {"stuck_warning": ProblemKind.STUCK_ENTRY, "disk_low": ProblemKind.DISK_LOW}
 """Maps the keys of warning texts in a fake status to their kinds of problem."""
 
 
-def not_ready(kind: Kind, text: str) -> dict[str, Any]:
+def not_ready(kind: ProblemKind, text: str) -> dict[str, Any]:
     """Return the keys by which a fake status says that its node is not ready."""
     return {"not_ready_reason": text, "reason_code": kind.name.lower()}
 
@@ -91,9 +91,9 @@ def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, A
     """Return the keys of its own row that a node with this status would report."""
     text, code = status.get("not_ready_reason", ""), status.get("reason_code", "")
     record = Problems(status["node"], "default").record
-    reason = record(Kind[code.upper()], text) if text else None
+    reason = record(ProblemKind[code.upper()], text) if text else None
     warnings = [record(kind, status[key]) for key, kind in WARNINGS.items() if key in status]
-    state, reported = condition_of(reason, warnings, is_behind=is_behind)
+    state, reported = evaluate_condition(reason, warnings, is_behind=is_behind)
     problems = [problem.to_member_json() for problem in reported]
     return unreported_row(state) | {"reason": text, "reason_code": code, "problems": problems}
 

@@ -78,12 +78,12 @@ class Command(OperatorCommand):
             raise CommandError(f"This operating system is not supported. {UNIX_REQUIRED}")
         _validate_options(join=join, observer=observer, follow=follow, url=url)
         # Imported here because these modules are unavailable on Windows and load the HTTP server.
-        from raftdjango.node.interpreter import log_to, run_node
+        from raftdjango.node.interpreter import configure_logging, run_node
         from raftdjango.node.member import RaftNode
         from raftdjango.node.replica.node import ReplicaNode
         from raftdjango.wire.peer_pb2 import Join
 
-        log_to(cast("TextIO", self.stdout), LOG_LEVELS[options["verbosity"]])
+        configure_logging(cast("TextIO", self.stdout), LOG_LEVELS[options["verbosity"]])
         aliases = _aliases_to_serve(database)
         try:
             settings = get_settings()

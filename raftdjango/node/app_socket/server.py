@@ -22,7 +22,7 @@ from raftdjango.node.limits import (
     APP_INPUT_BYTES_MAX,
 )
 from raftdjango.node.link.sockets import disable_write_buffering
-from raftdjango.node.resources import is_reserved
+from raftdjango.node.resources import is_descriptor_reserved
 from raftdjango.wire import application_pb2
 
 if TYPE_CHECKING:
@@ -213,7 +213,7 @@ class Connection(Responder, asyncio.Protocol):
             # client would keep sending requests to a stopped group.
             self.close()
             return
-        if is_reserved(transport.get_extra_info("socket").fileno()):
+        if is_descriptor_reserved(transport.get_extra_info("socket").fileno()):
             self.send_error(0, application_pb2.ErrorResponse.BUSY, OUT_OF_FILES)
             self.close()
             return

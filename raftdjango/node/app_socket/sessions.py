@@ -16,7 +16,7 @@ from raftdjango import __version__
 from raftdjango.entries import ApplyResultKind, encode_apply_result
 from raftdjango.entries.locked_rows import is_write
 from raftdjango.node.limits import APP_REQUESTS_MAX
-from raftdjango.node.problems import Blocks, Kind, describe_not_ready
+from raftdjango.node.problems import Blocks, ProblemKind, describe_not_ready
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure, nothing_written
 from raftdjango.wire import application_pb2
 from raftdjango.wire.releases import describe_old_app_release, is_supported
@@ -142,10 +142,12 @@ class AppSession:
     def _report_outdated_app(self, release: str) -> None:
         state = self._state
         message = describe_old_app_release(release)
-        if not state.problems[Kind.OLD_WORKER]:
+        if not state.problems[ProblemKind.OLD_WORKER]:
             logger.error("Group %s: %s", state.name, message)
         expires_at = state.now() + OUTDATED_APP_WARNING_S
-        state.problems.watch(Kind.OLD_WORKER, lambda: message if state.now() < expires_at else "")
+        state.problems.watch(
+            ProblemKind.OLD_WORKER, lambda: message if state.now() < expires_at else ""
+        )
 
     def _propose(self, parsed: ParsedRequest, deadline: float) -> None:
         requested_at = self._state.now()
@@ -164,10 +166,10 @@ class AppSession:
 
         if self._state.is_read_only and proposal_id not in self._proposals:
             failure = RequestFailure(FailureReason.UNAVAILABLE, nothing_written(NO_MAJORITY))
-            self._send_failure(parsed.request.sequence, self._proposals.closed or failure)
+            self._send_failure(parsed.request.sequence, self._proposals.close_failure or failure)
             return
         has_write_lock = proposal_id == self._locks.manager.holder
-        self._group_commit.add(submit, len(parsed.command), at_once=has_write_lock)
+        self._group_commit.add(submit, len(parsed.command), immediately=has_write_lock)
 
     def _submit(self, parsed: ParsedRequest, requested_at: float, deadline: float) -> None:
         propose = parsed.request.propose
@@ -252,7 +254,7 @@ class AppSession:
         if self._state.is_read_only and not by_entry:
             message = f"Consistent reads are unavailable. {NO_MAJORITY}"
             failure = RequestFailure(FailureReason.UNAVAILABLE, message)
-            on_refreshed(self._proposals.closed or failure)
+            on_refreshed(self._proposals.close_failure or failure)
             return
         self._reads.refresh(deadline=deadline, on_refreshed=on_refreshed, by_entry=by_entry)
 
@@ -269,8 +271,8 @@ class AppSession:
                 self._send_lock_state(sequence, lock)
             self._meter.on_lock_response(lock_request.proposal_id, lock)
 
-        if self._proposals.closed is not None:
-            self._send_failure(sequence, self._proposals.closed)
+        if self._proposals.close_failure is not None:
+            self._send_failure(sequence, self._proposals.close_failure)
             return
         reason = self._state.problems.blocking(Blocks.WRITES)
         if reason or self._state.is_read_only:

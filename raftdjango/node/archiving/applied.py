@@ -33,7 +33,7 @@ def term_and_time(log: LogReader, index: int) -> tuple[int, int]:
     snapshot = log.snapshot
     if snapshot is not None and snapshot.index == index:
         return snapshot.term, snapshot.time_ms
-    (entry,) = read_log(log, index - 1, index, 1)
+    (entry,) = read_log(log, after=index - 1, last=index, bytes_max=1)
     return entry.term, entry.time_ms
 
 

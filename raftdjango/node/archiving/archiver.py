@@ -34,11 +34,11 @@ from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.node.archiving.segments import SegmentWriter
 from raftdjango.node.archiving.site_mark import mark_site
 from raftdjango.node.context import Component
-from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.problems import (
     DIVERGED_KINDS,
     Blocks,
-    Kind,
+    ProblemKind,
     join_sentences,
     sentence,
     with_reason,
@@ -57,6 +57,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
+TICK_INTERVAL_S = 1.0
+"""Interval between the archiver's bookkeeping runs on the event loop."""
 WRITE_INTERVAL_S = 2.0
 """Interval between segments. Nodes other than the writer poll the archive half as often."""
 TAKEOVER_DELAY_S = 4.0
@@ -70,12 +72,12 @@ MAINTENANCE_INTERVAL_S = 300.0
 """Maximum interval between maintenance runs."""
 IDLE_POLL_INTERVAL_S = 30.0
 """Interval between checks for files that other clusters have written to the archive."""
-RETRY_S = 2.0
+INITIAL_RETRY_DELAY_S = 2.0
 """Initial delay before retrying maintenance after an error or while a base backup is missing.
 
-The delay doubles after each attempt, up to `RETRY_MAX_S`.
+The delay doubles after each attempt, up to `RETRY_DELAY_S_MAX`.
 """
-RETRY_MAX_S = 30.0
+RETRY_DELAY_S_MAX = 30.0
 SHUTDOWN_TIMEOUT_S = 3.0
 """How long a graceful shutdown waits for the remaining entries to be archived."""
 PROBLEM_THRESHOLD_S = 60.0
@@ -121,9 +123,9 @@ class Archiver(Component):
         )
         comparer.on_comparison = self._staging.on_comparison
         state.opened.applier.on_restore = self._on_restore
-        raft.compaction.unneeded_by_feed = feed.unneeded_index
-        state.problems.watch(Kind.ARCHIVE, lambda: self._archive_status()["problem"])
-        state.problems.watch(Kind.ARCHIVE_HAS_THE_SITE, self._empty_cluster_problem)
+        raft.compaction.cap_at_archived_index = feed.unneeded_index
+        state.problems.watch(ProblemKind.ARCHIVE, lambda: self._archive_status()["problem"])
+        state.problems.watch(ProblemKind.ARCHIVE_HAS_THE_SITE, self._empty_cluster_problem)
         self._was_restored = False
         self._archive: Archive | None = None
         self._other_timelines: OtherTimelines | None = None
@@ -136,13 +138,14 @@ class Archiver(Component):
         self._takeover_rank = 0
         now = state.now()
         self._polled_at = now
-        self._had_base_at = now
+        self._last_had_base_at = now
         self._barrier_proposed_at = now
         self._poll_duration_s = 0.0
         """Duration of the last poll, used to extend the takeover delay when storage is slow."""
         self._archive_ahead_since = 0.0
-        self._failures: dict[str, _Failure] = {}
-        """Failing jobs by name. Other threads read this dict, so it is replaced, never mutated."""
+        """The time at which the archive was first seen to be ahead of this node, or 0."""
+        self._failure_by_job: dict[str, _Failure] = {}
+        """The failing jobs. Other threads read this dict, so it is replaced, never mutated."""
         self._is_stopping = threading.Event()
         self._is_closed = threading.Event()
         self._needs_maintenance = threading.Event()
@@ -158,7 +161,7 @@ class Archiver(Component):
     async def run(self) -> None:
         self._segment_thread.start()
         self._maintenance_thread.start()
-        await run_periodically(1.0, self._tick)
+        await run_periodically(TICK_INTERVAL_S, self._tick)
 
     def status(self) -> Status:
         return {"archive": self._archive_status()}
@@ -180,7 +183,7 @@ class Archiver(Component):
         self._update_takeover_rank()
         self._report_other_writers()
         if not self._needs_base:
-            self._had_base_at = now
+            self._last_had_base_at = now
         elif self._is_stalled(now):
             # Only unarchived entries trigger a takeover. An idle cluster produces no entries, so
             # propose a barrier. A node will then take over as writer and take the missing base
@@ -218,7 +221,7 @@ class Archiver(Component):
         other_timelines = self._other_timelines
         if other_timelines is None:
             return
-        self._state.problems[Kind.ARCHIVE_IS_SHARED] = other_timelines.shared_archive_problem
+        self._state.problems[ProblemKind.ARCHIVE_IS_SHARED] = other_timelines.shared_archive_problem
         if new_timelines := set(other_timelines.active_names) - self._seen_active_timelines:
             # Write an entry to show that this site is still active. Otherwise, readers could
             # mistake the other cluster for this cluster's successor.
@@ -239,13 +242,13 @@ class Archiver(Component):
     def _is_stalled(self, now: float) -> bool:
         """Return whether a new entry is needed before this node can take a base backup."""
         writer = self._writer
-        if writer is None or self._failures or self._is_blocked():
+        if writer is None or self._failure_by_job or self._is_blocked():
             return False
         if self._pending and self._feed.first_index <= self._state.applied_index:
             return False
         if writer.is_writer and not writer.would_leave_gap:
             return False
-        return now - max(self._had_base_at, self._barrier_proposed_at) >= TAKEOVER_DELAY_S
+        return now - max(self._last_had_base_at, self._barrier_proposed_at) >= TAKEOVER_DELAY_S
 
     @property
     def _needs_base(self) -> bool:
@@ -262,7 +265,7 @@ class Archiver(Component):
         spans = self._maintenance.spans if self._maintenance else []
         has_base = not self._needs_base
         lag_s = self._estimate_lag_s(now)
-        failure = min(self._failures.values(), default=_Failure(now, ""))
+        failure = min(self._failure_by_job.values(), default=_Failure(now, ""))
         problem = self._describe_problem(now, lag_s, failure, has_base=has_base)
         timeline_name, index, writer_name = _writer_status(writer)
         return {
@@ -280,7 +283,10 @@ class Archiver(Component):
 
     def _estimate_lag_s(self, now: float) -> float:
         # If the last poll is recent and succeeded, assume that the writer has kept up since then.
-        if now - self._polled_at < 3 * WRITE_INTERVAL_S and _SEGMENTS_JOB not in self._failures:
+        if (
+            now - self._polled_at < 3 * WRITE_INTERVAL_S
+            and _SEGMENTS_JOB not in self._failure_by_job
+        ):
             return self._oldest_pending_age_s(self._polled_at)
         return self._oldest_pending_age_s(now)
 
@@ -294,7 +300,7 @@ class Archiver(Component):
                 f"Node {machine} reports that the latest writes have not been archived.",
                 failure.message,
             )
-        if now - self._had_base_at >= PROBLEM_THRESHOLD_S and not has_base:
+        if now - self._last_had_base_at >= PROBLEM_THRESHOLD_S and not has_base:
             return join_sentences(
                 "The archive does not yet have a base backup from which the latest writes can be "
                 "restored.",
@@ -314,7 +320,7 @@ class Archiver(Component):
         self._run_job(_SEGMENTS_JOB, self._archive_new_entries)
 
     def _segment_interval_s(self) -> float:
-        if self._failures or (self._writer is not None and self._writer.end):
+        if self._failure_by_job or (self._writer is not None and self._writer.end):
             return WRITE_INTERVAL_S
         # Nothing can be restored from an empty timeline, so its first base backup is urgent.
         return WRITE_INTERVAL_S / 4
@@ -344,13 +350,13 @@ class Archiver(Component):
         if writer.end is not None:
             # Keep the last segment's entries in the log, because that segment may be incomplete
             # or belong to a different history.
-            self._feed.read_index = min(writer.end.first - 2, writer.own_index - 1)
+            self._feed.read_index = min(writer.end.first - 2, writer.verified_index - 1)
 
     def _update_feed(self) -> None:
         """Bring the feed up to date, first discarding unreliable data if this node has diverged."""
         feed = self._feed
         if any(self._state.problems[kind] for kind in DIVERGED_KINDS):
-            feed.forget()
+            feed.discard_apply_results()
             for index in self._staging.restore_indexes():
                 self._staging.delete_restore(index)
         if feed.is_clock_ready or self._is_stopping.is_set():
@@ -390,7 +396,7 @@ class Archiver(Component):
 
     def _is_poll_due(self, writer: SegmentWriter) -> bool:
         elapsed_s = self._state.now() - self._polled_at
-        if writer.is_up_to_date and _SEGMENTS_JOB not in self._failures:
+        if writer.is_up_to_date and _SEGMENTS_JOB not in self._failure_by_job:
             return elapsed_s >= IDLE_POLL_INTERVAL_S
         return elapsed_s >= 1.5 * WRITE_INTERVAL_S or self._should_write(writer)
 
@@ -406,7 +412,7 @@ class Archiver(Component):
         elif self._is_stopping.is_set():
             return True
         elif writer.is_writer:
-            failure = self._failures.get(_MAINTENANCE_JOB)
+            failure = self._failure_by_job.get(_MAINTENANCE_JOB)
             if failure is None or self._state.now() - failure.since < PROBLEM_THRESHOLD_S:
                 return True
             # Maintenance keeps failing on this node. Hand over to another node, which may have
@@ -451,22 +457,23 @@ class Archiver(Component):
 
     def _maintenance_loop(self) -> None:
         # Run at least four times per retention period.
-        interval_s = min(MAINTENANCE_INTERVAL_S, self._retention_ms / 4000)
-        retry_s = RETRY_S
+        retention_s = self._retention_ms / 1000
+        interval_s = min(MAINTENANCE_INTERVAL_S, retention_s / 4)
+        retry_delay_s = INITIAL_RETRY_DELAY_S
         self._needs_maintenance.wait()
         while not self._is_closed.is_set():
             self._needs_maintenance.clear()
             self._run_job(_MAINTENANCE_JOB, self._run_maintenance)
             self._run_job(_OTHER_TIMELINES_JOB, self._check_other_timelines)
-            if _MAINTENANCE_JOB in self._failures:
-                self._is_closed.wait(retry_s)
+            if _MAINTENANCE_JOB in self._failure_by_job:
+                self._is_closed.wait(retry_delay_s)
             elif self._needs_base:
-                self._needs_maintenance.wait(retry_s)
+                self._needs_maintenance.wait(retry_delay_s)
             else:
                 self._wait_for_next_maintenance(interval_s)
-                retry_s = RETRY_S
+                retry_delay_s = INITIAL_RETRY_DELAY_S
                 continue
-            retry_s = min(2 * retry_s, RETRY_MAX_S)
+            retry_delay_s = min(2 * retry_delay_s, RETRY_DELAY_S_MAX)
 
     def _wait_for_next_maintenance(self, interval_s: float) -> None:
         """Wait until maintenance is due or requested, periodically checking other timelines."""
@@ -508,7 +515,7 @@ class Archiver(Component):
             is_writer=writer.is_writer,
             is_trusted=not self._is_blocked(),
             cluster_ms=self._opened.applier.state.time_ms,
-            base_after=self._comparer.suspected_at_index,
+            base_required_after=self._comparer.suspected_at_index,
         )
 
     @property
@@ -528,9 +535,9 @@ class Archiver(Component):
             if not self._is_closed.is_set():
                 self._record_failure(job, error)
         else:
-            if job in self._failures:
-                self._failures = {
-                    name: failure for name, failure in self._failures.items() if name != job
+            if job in self._failure_by_job:
+                self._failure_by_job = {
+                    name: failure for name, failure in self._failure_by_job.items() if name != job
                 }
                 logger.info("Group %s: Archiving is working again.", self._state.name)
 
@@ -543,8 +550,8 @@ class Archiver(Component):
             message = with_reason(statement, str(error))
         else:
             message = sentence(f"{statement}: {error}")
-        previous = self._failures.get(job, _Failure(self._state.now(), ""))
-        self._failures = self._failures | {job: _Failure(previous.since, message)}
+        previous = self._failure_by_job.get(job, _Failure(self._state.now(), ""))
+        self._failure_by_job = self._failure_by_job | {job: _Failure(previous.since, message)}
         if not previous.message:
             is_expected = isinstance(error, ArchiveError | FeedGap | OSError)
             logger.warning(
@@ -571,9 +578,11 @@ class Archiver(Component):
         devices = {path.stat().st_dev for path in (self._opened.group_dir, self._opened.database)}
         if location.root.stat().st_dev not in devices:
             return
-        reason = describe_shortage([location.root]) or describe_shortage(
-            [location.root], size + LOG_KEPT_BYTES, 1
-        )
+        reason = describe_shortage([location.root])
+        if not reason:
+            reason = describe_shortage(
+                [location.root], size=size + LOG_RETAINED_BYTES_MAX, fraction=1
+            )
         if reason:
             raise ArchiveError(f"The archive shares a disk with the database. {reason}")
 
@@ -583,6 +592,6 @@ def _writer_status(writer: SegmentWriter | None) -> tuple[str | None, int | None
     if writer is None:
         return None, None, None
     timeline_name = None if writer.is_timeline_uncertain else writer.timeline.name
-    index = writer.own_index or None
+    index = writer.verified_index or None
     end = writer.end
     return timeline_name, index, end.machine if end else None

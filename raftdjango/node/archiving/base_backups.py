@@ -20,7 +20,7 @@ from raftdjango.client.local_database import local_state
 from raftdjango.data_dir import layout
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.fileio.space import describe_shortage
-from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 
 if TYPE_CHECKING:
     import sqlite3
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-RESTORES_KEPT_MAX = 3
+STAGED_RESTORES_MAX = 3
 """Maximum number of restored files awaiting upload. Each is a full copy of the database."""
 POLL_INTERVAL_S = 0.25
 COMPARISON_POLLS_MAX = 40
@@ -68,7 +68,8 @@ class BaseBackupStaging:
         try:
             self.directory.mkdir(mode=0o700, exist_ok=True)
             self.delete_restore(index)
-            for old_index in self.restore_indexes()[: 1 - RESTORES_KEPT_MAX]:
+            keep_count = STAGED_RESTORES_MAX - 1  # Leave room for the new file.
+            for old_index in self.restore_indexes()[:-keep_count]:
                 self.delete_restore(old_index)
             os.link(path, self.restore_path(index))
             sync_directory(self.directory)
@@ -99,7 +100,9 @@ class BaseBackupStaging:
     def check_space(self, size: int) -> None:
         """Raise `ArchiveError` if staging `size` bytes would leave too little space for writes."""
         self.directory.mkdir(mode=0o700, exist_ok=True)
-        if reason := describe_shortage([self.directory], size + LOG_KEPT_BYTES, 1):
+        if reason := describe_shortage(
+            [self.directory], size=size + LOG_RETAINED_BYTES_MAX, fraction=1
+        ):
             raise ArchiveError(f"Cannot take a base backup. {reason}")
 
     @contextmanager

@@ -28,8 +28,8 @@ from raftdjango.node.archiving.clock import SteadyClock
 from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.context import Component
-from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_KEPT_BYTES, LOG_COMPACT_BYTES
-from raftdjango.node.problems import Kind
+from raftdjango.node.limits import APPLY_BATCH_BYTES_MAX, FEED_RETAINED_BYTES_MAX, LOG_COMPACT_BYTES
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS, stored_outcome
@@ -46,9 +46,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 
+TICK_INTERVAL_S = 1.0
 CLOSE_TIMEOUT_S = 5.0
 CLOCK_WAIT_TICKS = 5
-"""Maximum number of one-second ticks to wait at startup for other members to confirm the time."""
+"""Maximum number of ticks to wait at startup for other members to confirm the time."""
 
 
 def remove_entry_metadata(group_dir: Path) -> None:
@@ -108,7 +109,7 @@ class Feed(Component):
     # -- Event loop ----------------------------------------------------------------------------
 
     async def run(self) -> None:
-        await run_periodically(1.0, self._tick)
+        await run_periodically(TICK_INTERVAL_S, self._tick)
 
     async def close(self) -> None:
         """Save the metadata of any queued batches and close the metadata store."""
@@ -125,7 +126,11 @@ class Feed(Component):
     def unneeded_index(self, index: int) -> int:
         """Return the index up to which the log may be compacted, capped at `index`."""
         # When the disk is nearly full, accepting writes takes priority over archiving.
-        limit_bytes = LOG_COMPACT_BYTES if self._state.problems[Kind.DISK_LOW] else FEED_KEPT_BYTES
+        limit_bytes = (
+            LOG_COMPACT_BYTES
+            if self._state.problems[ProblemKind.DISK_LOW]
+            else FEED_RETAINED_BYTES_MAX
+        )
         read_index = max(self.read_index, self.first_index - 1)
         unread_bytes = self._log.bytes_after(read_index) - self._log.bytes_after(index)
         was_over_limit = self._is_over_limit
@@ -176,7 +181,8 @@ class Feed(Component):
         """Return the cluster time of an applied entry, or None if the entry is unavailable."""
         with suppress(FeedGap):
             if index <= self.last_index:
-                return term_and_time(self._log, index)[1]
+                _, cluster_ms = term_and_time(self._log, index)
+                return cluster_ms
         return None
 
     def catch_up(self) -> None:
@@ -197,7 +203,7 @@ class Feed(Component):
                 self.last_index = entries[-1].index
                 self._reset_after_error(error)
 
-    def forget(self) -> None:
+    def discard_apply_results(self) -> None:
         """Discard all saved apply results, because this node's database may have diverged."""
         self.catch_up()
         with self._lock:
@@ -218,11 +224,11 @@ class Feed(Component):
         term_of = self._log.term
         last_term = term_of(last)
         is_single_term = term_of(first) == last_term
-        commit_times.read_clock(self._state.cluster_time_ms())
+        commit_times.update_offsets(self._state.cluster_time_ms())
         batch = []
         for entry in entries:
             term = last_term if is_single_term else term_of(entry.index)
-            time_ms = commit_times.time_of(term, entry.time_ms, entry.proposal_id)
+            time_ms = commit_times.unix_time_ms(term, entry.time_ms, entry.proposal_id)
             batch.append((time_ms, entry.recorded, rejections.get(entry.index, "")))
         commit_times.forget_before(last_term)
         self._metadata.append(first, batch)
@@ -291,5 +297,5 @@ def _recover_apply_result(
     may_be_pruned = (command.expires_at_ms or entry.time_ms) < now_ms - OUTCOME_GRACE_MS
     if result is None and may_be_pruned and not has_expired:
         return None
-    recorded = encode_apply_result(result) if result and result_index == entry.index else b""
-    return Applied(entry.index, command.proposal_id, result, entry.time_ms, recorded)
+    encoded_result = encode_apply_result(result) if result and result_index == entry.index else b""
+    return Applied(entry.index, command.proposal_id, result, entry.time_ms, encoded_result)

@@ -38,7 +38,7 @@ MERGE_COUNT = 150
 POLL_INTERVAL_S = 0.5
 SEGMENT_POLLS_MAX = 120
 """Maximum number of polls while waiting for a base backup's entry to be archived."""
-RESTORE_WAIT_S = 600.0
+RESTORE_UPLOAD_DELAY_S = 600.0
 """How long a node waits for the writer to upload a restored file before uploading its own copy."""
 
 
@@ -80,14 +80,16 @@ class TimelineMaintenance:
         """Whether the timeline lacks a base backup from which its last entry can be reached."""
         self.corruption_errors: list[str] = []
 
-    def run(self, *, is_writer: bool, is_trusted: bool, cluster_ms: int, base_after: int) -> None:
+    def run(
+        self, *, is_writer: bool, is_trusted: bool, cluster_ms: int, base_required_after: int
+    ) -> None:
         """Refresh the timeline and run the maintenance tasks that are due.
 
         Only the writer takes regular base backups, merges segments and prunes old files. A node
         whose data is not trusted does not modify the archive at all.
 
-        If `base_after` is not 0, replaying past that log index may not reproduce the database, so
-        a newer base backup is required.
+        If `base_required_after` is not 0, replaying past that log index may not reproduce the
+        database, so a newer base backup is required.
         """
         self._forget_deleted_files()
         self.timeline.refresh()
@@ -103,7 +105,7 @@ class TimelineMaintenance:
         if is_writer:
             # Prune first, since that may free up space for the remaining tasks.
             tasks.append(partial(self._prune, cluster_ms))
-            tasks.append(partial(self._take_base_if_due, cluster_ms, base_after))
+            tasks.append(partial(self._take_base_if_due, cluster_ms, base_required_after))
             tasks.append(self._merge_if_due)
         self._run_tasks(tasks)
 
@@ -167,16 +169,16 @@ class TimelineMaintenance:
 
     # -- Base backups --------------------------------------------------------------------------
 
-    def _take_base_if_due(self, cluster_ms: int, base_after: int) -> None:
-        if self._is_base_due(cluster_ms, base_after):
+    def _take_base_if_due(self, cluster_ms: int, base_required_after: int) -> None:
+        if self._is_base_due(cluster_ms, base_required_after):
             with self._staging.verified_snapshot(self._check_stop) as (index, path):
                 self._upload_base(path, self._wait_for_archived_entry(index))
 
-    def _is_base_due(self, cluster_ms: int, base_after: int) -> bool:
+    def _is_base_due(self, cluster_ms: int, base_required_after: int) -> bool:
         if self.needs_base:
             return True
         newest_base = self.timeline.bases[-1]
-        if newest_base.last <= base_after:
+        if newest_base.last <= base_required_after:
             return True
         entry_count = self.spans[-1].last - newest_base.last
         age_ms = cluster_ms - newest_base.cluster_ms
@@ -214,7 +216,7 @@ class TimelineMaintenance:
             segment = restore_segments.get(index)
             if segment is not None and self._should_upload_restore(index):
                 seen_at = self._restore_seen_at.setdefault(index, time.monotonic())
-                if not is_writer and time.monotonic() - seen_at < RESTORE_WAIT_S:
+                if not is_writer and time.monotonic() - seen_at < RESTORE_UPLOAD_DELAY_S:
                     continue
                 path = self._staging.restore_path(index)
                 self._staging.check_space(path.stat().st_size)
@@ -256,7 +258,7 @@ class TimelineMaintenance:
         unmerged = retention.unmerged_segments(self.timeline)
         if len(unmerged) < MERGE_COUNT:
             return
-        self._check_space(0)
+        self._check_space(0)  # Require only the minimum free space.
         for segment in retention.merge(
             self.timeline, deque(unmerged), machine=self._machine, check_stop=self._check_stop
         ):

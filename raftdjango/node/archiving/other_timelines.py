@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from raftdjango.archive import Archive, Timeline
 
-ACTIVE_MS = 24 * 3_600_000
+ACTIVITY_WINDOW_MS = 24 * 3_600_000
 """How long another cluster's timeline is considered active after its last write."""
 
 
@@ -71,10 +71,12 @@ class OtherTimelines:
             return ""
         for timeline in others:
             timeline.refresh()
-        restorable = [timeline for timeline in others if timeline.bases and has_data(timeline)]
-        if not restorable:
+        restorable_timelines = [
+            timeline for timeline in others if timeline.bases and has_data(timeline)
+        ]
+        if not restorable_timelines:
             return ""
-        latest_ms = max(timeline.end.latest_ms for timeline in restorable)
+        latest_ms = max(timeline.end.latest_ms for timeline in restorable_timelines)
         sentences = [
             f"This cluster has no data, but the archive in {self._archive.location.label} "
             f"contains a site's data up to {local_time(latest_ms)}. To restore it, run 'manage.py "
@@ -108,7 +110,7 @@ def _is_active(other: Timeline, own: Timeline, now_ms: int) -> bool:
     """Return whether the last write to `other` is recent and postdates the start of `own`."""
     with suppress(ArchiveError):  # This site may not have access to another site's directory.
         end = max(other.list_files(files.RECENT), key=lambda segment: segment.last, default=None)
-        if end is not None and now_ms - end.latest_ms < ACTIVE_MS:
+        if end is not None and now_ms - end.latest_ms < ACTIVITY_WINDOW_MS:
             if not own.bases:
                 own.bases = own.list_files(files.BASES)
             return bool(own.bases) and is_after_start(end, own)

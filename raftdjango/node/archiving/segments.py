@@ -33,6 +33,8 @@ logger = logging.getLogger("raftdjango.node")
 
 READ_BYTES_MAX = 2 * 1024 * 1024
 """Maximum number of log bytes to read at once, since encoding a segment stalls the event loop."""
+UNKNOWN_CLUSTER_MS = -1
+"""Stored in place of the preceding entry's cluster time if that entry is unavailable."""
 CLAMP_MS_MAX = 24 * 3_600_000
 """Maximum amount by which a timestamp is increased to keep timestamps from going backward.
 
@@ -62,7 +64,7 @@ class SegmentWriter:
         """Numbers of the timelines that this node has abandoned."""
         self._timeline_numbers = self._list_timeline_numbers()
         self.timeline: Timeline = self._get_timeline(max(self._timeline_numbers, default=1))
-        self.own_index = 0
+        self.verified_index = 0
         """Index of the last archived entry that is known to match this node's log."""
         self.end: ArchiveFile | None = None
         """The segment that contains the last entry of the timeline."""
@@ -86,12 +88,12 @@ class SegmentWriter:
         """
         end = self.end
         machine = files.sanitize_machine_name(self._machine)
-        return end is not None and end.last == self.own_index and end.machine == machine
+        return end is not None and end.last == self.verified_index and end.machine == machine
 
     @property
     def is_timeline_uncertain(self) -> bool:
         """Whether the selected timeline is an unverified choice among several for this cluster."""
-        return self.end is not None and not self.own_index and len(self._timeline_numbers) > 1
+        return self.end is not None and not self.verified_index and len(self._timeline_numbers) > 1
 
     @property
     def would_leave_gap(self) -> bool:
@@ -106,7 +108,7 @@ class SegmentWriter:
     def poll(self) -> None:
         """Find the end of the timeline, forking first if the timeline contains foreign entries."""
         while True:
-            if not self.own_index:
+            if not self.verified_index:
                 self._select_timeline()
             segments = self._list_latest_segments()
             foreign_segment = self._compare_with_log(segments)
@@ -115,7 +117,7 @@ class SegmentWriter:
             self._fork(foreign_segment.last - 1)
         # Break ties by machine name, so that all nodes agree on which node is the writer.
         self.end = max(segments, key=lambda segment: (segment.last, segment.machine), default=None)
-        self.own_index = min(self.own_index, self.end.last if self.end else 0)
+        self.verified_index = min(self.verified_index, self.end.last if self.end else 0)
 
     def check_archive_ahead(self, *, has_all_entries: bool) -> None:
         """Determine why the archive is ahead of this node, and fork if the histories differ.
@@ -162,21 +164,21 @@ class SegmentWriter:
         for segment in self._write_range(after, last, before_segment, previous_time_ms):
             self.end = segment
             self._last_written = segment
-            self.own_index = segment.last
+            self.verified_index = segment.last
 
     def _verify_end(self) -> None:
         """Ensure that it is safe to append after a segment that another writer created."""
         while self.end is not None and self.end != self._last_written:
             if self.is_timeline_uncertain and self.would_leave_gap:
                 # Readers cannot detect a change of history across a gap, so use a new timeline.
-                self._fork(0)
+                self._fork(common_index_max=0)
             elif self.timeline.is_intact(self.end):  # The writer may have crashed mid-upload.
                 return
             self.poll()
 
     def fill_gaps(self, before_segment: Callable[[], None]) -> None:
         """Archive the entries that other writers skipped, if they are available on this node."""
-        gaps = sorted((after, last) for after, last in self._gaps if last < self.own_index)
+        gaps = sorted((after, last) for after, last in self._gaps if last < self.verified_index)
         for after, last in gaps:
             if self._feed.first_index <= after + 1:
                 list(self._write_range(after, last, before_segment))
@@ -188,7 +190,7 @@ class SegmentWriter:
         """Archive the entries from `after + 1` to `last`, and yield each segment once written."""
         after_ms = self._feed.cluster_ms(after)
         if after_ms is None:
-            after_ms = -1
+            after_ms = UNKNOWN_CLUSTER_MS
         while after < last:
             entries = self._feed.read(after, READ_BYTES_MAX)[: last - after]
             for batch in split_into_segments(_clamp_timestamps(previous_time_ms, entries)):
@@ -207,7 +209,7 @@ class SegmentWriter:
         return self._feed.cluster_ms(segment.last) not in {None, segment.cluster_ms}
 
     def _compare_with_log(self, segments: list[ArchiveFile]) -> ArchiveFile | None:
-        """Advance `own_index` over matching segments, and return the first foreign segment, if any.
+        """Advance `verified_index` over matching segments. Return the first foreign one, if any.
 
         Checking only the last segment is not enough, because two diverged clusters may have
         written to the timeline concurrently.
@@ -218,7 +220,7 @@ class SegmentWriter:
                 continue
             local_cluster_ms = self._feed.cluster_ms(segment.last)
             if local_cluster_ms == segment.cluster_ms:
-                self.own_index = max(self.own_index, segment.last)
+                self.verified_index = max(self.verified_index, segment.last)
             elif local_cluster_ms is not None:
                 return segment
             self._compared_segments.add(segment)
@@ -250,7 +252,7 @@ class SegmentWriter:
         self.timeline = timeline
         self.end = None
         self._last_written = None
-        self.own_index = 0
+        self.verified_index = 0
         self._checked_index = 0
         self._gaps.clear()
 
@@ -264,7 +266,7 @@ class SegmentWriter:
         if (
             written
             and all(segment.last < written.last for segment in segments)
-            and self._exists(written)
+            and self._is_stored(written)
         ):
             segments.append(written)  # The storage's listing does not include this segment yet.
         return segments
@@ -276,7 +278,7 @@ class SegmentWriter:
                 self._gaps.add((covered_index, segment.first - 1))
             covered_index = max(covered_index or 0, segment.last)
 
-    def _exists(self, segment: ArchiveFile) -> bool:
+    def _is_stored(self, segment: ArchiveFile) -> bool:
         return segment not in self.timeline.unusable and self.timeline.location.exists(segment.name)
 
     def _fork(self, common_index_max: int) -> None:

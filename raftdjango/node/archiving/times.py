@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-DRIFT = 1e-4
+CLOCK_DRIFT_MAX = 1e-4
 """Maximum assumed drift of this machine's clock relative to the leader's, as a fraction."""
+PROPOSAL_TIMESTAMP_BYTES = 8
+"""Length of the Unix time, in nanoseconds, at the start of a proposal id."""
 
 
 class CommitTimes:
@@ -23,9 +25,9 @@ class CommitTimes:
     def __init__(self, monotonic_ms: Callable[[], int], wall_ms: Callable[[], int]) -> None:
         self._monotonic_ms = monotonic_ms
         self._wall_ms = wall_ms
-        self._min_delays: dict[int, tuple[int, int]] = {}
+        self._min_delay_by_term: dict[int, tuple[int, int]] = {}
         """For each term, the smallest delay (monotonic minus cluster time) and when it was seen."""
-        self._offsets: dict[int, int] = {}
+        self._offset_by_term: dict[int, int] = {}
         """For each term, the difference between Unix time and cluster time."""
         self._last_offset: int | None = None
         self._current_offset = 0
@@ -33,26 +35,26 @@ class CommitTimes:
     def resume(self, term: int, cluster_ms: int, time_ms: int) -> None:
         """Resume after a restart, given the last entry that already has a Unix time."""
         offset = time_ms - cluster_ms
-        self._offsets[term] = offset
+        self._offset_by_term[term] = offset
         self._last_offset = offset
 
     def observe(self, term: int, cluster_ms: int, applied_at_ms: int) -> None:
         """Record the monotonic time at which an entry was applied while the node was caught up."""
         delay = applied_at_ms - cluster_ms
-        min_delay, seen_at_ms = self._min_delays.get(term, (delay, applied_at_ms))
-        if delay <= min_delay + DRIFT * (applied_at_ms - seen_at_ms):
-            self._min_delays[term] = (delay, applied_at_ms)
+        min_delay, seen_at_ms = self._min_delay_by_term.get(term, (delay, applied_at_ms))
+        if delay <= min_delay + CLOCK_DRIFT_MAX * (applied_at_ms - seen_at_ms):
+            self._min_delay_by_term[term] = (delay, applied_at_ms)
 
-    def read_clock(self, cluster_ms: int) -> None:
+    def update_offsets(self, cluster_ms: int) -> None:
         """Update the offsets from the wall clock. `cluster_ms` is the current cluster time."""
         self._current_offset = self._wall_ms() - cluster_ms
         monotonic_to_unix_ms = self._wall_ms() - self._monotonic_ms()
-        for term, (delay, _) in self._min_delays.items():
-            self._offsets[term] = delay + monotonic_to_unix_ms
+        for term, (delay, _) in self._min_delay_by_term.items():
+            self._offset_by_term[term] = delay + monotonic_to_unix_ms
 
-    def time_of(self, term: int, cluster_ms: int, proposal_id: bytes | None) -> int:
+    def unix_time_ms(self, term: int, cluster_ms: int, proposal_id: bytes | None) -> int:
         """Return the Unix time of the next entry in the log."""
-        offset = self._offsets.get(term)
+        offset = self._offset_by_term.get(term)
         if offset is None:
             offset = self._estimate_offset(cluster_ms, proposal_id)
         self._last_offset = offset
@@ -67,7 +69,8 @@ class CommitTimes:
         """
         offset = self._current_offset
         if proposal_id or self._last_offset is not None:
-            proposed_ms = int.from_bytes((proposal_id or b"")[:8]) // 1_000_000
+            timestamp_bytes = (proposal_id or b"")[:PROPOSAL_TIMESTAMP_BYTES]
+            proposed_ms = int.from_bytes(timestamp_bytes) // 1_000_000
             offset = min(proposed_ms - cluster_ms, offset)
         if self._last_offset is not None:
             offset = max(offset, self._last_offset)
@@ -75,7 +78,7 @@ class CommitTimes:
 
     def forget_before(self, term: int) -> None:
         """Discard the estimates for all terms before `term`."""
-        old_terms = [known_term for known_term in self._offsets if known_term < term]
+        old_terms = [known_term for known_term in self._offset_by_term if known_term < term]
         for old_term in old_terms:
-            del self._offsets[old_term]
-            self._min_delays.pop(old_term, None)
+            del self._offset_by_term[old_term]
+            self._min_delay_by_term.pop(old_term, None)

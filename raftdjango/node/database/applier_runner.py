@@ -25,15 +25,15 @@ from raftcore.types import EntryKind, data_bytes
 from raftdjango.applier import EnvironmentFault, Locked, LogEntry
 from raftdjango.applier.conflict_winners import ConflictWinners
 from raftdjango.entries.immutable import immutable
+from raftdjango.node.duration_average import DurationAverage
 from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
     APPLY_BATCH_ENTRIES_MAX,
+    APPLY_INLINE_AVERAGE_S_MAX,
     APPLY_INLINE_BYTES_MAX,
+    APPLY_INLINE_CONSECUTIVE_MAX,
     APPLY_INLINE_ENTRIES_MAX,
-    APPLY_INLINE_IN_A_ROW,
-    APPLY_INLINE_S,
 )
-from raftdjango.node.pace import Pace
 from raftdjango.node.tasks import post_to_loop
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 CONSECUTIVE_THREAD_BATCHES = 2
-"""Number of consecutive batches, out of every `APPLY_INLINE_IN_A_ROW`, that must use the thread.
+"""Number of consecutive batches, per `APPLY_INLINE_CONSECUTIVE_MAX`, that must use the thread.
 
 This keeps two slow operations off the event loop. The first batch runs SQLite's checkpoint, and the
 second batch includes the fsync that SQLite performs when it restarts its write-ahead log.
@@ -108,7 +108,7 @@ class ApplierRunner:
         self._read_members = members
         self._owner = owner
         self._batch_count = CONSECUTIVE_THREAD_BATCHES
-        self._pace = Pace(APPLY_INLINE_S)
+        self._pace = DurationAverage(APPLY_INLINE_AVERAGE_S_MAX)
         self._queue: SimpleQueue[Sequence[Entry]] = SimpleQueue()
         self._backlog: deque[Entry] = deque()
         """Entries that have been dequeued but not applied. Only the applier thread uses this."""
@@ -146,7 +146,7 @@ class ApplierRunner:
         size = data_bytes(entries)
         self._submitted_bytes += size
         if self._is_idle:
-            position_in_cycle = self._batch_count % APPLY_INLINE_IN_A_ROW
+            position_in_cycle = self._batch_count % APPLY_INLINE_CONSECUTIVE_MAX
             self._batch_count += 1
             may_apply_on_loop = (
                 position_in_cycle >= CONSECUTIVE_THREAD_BATCHES

@@ -27,8 +27,8 @@ from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker,
 from raftdjango.node.context import Component
 from raftdjango.node.database.integrity_check import CorruptionFound, IntegrityCheck
 from raftdjango.node.link.calls import Declined, GetDigests
-from raftdjango.node.problems import Blocks, Kind, with_reason
-from raftdjango.node.tasks import back_off, offload, post_to_loop, run_periodically
+from raftdjango.node.problems import Blocks, ProblemKind, with_reason
+from raftdjango.node.tasks import backoff_delays, offload, post_to_loop, run_periodically
 from raftdjango.wire.peer_pb2 import CallEnvelope
 from raftdjango.wire.releases import describe_old_release
 
@@ -96,7 +96,7 @@ class Comparer(Component, ABC):
         """The index of the latest comparison whose check found no corruption on this node."""
         self._running_count = 0
         self._next_proposal_at = 0.0
-        self._retry_delays = back_off(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
+        self._retry_delays = backoff_delays(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
         self._set_marker(read_marker(context.directory))
         self.suspected_at_index = 0
         """The applied index at which the node last detected a stale index or a write by another
@@ -156,7 +156,10 @@ class Comparer(Component, ABC):
         if check := self._running_checks.get(index):
             done, total = check.progress
             return CallEnvelope(offset=done, size=total)
-        if reason := context.problems.blocking(Blocks.APPLYING) or context.problems[Kind.DAMAGED]:
+        if (
+            reason := context.problems.blocking(Blocks.APPLYING)
+            or context.problems[ProblemKind.DAMAGED]
+        ):
             raise Declined(reason)
         if index < context.applied_index:
             raise Declined(f"The node has no comparison result for entry {index}.")
@@ -243,7 +246,7 @@ class Comparer(Component, ABC):
             self._on_diverged(", ".join(diverged_tables))
             return
         self._next_proposal_at = self._context.now() + RETRY_DELAY_S
-        self._retry_delays = back_off(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
+        self._retry_delays = backoff_delays(RETRY_DELAY_S, RETRY_DELAY_MAX_S)
         if index > self.suspected_at_index:
             self._on_verified(index)
 
@@ -313,7 +316,7 @@ class Comparer(Component, ABC):
             )
         else:
             detail = ""
-        self._context.problems[Kind.SUSPECT] = detail
+        self._context.problems[ProblemKind.SUSPECT] = detail
 
 
 def _evict_oldest(results: dict[int, Any]) -> None:

@@ -27,7 +27,7 @@ from raftdjango.node.context import Component
 from raftdjango.node.database.integrity_check import CorruptionFound
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import SnapshotNeeded
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.sql.estimates import ProgressEstimator
 from raftdjango.sql.integrity import (
@@ -69,7 +69,7 @@ class CorruptionMonitor(Component):
         self.shared_finding = ""
         """The corruption that a majority, including this node, reported in the last comparison."""
         is_reported = is_corruption_reported(context.directory)
-        context.problems[Kind.MAY_BE_DAMAGED] = BEING_CHECKED if is_reported else ""
+        context.problems[ProblemKind.MAY_BE_DAMAGED] = BEING_CHECKED if is_reported else ""
         if is_reported:
             self._begin_check()
 
@@ -90,13 +90,13 @@ class CorruptionMonitor(Component):
             context.stale_indexes.add(index_name)
             return
         detail = f"SQLite reports the same corruption on most members ({finding})."
-        context.problems[Kind.SHARED_DAMAGE] = detail
+        context.problems[ProblemKind.SHARED_DAMAGE] = detail
         logger.error("Group %s: %s The node remains in service.", context.name, detail)
 
     def on_check_passed(self) -> None:
         """Clear the warning about shared corruption after a comparison finds the file intact."""
         self.shared_finding = ""
-        self._context.problems[Kind.SHARED_DAMAGE] = ""
+        self._context.problems[ProblemKind.SHARED_DAMAGE] = ""
 
     def detect_lost_files(self) -> bool:
         """Request a snapshot and return True if a database file was deleted or replaced."""
@@ -120,7 +120,7 @@ class CorruptionMonitor(Component):
         self.on_corruption(finding)
 
     def _on_no_corruption(self) -> None:
-        self._context.problems[Kind.MAY_BE_DAMAGED] = ""
+        self._context.problems[ProblemKind.MAY_BE_DAMAGED] = ""
 
     def _tick(self) -> None:
         context = self._context

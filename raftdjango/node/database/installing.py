@@ -34,7 +34,7 @@ from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import clear_recorded_versions
 from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.client import CallFailed
-from raftdjango.node.tasks import back_off, offload
+from raftdjango.node.tasks import backoff_delays, offload
 from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class Download:
 
     async def request_snapshot(self, node: Callee, index_min: int) -> CallEnvelope:
         """Request a snapshot at `index_min` or later, and return its header when it is ready."""
-        delays = back_off(POLL_DELAY_S, POLL_DELAY_MAX_S)
+        delays = backoff_delays(POLL_DELAY_S, POLL_DELAY_MAX_S)
         header = await node.call(GetSnapshot(index_min))
         while not header.digest:
             self._context.download_progress = 0, 0
@@ -193,7 +193,7 @@ class Download:
 
 async def _wait_for_confirmation(node: Callee, header: CallEnvelope) -> None:
     """Poll the sender until the header has a name, which means that the snapshot is intact."""
-    delays = back_off(POLL_DELAY_S, POLL_DELAY_MAX_S)
+    delays = backoff_delays(POLL_DELAY_S, POLL_DELAY_MAX_S)
     digest = header.digest
     while not header.name:
         try:

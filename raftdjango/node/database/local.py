@@ -14,7 +14,7 @@ from raftdjango.node.database.applier_runner import ApplierRunner
 from raftdjango.node.database.long_entry import LongEntryMonitor
 from raftdjango.node.database.sqlite_lock_holder import describe_sqlite_lock_holder
 from raftdjango.node.database.stale_indexes import IndexRebuilder
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import next_tick, offload, run_periodically
 from raftdjango.system_tables.members import read_members
 
@@ -73,7 +73,7 @@ class LocalDatabase(Component):
         self.is_in_use = True
         """Whether a thread may still be using the connection. Closing the connection while it is in
         use would crash the process."""
-        context.problems.watch(Kind.SQLITE_LOCKED, self._describe_lock)
+        context.problems.watch(ProblemKind.SQLITE_LOCKED, self._describe_lock)
 
     async def run(self) -> None:
         self.runner.start()

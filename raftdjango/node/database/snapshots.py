@@ -25,7 +25,7 @@ from raftdjango.fileio.space import describe_shortage
 from raftdjango.fileio.transfer import CHUNK_BYTES, digest_of
 from raftdjango.node.context import Component
 from raftdjango.node.database.corruption import check_file
-from raftdjango.node.limits import LOG_KEPT_BYTES, SNAPSHOT_IDLE_S
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX, SNAPSHOT_IDLE_TIMEOUT_S
 from raftdjango.node.link.calls import Declined, GetChunk, GetSnapshot
 from raftdjango.node.problems import Blocks, with_reason
 from raftdjango.node.tasks import offload, run_periodically
@@ -123,7 +123,7 @@ class SnapshotServer(Component):
         self._last_request_at = time.monotonic()
 
     def _discard_if_idle(self) -> None:
-        if time.monotonic() - self._last_request_at > SNAPSHOT_IDLE_S:
+        if time.monotonic() - self._last_request_at > SNAPSHOT_IDLE_TIMEOUT_S:
             self._replace_snapshot(None)
 
     def _replace_snapshot(self, snapshot: _OpenSnapshot | None) -> None:
@@ -189,7 +189,7 @@ class SnapshotServer(Component):
         """Open a read transaction on the database. Return the connection and its applied index."""
         database = self._context.database
         # Reserve space for the log so that creating a snapshot cannot fill this node's disk.
-        needed_bytes = database.stat().st_size + LOG_KEPT_BYTES
+        needed_bytes = database.stat().st_size + LOG_RETAINED_BYTES_MAX
         if shortage := describe_shortage([self._path.parent], needed_bytes, fraction=1):
             raise OSError(shortage)
         source = open_snapshot(database)

@@ -38,7 +38,7 @@ import django
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.fileio.durable import sync_database, sync_directory, write_atomically
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import post_to_loop
 from raftdjango.sql.computed_indexes import computed_indexes
 from raftdjango.sql.schema import names as schema_names
@@ -115,16 +115,16 @@ class IndexRebuilder:
         self._versions = software_versions()
         self._retried_schema_version = applier.state.schema_version
         """The schema version at which failed index rebuilds were last attempted."""
-        context.problems.watch(Kind.STALE_INDEX, self._describe_failures)
+        context.problems.watch(ProblemKind.STALE_INDEX, self._describe_failures)
         recorded_versions = self._read_recorded_versions()
         if recorded_versions == ALL_STALE:
-            context.problems[Kind.REBUILDING_INDEXES] = "The node is rebuilding indexes."
+            context.problems[ProblemKind.REBUILDING_INDEXES] = "The node is rebuilding indexes."
             runner.schedule_job(partial(self._rebuild_all, connection))
         elif recorded_versions != self._versions:
             # If the schema is corrupt, the rebuild will hit the same error and report it.
             with suppress(sqlite3.Error):
                 if computed_indexes(connection):
-                    context.problems[Kind.REBUILDING_INDEXES] = (
+                    context.problems[ProblemKind.REBUILDING_INDEXES] = (
                         "The node is rebuilding indexes that may have been built with different "
                         "software versions."
                     )
@@ -155,7 +155,7 @@ class IndexRebuilder:
         return f"Queries may miss rows because these stale indexes cannot be rebuilt: {indexes}."
 
     def _clear_rebuilding_problem(self) -> None:
-        self._context.problems[Kind.REBUILDING_INDEXES] = ""
+        self._context.problems[ProblemKind.REBUILDING_INDEXES] = ""
 
     # -- Methods that run in the applier thread -------------------------------------------------
 

@@ -20,7 +20,7 @@ from raftdjango.fileio.durable import sync_directory
 from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
 from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.context import Component
-from raftdjango.node.limits import LOG_KEPT_BYTES, SNAPSHOT_IDLE_S
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX, SNAPSHOT_IDLE_TIMEOUT_S
 from raftdjango.node.link.calls import Declined, Upload
 from raftdjango.node.tasks import next_tick, offload
 from raftdjango.wire.peer_pb2 import CallEnvelope
@@ -83,7 +83,10 @@ class UploadedFiles:
             expires_at_ms = int(path.name.split(".")[1])
             if expires_at_ms < time_ms:
                 remove_database(path)
-        if self._incoming is not None and time.monotonic() - self._last_chunk_at > SNAPSHOT_IDLE_S:
+        if (
+            self._incoming is not None
+            and time.monotonic() - self._last_chunk_at > SNAPSHOT_IDLE_TIMEOUT_S
+        ):
             self.close()
 
     def close(self) -> None:
@@ -157,7 +160,7 @@ def describe_restore_shortage(
     """
     if stored is None:
         stored = size
-    needed_bytes = stored + bytes_needed_to_replace(database, size) + LOG_KEPT_BYTES
+    needed_bytes = stored + bytes_needed_to_replace(database, size) + LOG_RETAINED_BYTES_MAX
     return describe_shortage([directory, database.resolve().parent], needed_bytes, fraction=1)
 
 

@@ -31,7 +31,7 @@ from raftdjango.node.context import Component
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.node.guards.history import decode, describe_row_recovery, first_difference
 from raftdjango.node.link.calls import Declined, Resync
-from raftdjango.node.problems import Kind, join_sentences
+from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import offload
 from raftdjango.wire.peer_pb2 import History, MemberReport
 
@@ -57,7 +57,7 @@ class LostWritesGuard(Component):
         self._resync = resync
         self._is_saving = False
         self._saved_files = _find_saved_files(state.database)
-        state.problems.watch(Kind.KEPT_WRITES, self._describe_saved_file)
+        state.problems.watch(ProblemKind.KEPT_WRITES, self._describe_saved_file)
 
     def handlers(self) -> Handlers:
         return {Resync: self._on_resync}
@@ -96,7 +96,7 @@ class LostWritesGuard(Component):
 
     async def _on_resync(self, call: Resync, caller: object) -> None:
         state = self._state
-        if state.problems[Kind.LOST_WRITES]:
+        if state.problems[ProblemKind.LOST_WRITES]:
             if not self._is_saving:
                 self._is_saving = True
                 state.tasks.start(self._save_and_resync())
@@ -128,15 +128,15 @@ class LostWritesGuard(Component):
         diverged_peers = self._divergence_index_by_peer()
         voters = {row.node_id for row in state.roster.rows.values() if row.role is MemberRole.VOTER}
         if len(voters - diverged_peers.keys()) >= majority(len(voters)):
-            if state.problems[Kind.LOST_WRITES]:
+            if state.problems[ProblemKind.LOST_WRITES]:
                 state.reopen()
-        elif diverged_peers and not state.problems[Kind.LOST_WRITES]:
+        elif diverged_peers and not state.problems[ProblemKind.LOST_WRITES]:
             self._leave_service()
 
     def _leave_service(self, resync_failure: str = "") -> None:
         state = self._state
         diverged_at = min(self._divergence_index_by_peer().values())
-        state.problems[Kind.LOST_WRITES] = join_sentences(
+        state.problems[ProblemKind.LOST_WRITES] = join_sentences(
             f"The node has writes that the cluster has lost, starting at entry {diverged_at}.",
             resync_failure,
             "Do not wipe this machine. To save these writes to a file for later recovery, run "

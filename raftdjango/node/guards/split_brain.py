@@ -30,7 +30,7 @@ from raftdjango.node.guards.precedence import (
     precedence_reason,
 )
 from raftdjango.node.link.calls import CompareClusters
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import offload, run_periodically
 from raftdjango.wire.peer_pb2 import ClusterInfo
 
@@ -163,7 +163,9 @@ class SplitBrainGuard(Component):
             message = f"A clone of {caller.node_id} tried to start at {url} and was rejected."
             logger.warning("Group %s: %s", state.name, message)
             expires_at = state.now() + CLONE_WARNING_DURATION_S
-            state.problems.watch(Kind.COPIED, lambda: message if state.now() < expires_at else "")
+            state.problems.watch(
+                ProblemKind.COPIED, lambda: message if state.now() < expires_at else ""
+            )
 
     async def _exchange_info(self, name: str, url: str, own_info: ClusterInfo) -> None:
         transport = self._state.transport
@@ -298,13 +300,13 @@ class SplitBrainGuard(Component):
         lost_conflicts = [
             conflict for conflict in conflicts if conflict.outcome is not _ConflictOutcome.STAYS
         ]
-        problems[Kind.YIELDS] = _first_message(lost_conflicts)
-        problems[Kind.OTHER_CLUSTER] = _first_message(lost_conflicts or conflicts)
+        problems[ProblemKind.YIELDS] = _first_message(lost_conflicts)
+        problems[ProblemKind.OTHER_CLUSTER] = _first_message(lost_conflicts or conflicts)
         detail = ""
         if self._unchecked_machines:
             names = ", ".join(sorted(self._unchecked_machines))
             detail = f"The node is contacting {names} to check whether another cluster exists."
-        problems[Kind.ASKS_FOR_OTHER_CLUSTERS] = detail
+        problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS] = detail
 
 
 def _may_change_outcome(previous: _ConflictOutcome, new: _ConflictOutcome) -> bool:

@@ -47,7 +47,7 @@ from raftdjango.node.link.client import (
 from raftdjango.node.link.roster import PeerRejected
 from raftdjango.node.link.signing import PROCESS_ID_BYTES, InvalidSignature, frame_keys
 from raftdjango.node.link.stream import PeerStream
-from raftdjango.node.tasks import back_off, offload, wait_for
+from raftdjango.node.tasks import backoff_delays, offload, wait_for
 from raftdjango.wire.peer_pb2 import LockMessage, MemberInfo, MemberReport
 
 if TYPE_CHECKING:
@@ -376,7 +376,7 @@ class Lane:
     async def _run(self) -> None:
         """Keep reconnecting to the peer, with exponential backoff after failures."""
         loop = asyncio.get_running_loop()
-        delays = back_off(INITIAL_BACKOFF_S, self._backoff_s_max)
+        delays = backoff_delays(INITIAL_BACKOFF_S, self._backoff_s_max)
         while True:
             await self._connection_limit.acquire()
             with contextlib.ExitStack() as permit:
@@ -390,7 +390,7 @@ class Lane:
                     is_down = isinstance(error, OSError) and not isinstance(error, CallFailed)
                     self._on_failure(error)
                 if loop.time() - started_at > STABLE_AFTER_S:
-                    delays = back_off(INITIAL_BACKOFF_S, self._backoff_s_max)
+                    delays = backoff_delays(INITIAL_BACKOFF_S, self._backoff_s_max)
                 delay_s = next(delays)
                 # Holding the semaphore during the delay throttles attempts to reach a dead peer.
                 # Release it during the first few retries so that every group detects the failure.

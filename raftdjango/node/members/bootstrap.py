@@ -27,7 +27,7 @@ from raftdjango.entries import (
 from raftdjango.node.context import Component
 from raftdjango.node.errors import StartupError
 from raftdjango.node.members.fetching import Admitted, Fetcher
-from raftdjango.node.problems import Blocks, Kind, join_sentences
+from raftdjango.node.problems import Blocks, ProblemKind, join_sentences
 from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import Join
 
@@ -65,13 +65,13 @@ class Bootstrap(Component):
         self._load()
         roster = state.roster
         problems = state.problems
-        problems.watch(Kind.EVICTED, lambda: roster.eviction_reason)
+        problems.watch(ProblemKind.EVICTED, lambda: roster.eviction_reason)
         problems.watch(
-            Kind.LEFT_OUT,
+            ProblemKind.LEFT_OUT,
             lambda: roster.outside_cluster_message if roster.is_outside_cluster else "",
         )
-        problems.watch(Kind.BEING_ADDED, self._describe_being_added)
-        problems.watch(Kind.NOT_FORMED, self._describe_not_formed)
+        problems.watch(ProblemKind.BEING_ADDED, self._describe_being_added)
+        problems.watch(ProblemKind.NOT_FORMED, self._describe_not_formed)
 
     async def run(self) -> None:
         await asyncio.gather(
@@ -88,7 +88,9 @@ class Bootstrap(Component):
         if not self._is_being_added:
             return {"being_added": False}
         problem = self._state.problems.first(Blocks.READINESS)
-        has_severe_problem = problem is not None and problem.kind.value < Kind.BEING_ADDED.value
+        has_severe_problem = (
+            problem is not None and problem.kind.value < ProblemKind.BEING_ADDED.value
+        )
         return {"being_added": not self._state.is_read_only and not has_severe_problem}
 
     def propose_if_leader(self) -> None:

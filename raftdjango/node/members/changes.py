@@ -84,7 +84,7 @@ class MembershipChanges(Component):
             # The most common cause is a learner that has not caught up yet.
             logger.debug("Membership change %s was rejected: %s", change, error)
             return False
-        self._raft.loop.touch()
+        self._raft.loop.schedule_step()
         logger.info("Starting a membership change: %s %s.", type(change).__name__, change.id)
         self._pending_promotion = change.id if isinstance(change, Promote) else None
         return True

@@ -24,7 +24,7 @@ from raftdjango.node.database.integrity_check import CorruptionFound
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import mark_all_stale
 from raftdjango.node.errors import DatabaseCorrupt
-from raftdjango.node.problems import Kind, join_sentences
+from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import offload
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 
@@ -67,7 +67,7 @@ class Healer(CorruptionMonitor):
             return
         if may_be_corruption(error):
             self._applier_error = error
-            self._state.problems[Kind.DAMAGED] = (
+            self._state.problems[ProblemKind.DAMAGED] = (
                 f"{BEING_CHECKED} SQLite reported: {describe_corruption(error)}."
             )
             report_corruption(self._state.directory)
@@ -99,11 +99,11 @@ class Healer(CorruptionMonitor):
             # Remove the corruption report so that a restart can put the intact parts of the
             # database back into service.
             remove_corruption_report(state.directory)
-            state.problems[Kind.DAMAGED] = join_sentences(
+            state.problems[ProblemKind.DAMAGED] = join_sentences(
                 reason, DatabaseCorrupt.remedy(self._path)
             )
         else:
-            state.problems[Kind.DAMAGED] = join_sentences(
+            state.problems[ProblemKind.DAMAGED] = join_sentences(
                 reason, "The node will download a snapshot from another member."
             )
             state.request_snapshot(reason)
@@ -145,7 +145,7 @@ class Healer(CorruptionMonitor):
         """
         state = self._state
         # Other members search this message for their own finding (see `majority.py`).
-        state.problems[Kind.DAMAGED] = corruption.message
+        state.problems[ProblemKind.DAMAGED] = corruption.message
         if not await self.is_corruption_shared(corruption):
             self.on_corruption(corruption.finding)
             return
@@ -172,7 +172,7 @@ class Healer(CorruptionMonitor):
         error = self._applier_error
         self._applier_error = None
         if error is not None:
-            self._state.problems[Kind.DAMAGED] = ""
+            self._state.problems[ProblemKind.DAMAGED] = ""
             self._rejection.on_applier_fault(error)
 
     def _find_lost_file(self) -> Path | None:
@@ -190,7 +190,7 @@ class Healer(CorruptionMonitor):
     async def _recreate_database(self, reason: str) -> None:
         """Recreate a single-node cluster's database from the deleted files that are still open."""
         state = self._state
-        state.problems[Kind.DAMAGED] = join_sentences(
+        state.problems[ProblemKind.DAMAGED] = join_sentences(
             reason, "The node is recreating the database from its open file handles."
         )
         self._database.runner.stop()

@@ -23,7 +23,7 @@ from raftdjango.node.members.admission import (
 )
 from raftdjango.node.members.changes import contact_timeout_ms
 from raftdjango.node.members.versions import PACKAGE, version_warnings, versions
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.leader_info import current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.pending import RequestFailure
@@ -98,7 +98,8 @@ class JoinRequests(Component):
             format_version=state.format_version,
             has_leader=state.leader is not None,
             has_caught_up=state.has_caught_up,
-            split_brain=state.problems[Kind.YIELDS] or state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS],
+            split_brain=state.problems[ProblemKind.YIELDS]
+            or state.problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS],
             has_outdated_addresses=bool(state.members_at_abandoned_addresses()),
             voter_ids=frozenset(status.membership.voters),
             removed_ids=frozenset(status.removed),

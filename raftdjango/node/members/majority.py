@@ -20,7 +20,7 @@ from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.node.database.comparing import Comparer, diverging_tables, fetch_digests
 from raftdjango.node.link.calls import Declined
 from raftdjango.node.link.remote import TIMEOUT_S
-from raftdjango.node.problems import Kind, join_sentences
+from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import run_periodically
 from raftdjango.sql.integrity import index_named_in
 
@@ -79,7 +79,7 @@ class MemberComparer(Comparer):
 
     def resync(self, reason: str = "The node is downloading a snapshot from another node.") -> None:
         """Resync from another member. The group is not ready until the snapshot is installed."""
-        self._state.problems[Kind.RESYNCING] = reason
+        self._state.problems[ProblemKind.RESYNCING] = reason
         self._state.request_snapshot(reason)
 
     async def _find_diverged_tables(self, index: int, own_digests: Digests) -> list[str] | None:
@@ -178,7 +178,7 @@ class MemberComparer(Comparer):
                 marker.differs, "The node is downloading a snapshot from another node."
             )
             self.resync(reason)
-        state.problems[Kind.DIFFERS] = reason
+        state.problems[ProblemKind.DIFFERS] = reason
 
     def _propose_if_due(self) -> None:
         """If this node is the leader, propose a comparison at the start of each period.

@@ -35,7 +35,7 @@ from raftdjango.node.guards.lost_writes import save_if_writes_lost
 from raftdjango.node.members.fetching import Admitted, Fetcher
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.opening import open_log
-from raftdjango.node.startup_checks import forget_stop_index
+from raftdjango.node.startup_checks import remove_stop_index
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -176,7 +176,7 @@ def install_snapshot(
     quarantined_log = plan.successor.take_over() if isinstance(plan, RejoinPlan) else None
     if not align_log_and_roll_forward(context, snapshot.meta, visible_index):
         return SnapshotTooOld(visible_index)
-    forget_stop_index(context.directory)
+    remove_stop_index(context.directory)
     quarantined_database = install(context)
     mark_replaced(context.directory)
     return SnapshotInstalled(quarantined_log, quarantined_database)

@@ -27,7 +27,7 @@ from raftdjango.entries import MemberRole, member_name
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.node.errors import LogLost, StartupError
 from raftdjango.node.raft.watermarks import mark_entries_lost, remove_watermarks
-from raftdjango.node.startup_checks import check_owner
+from raftdjango.node.startup_checks import check_database_owner
 from raftdjango.system_tables.schema import AppliedState
 from raftdjango.wire.peer_pb2 import Join
 
@@ -100,7 +100,7 @@ class Successor:
                     "--join'."
                 ) from error
             return row.incarnation, applied.cluster_id or b""
-        check_owner(context.database, applied, identity, context.directory)
+        check_database_owner(context.database, applied, identity, context.directory)
         return identity.incarnation, identity.cluster_id
 
     def _prepare_new_identity(self, former_incarnation: bytes) -> None:

@@ -14,7 +14,13 @@ docs/architecture.md lists the steps under "How a problem is reported".
 """
 
 from raftdjango.node.problems.active import Problems
-from raftdjango.node.problems.kinds import CLONE_ADVICE, DIVERGED_KINDS, Blocks, Kind, Severity
+from raftdjango.node.problems.kinds import (
+    CLONE_ADVICE,
+    DIVERGED_KINDS,
+    Blocks,
+    ProblemKind,
+    Severity,
+)
 from raftdjango.node.problems.record import Problem, manual_entry
 from raftdjango.node.problems.wording import (
     describe_not_ready,
@@ -27,8 +33,8 @@ __all__ = [
     "CLONE_ADVICE",
     "DIVERGED_KINDS",
     "Blocks",
-    "Kind",
     "Problem",
+    "ProblemKind",
     "Problems",
     "Severity",
     "describe_not_ready",

@@ -9,15 +9,15 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING
 
-from raftdjango.node.problems.kinds import Blocks, Kind, Severity
+from raftdjango.node.problems.kinds import Blocks, ProblemKind, Severity
 from raftdjango.node.problems.record import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_WARNINGS = tuple(
+_WARNING_KINDS = tuple(
     kind
-    for kind in Kind
+    for kind in ProblemKind
     if Blocks.READINESS not in kind.row.blocks and kind.row.severity is not Severity.HIDDEN
 )
 
@@ -32,33 +32,33 @@ class Problems:
     def __init__(self, machine: str, database: str) -> None:
         self._machine = machine
         self._database = database
-        self._details: dict[Kind, str] = {}
-        self._watches: dict[Kind, Callable[[], str]] = {}
+        self._detail_by_kind: dict[ProblemKind, str] = {}
+        self._watch_by_kind: dict[ProblemKind, Callable[[], str]] = {}
         self.on_leaving_service: Callable[[Problem], None] = lambda problem: None
         """Called when a problem that blocks `SERVICE` is set or its detail changes."""
 
-    def __getitem__(self, kind: Kind) -> str:
+    def __getitem__(self, kind: ProblemKind) -> str:
         """Return the detail of a problem, or "" if the node does not have the problem."""
-        if watch := self._watches.get(kind):
+        if watch := self._watch_by_kind.get(kind):
             return watch()
-        return self._details.get(kind, "")
+        return self._detail_by_kind.get(kind, "")
 
-    def __setitem__(self, kind: Kind, detail: str) -> None:
+    def __setitem__(self, kind: ProblemKind, detail: str) -> None:
         """Set a problem or change its detail. An empty detail clears the problem."""
-        is_new = detail and detail != self._details.get(kind)
-        self._details[kind] = detail
+        is_new = bool(detail) and detail != self._detail_by_kind.get(kind)
+        self._detail_by_kind[kind] = detail
         if is_new and Blocks.SERVICE in kind.row.blocks:
             self.on_leaving_service(self.record(kind, detail))
 
-    def watch(self, kind: Kind, describe: Callable[[], str]) -> None:
+    def watch(self, kind: ProblemKind, describe: Callable[[], str]) -> None:
         """Register a function that computes the detail of a problem on demand.
 
         Use this for a problem, such as a timeout, that is not triggered by an event. A problem that
         blocks `SERVICE` must be set instead, because a watch never calls `on_leaving_service`.
         """
-        self._watches[kind] = describe
+        self._watch_by_kind[kind] = describe
 
-    def record(self, kind: Kind, detail: str) -> Problem:
+    def record(self, kind: ProblemKind, detail: str) -> Problem:
         """Return a `Problem` for this database and this machine."""
         return Problem.create(kind, detail, machine=self._machine, database=self._database)
 
@@ -78,9 +78,9 @@ class Problems:
 
     def warnings(self) -> list[Problem]:
         """Return the active problems that are shown to the operator but do not block readiness."""
-        return [self.record(kind, detail) for kind in _WARNINGS if (detail := self[kind])]
+        return [self.record(kind, detail) for kind in _WARNING_KINDS if (detail := self[kind])]
 
 
 @cache
-def _kinds_that_block(activity: Blocks) -> tuple[Kind, ...]:
-    return tuple(kind for kind in Kind if kind.row.blocks & activity)
+def _kinds_that_block(activity: Blocks) -> tuple[ProblemKind, ...]:
+    return tuple(kind for kind in ProblemKind if kind.row.blocks & activity)

@@ -1,9 +1,9 @@
 """The table that defines the severity, effects, wording and order of each kind of problem.
 
-To add a kind of problem, add one `Row` to `Kind`. The component that detects the problem
-then sets `context.problems[Kind.NAME]` to the detail, which is one or more complete sentences, and
-to "" when the problem is resolved (see `active.py`). No other code has to change, because the
-following behavior is derived from the row:
+To add a kind of problem, add one `Row` to `ProblemKind`. The component that detects the problem
+then sets `context.problems[ProblemKind.NAME]` to the detail, which is one or more complete
+sentences, and to "" when the problem is resolved (see `active.py`). No other code has to change,
+because the following behavior is derived from the row:
 
 * the node suspends the activities in the row's `blocks`;
 * every member lists the problem under `health` in its status, and `raftctl status` prints it;
@@ -23,7 +23,7 @@ The test suite requires each kind to have an entry in docs/troubleshooting.md an
 follows its advice.
 """
 
-# ruff: noqa: PIE796 - `Kind` numbers its members itself, so equal rows are not aliases
+# ruff: noqa: PIE796 - `ProblemKind` numbers its members itself, so equal rows are not aliases
 from __future__ import annotations
 
 from dataclasses import dataclass
@@ -59,10 +59,10 @@ class Severity(IntEnum):
     @classmethod
     def of_state(cls, state: str) -> Severity:
         """Return the severity of a member's state, for sorting members by urgency."""
-        return _SEVERITY_OF_STATE.get(state, cls.NOTICE)
+        return _SEVERITY_BY_STATE.get(state, cls.NOTICE)
 
 
-_SEVERITY_OF_STATE: dict[str, Severity] = {
+_SEVERITY_BY_STATE: dict[str, Severity] = {
     MemberState.DIFFERS: Severity.DIVERGED,
     MemberState.DOWN: Severity.UNAVAILABLE,
     MemberState.NOT_READY: Severity.NOT_READY,
@@ -127,15 +127,15 @@ _ALL_PROGRESS = Blocks.READINESS | Blocks.APPLYING | Blocks.FEEDING
 
 _DETAIL_ONLY = "{detail}"
 """The `text` of a kind whose detail needs no introduction."""
-_READ_THE_LOG = "If the problem persists, check the raftnode's log on the affected machine."
-_FREE_SPACE = "Free up disk space on the affected machine."
+_CHECK_LOG_ADVICE = "If the problem persists, check the raftnode's log on the affected machine."
+_FREE_SPACE_ADVICE = "Free up disk space on the affected machine."
 CLONE_ADVICE = (
     "To turn the clone into an independent site, configure separate SECRET and ARCHIVE settings "
     "and run 'manage.py raftctl clone' on each of its machines."
 )
 
 
-class Kind(Enum):
+class ProblemKind(Enum):
     """All kinds of problem. A kind's value is the position of its row.
 
     A problem's code is the lowercase name of its kind. Codes are sent to other nodes and appear in
@@ -145,10 +145,14 @@ class Kind(Enum):
     # -- Reasons why a node is not ready. If several apply, the node reports the first. ---------
 
     LOST_WRITES = Row(Severity.DATA_AT_RISK, _ALL_USE_OF_DATA | Blocks.SERVICE)
-    DISK_FULL = Row(Severity.NOT_READY, _ALL_PROGRESS | Blocks.SERVICE, next_step=_FREE_SPACE)
-    DAMAGED = Row(Severity.NOT_READY, _ALL_USE_OF_DATA | Blocks.SERVICE, next_step=_READ_THE_LOG)
-    MAY_BE_DAMAGED = Row(Severity.NOT_READY, _ALL_USE_OF_DATA, next_step=_READ_THE_LOG)
-    STOPPING = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_READ_THE_LOG)
+    DISK_FULL = Row(
+        Severity.NOT_READY, _ALL_PROGRESS | Blocks.SERVICE, next_step=_FREE_SPACE_ADVICE
+    )
+    DAMAGED = Row(
+        Severity.NOT_READY, _ALL_USE_OF_DATA | Blocks.SERVICE, next_step=_CHECK_LOG_ADVICE
+    )
+    MAY_BE_DAMAGED = Row(Severity.NOT_READY, _ALL_USE_OF_DATA, next_step=_CHECK_LOG_ADVICE)
+    STOPPING = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_CHECK_LOG_ADVICE)
     STOPPED_APPLYING = Row(
         Severity.NOT_READY,
         _ALL_PROGRESS | Blocks.SERVICE,
@@ -162,12 +166,12 @@ class Kind(Enum):
     )
     EVICTED = Row(Severity.NOT_READY, _ALL_TRAFFIC)
     YIELDS = Row(Severity.NOT_READY, _ALL_TRAFFIC | Blocks.WRITES | Blocks.ARCHIVE)
-    ASKS_FOR_OTHER_CLUSTERS = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
-    RESYNCING = Row(Severity.DIVERGED, _ALL_USE_OF_DATA, next_step=_READ_THE_LOG)
+    ASKS_FOR_OTHER_CLUSTERS = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
+    RESYNCING = Row(Severity.DIVERGED, _ALL_USE_OF_DATA, next_step=_CHECK_LOG_ADVICE)
     DIFFERS = Row(Severity.DIVERGED, _ALL_USE_OF_DATA | Blocks.SERVICE)
-    CANNOT_FOLLOW = Row(Severity.NOT_READY, _ALL_USE_OF_DATA, next_step=_READ_THE_LOG)
-    NO_SOURCE = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
-    DISK_HANGS = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
+    CANNOT_FOLLOW = Row(Severity.NOT_READY, _ALL_USE_OF_DATA, next_step=_CHECK_LOG_ADVICE)
+    NO_SOURCE = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
+    DISK_HANGS = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
     SLOW_DISK = Row(
         Severity.NOT_READY,
         Blocks.READINESS,
@@ -175,16 +179,16 @@ class Kind(Enum):
         "members form a majority, stop the slow raftnode and run 'manage.py raftctl replace "
         "{machine}' on another machine.",
     )
-    SQLITE_LOCKED = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
+    SQLITE_LOCKED = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
     REBUILDING_INDEXES = Row(
         Severity.NOT_READY, Blocks.READINESS, next_step="Wait for the rebuild to finish."
     )
-    LEFT_OUT = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_READ_THE_LOG)
-    BEING_ADDED = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_READ_THE_LOG)
+    LEFT_OUT = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_CHECK_LOG_ADVICE)
+    BEING_ADDED = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_CHECK_LOG_ADVICE)
     NO_LEADER = Row(Severity.NOT_READY, Blocks.READINESS)
-    NOT_FORMED = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_READ_THE_LOG)
-    SOURCE_NOT_READY = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
-    BEHIND = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_READ_THE_LOG)
+    NOT_FORMED = Row(Severity.NOT_READY, _ALL_TRAFFIC, next_step=_CHECK_LOG_ADVICE)
+    SOURCE_NOT_READY = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
+    BEHIND = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
 
     # -- Restrictions that a node does not report. ----------------------------------------------
 
@@ -210,7 +214,7 @@ class Kind(Enum):
         next_step="Drop the index or constraint in a migration, correct the rows, and then "
         "recreate the index or constraint.",
     )
-    DISK_LOW = Row(Severity.WARNING, next_step=_FREE_SPACE)
+    DISK_LOW = Row(Severity.WARNING, next_step=_FREE_SPACE_ADVICE)
     OTHER_CLUSTER = Row(Severity.WARNING, superseded_by="yields")
     COPIED = Row(Severity.WARNING, text=_DETAIL_ONLY, next_step=CLONE_ADVICE)
     CLOCK = Row(
@@ -290,7 +294,7 @@ class Kind(Enum):
 
     row: Row
 
-    def __new__(cls, row: Row) -> Kind:  # noqa: PYI034 - Enum is final
+    def __new__(cls, row: Row) -> ProblemKind:  # noqa: PYI034 - Enum is final
         kind = object.__new__(cls)
         kind._value_ = len(cls.__members__)
         kind.row = row
@@ -300,7 +304,7 @@ class Kind(Enum):
     __hash__ = object.__hash__
 
     @classmethod
-    def from_code(cls, code: str) -> Kind:
+    def from_code(cls, code: str) -> ProblemKind:
         """Return the kind that has this code, or `UNKNOWN`."""
         return cls.__members__.get(code.upper(), cls.UNKNOWN)
 
@@ -320,5 +324,5 @@ class Kind(Enum):
         return self.row.severity, self.value
 
 
-DIVERGED_KINDS = tuple(kind for kind in Kind if kind.row.severity is Severity.DIVERGED)
+DIVERGED_KINDS = tuple(kind for kind in ProblemKind if kind.row.severity is Severity.DIVERGED)
 """The kinds of problem that indicate that a member's rows cannot be trusted."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftdjango.conf import raftctl
-from raftdjango.node.problems.kinds import Blocks, Kind
+from raftdjango.node.problems.kinds import Blocks, ProblemKind
 from raftdjango.node.problems.wording import describe_not_ready, sentence
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ class Problem:
     @classmethod
     def create(
         cls,
-        kind: Kind,
+        kind: ProblemKind,
         detail: str = "",
         *,
         machine: str | None = None,
@@ -66,8 +66,8 @@ class Problem:
         )
 
     @property
-    def kind(self) -> Kind:
-        return Kind.from_code(self.code)
+    def kind(self) -> ProblemKind:
+        return ProblemKind.from_code(self.code)
 
     @property
     def severity(self) -> Severity:
@@ -116,7 +116,7 @@ class _TemplateValues(dict[str, str]):
         return raftctl(subcommand, self._database or "default")
 
 
-def _format_text(kind: Kind, values: _TemplateValues) -> str:
+def _format_text(kind: ProblemKind, values: _TemplateValues) -> str:
     if kind.row.text:
         return kind.row.text.format_map(values)
     if Blocks.READINESS in kind.row.blocks:

@@ -28,10 +28,10 @@ from raftdjango.node.context import Component
 from raftdjango.node.guards.history import save_history
 from raftdjango.node.limits import (
     ABSENCE_DATABASE_BYTES,
-    ABSENCE_MS,
+    ABSENCE_TIMEOUT_MS,
     LOG_COMPACT_BYTES,
-    LOG_HELD_UP_BYTES,
-    LOG_KEPT_BYTES,
+    LOG_LAG_WARNING_BYTES,
+    LOG_RETAINED_BYTES_MAX,
 )
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import offload, run_periodically
@@ -51,6 +51,8 @@ logger = logging.getLogger("raftdjango.node")
 COMPACTION_FORMAT_VERSION = 2
 """Minimum format version for compaction. With a lower version, members may be unable to receive
 snapshots."""
+CHECK_INTERVAL_S = 1.0
+"""Interval between checks of whether a compaction is due."""
 
 
 class LogCompactor(Component):
@@ -65,7 +67,7 @@ class LogCompactor(Component):
         self._on_failure = on_failure
         self._core = state.core
         self._store = store
-        self.unneeded_by_feed: Callable[[int], int] = lambda index: index
+        self.cap_at_archived_index: Callable[[int], int] = lambda index: index
         """A callback that caps an index at the last entry that the archive has read."""
         self._task: asyncio.Task[None] | None = None
         self._synced_index = store.snapshot.index if store.snapshot is not None else 0
@@ -73,32 +75,34 @@ class LogCompactor(Component):
         self._unneeded_index = 0
         """The index up to which no member needs the log. This value is not kept across restarts."""
 
-    def update_unneeded_index(self, status: Status, led_ms: int) -> int:
+    def update_unneeded_index(self, status: Status, leadership_age_ms: int) -> int:
         """On the leader, compute and return the index up to which no member needs the log.
 
-        `led_ms` is the time since this node became the leader.
+        `leadership_age_ms` is the time since this node became the leader.
         """
         state = self._state
         unneeded_index = status.commit_index
-        absence_ms_max = ABSENCE_MS
+        absence_timeout_ms = ABSENCE_TIMEOUT_MS
         with suppress(OSError):
-            absence_ms_max += ABSENCE_MS * state.database.stat().st_size // ABSENCE_DATABASE_BYTES
+            absence_timeout_ms += (
+                ABSENCE_TIMEOUT_MS * state.database.stat().st_size // ABSENCE_DATABASE_BYTES
+            )
         for member in status.members:
             silent_ms = member.last_contact_ms
             if silent_ms is None:
                 known_s = state.now() - state.peers[member.id].known_since
-                silent_ms = min(led_ms, round(1000 * known_s))
+                silent_ms = min(leadership_age_ms, round(1000 * known_s))
             missing_bytes = self._store.bytes_after(member.match_index)
             # Retain every entry that a running member is missing. Otherwise, the member might need
             # one snapshot after another and never catch up.
-            if silent_ms < absence_ms_max or missing_bytes < LOG_KEPT_BYTES:
+            if silent_ms < absence_timeout_ms or missing_bytes < LOG_RETAINED_BYTES_MAX:
                 unneeded_index = min(unneeded_index, member.match_index)
         # A machine begins its download as soon as it is admitted, but Raft does not track the
         # machine until it becomes a learner. Retain the entries written in the meantime, or the
         # machine would need a second snapshot.
         if self._has_untracked_member(status):
-            written_since_admission = self._store.bytes_after(state.roster.rows_index)
-            if written_since_admission < LOG_KEPT_BYTES:
+            bytes_since_admission = self._store.bytes_after(state.roster.rows_index)
+            if bytes_since_admission < LOG_RETAINED_BYTES_MAX:
                 unneeded_index = min(unneeded_index, self._unneeded_index)
         self.record_unneeded_index(unneeded_index)
         return unneeded_index
@@ -115,12 +119,12 @@ class LogCompactor(Component):
         """Record the leader's report that no member needs the entries up to `index`."""
         self._unneeded_index = max(self._unneeded_index, index)
 
-    def held_up_by(self, leader_info: MemberInfo) -> list[str]:
+    def lagging_members(self, leader_info: MemberInfo) -> list[str]:
         """Return the members whose lag prevents a large part of the log from being compacted."""
         applied_index = self._core.applied_index
         applied_bytes = self._bytes_through(applied_index)
         unneeded_bytes = self._bytes_through(min(applied_index, self._unneeded_index))
-        if applied_bytes - unneeded_bytes < LOG_HELD_UP_BYTES:
+        if applied_bytes - unneeded_bytes < LOG_LAG_WARNING_BYTES:
             return []
         return [
             member.id
@@ -129,7 +133,7 @@ class LogCompactor(Component):
         ]
 
     async def run(self) -> None:
-        await run_periodically(1.0, self._compact_if_due)
+        await run_periodically(CHECK_INTERVAL_S, self._compact_if_due)
 
     async def close(self) -> None:
         """Wait for any running compaction to finish."""
@@ -165,13 +169,13 @@ class LogCompactor(Component):
     def _discardable_index(self, index: int) -> int:
         # Retain one extra entry. A leader needs the term of the preceding entry to send an entry,
         # and the terms of discarded entries are not available after a restart.
-        return min(self.unneeded_by_feed(index), self._unneeded_index - 1)
+        return min(self.cap_at_archived_index(index), self._unneeded_index - 1)
 
-    def _bytes_through(self, through: int) -> int:
-        first = self._store.first_index
-        if through < first:
+    def _bytes_through(self, index: int) -> int:
+        first_index = self._store.first_index
+        if index < first_index:
             return 0
-        return self._store.bytes_after(first - 1) - self._store.bytes_after(through)
+        return self._store.bytes_after(first_index - 1) - self._store.bytes_after(index)
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         self._task = asyncio.get_running_loop().create_task(work)
@@ -192,7 +196,7 @@ class LogCompactor(Component):
         assert meta is not None, "The Raft core already has a newer snapshot."
         self._core.snapshot_taken(meta, monotonic_ms(), through=self._discardable_index(index))
         self._synced_index = index
-        self._raft_loop.touch()
+        self._raft_loop.schedule_step()
 
     async def _compact(self, effect: Compact) -> None:
         state = self._state

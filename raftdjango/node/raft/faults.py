@@ -20,7 +20,7 @@ from raftcore.storage.errors import LogDamaged
 from raftdjango.applier.restoring import RestoreFileMissing
 from raftdjango.conf import raftctl
 from raftdjango.fileio.space import bytes_needed_to_resume, describe_shortage, is_full, is_writable
-from raftdjango.node.problems import Kind, sentence, with_reason
+from raftdjango.node.problems import ProblemKind, sentence, with_reason
 from raftdjango.node.raft.watermarks import mark_entries_lost
 from raftdjango.node.tasks import offload
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-POLL_S = 0.5
+FREE_SPACE_POLL_INTERVAL_S = 0.5
 """Interval between checks for free space while the disk is full."""
 
 
@@ -49,11 +49,11 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
         logger.warning(
             "Group %s: %s The node will download a snapshot from another member.", state.name, error
         )
-        state.problems[Kind.LACKS_RESTORED_FILE] = detail
+        state.problems[ProblemKind.LACKS_RESTORED_FILE] = detail
         state.request_snapshot("The cluster's database was restored.", error.index)
     elif isinstance(error, RestoreFileMissing):
         # The database was lost, and the log does not contain the file that was restored or adopted.
-        state.problems[Kind.DAMAGED] = (
+        state.problems[ProblemKind.DAMAGED] = (
             f"The database cannot be rebuilt from the log because entry {error.index} restores a "
             f"file that no longer exists. Stop the raftnode, move {state.database} and "
             f"{state.directory} elsewhere, and start the raftnode again. Then load a backup with "
@@ -70,7 +70,7 @@ def on_applier_fault(state: GroupState, error: BaseException) -> None:
             sentence(error_text),
             raftctl("reject", state.name),
         )
-        state.problems[Kind.STOPPED_APPLYING] = detail
+        state.problems[ProblemKind.STOPPED_APPLYING] = detail
 
 
 def on_log_failure(state: GroupState, error: BaseException) -> None:
@@ -99,7 +99,7 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
         with suppress(OSError):
             if isinstance(error, EntriesLost):
                 mark_entries_lost(state.directory)
-            state.problems[Kind.MAY_BE_DAMAGED] = "The log is corrupt."
+            state.problems[ProblemKind.MAY_BE_DAMAGED] = "The log is corrupt."
             state.reopen()  # Reopening reads the entire log and reports the exact problem.
             return
     state.process.fail(
@@ -110,13 +110,13 @@ def on_core_failure(state: GroupState, error: BaseException) -> None:
 def check_free_space(state: GroupState) -> None:
     """Update the `DISK_LOW` problem, and log a warning when the problem first appears."""
     problems = state.problems
-    detail = None if problems[Kind.DISK_FULL] else describe_shortage(state.directories)
+    detail = None if problems[ProblemKind.DISK_FULL] else describe_shortage(state.directories)
     if not detail:
-        problems[Kind.DISK_LOW] = ""
+        problems[ProblemKind.DISK_LOW] = ""
         return
-    if not problems[Kind.DISK_LOW]:
+    if not problems[ProblemKind.DISK_LOW]:
         logger.warning("Group %s, node %s: %s", state.name, state.machine, detail)
-    problems[Kind.DISK_LOW] = detail
+    problems[ProblemKind.DISK_LOW] = detail
 
 
 def describe_full_disk(context: Context, directory: Path) -> str:
@@ -133,8 +133,8 @@ async def wait_for_space(context: Context) -> None:
     needed_bytes = bytes_needed_to_resume(context.settings.transaction_bytes_max)
     directories = context.directories
     while True:
-        await asyncio.sleep(POLL_S)
-        if describe_shortage(directories, needed_bytes, 1):
+        await asyncio.sleep(FREE_SPACE_POLL_INTERVAL_S)
+        if describe_shortage(directories, size=needed_bytes, fraction=1):
             continue
         if await offload(all, map(is_writable, directories)):
             return
@@ -145,6 +145,6 @@ def _on_full_disk(state: GroupState, directory: Path) -> None:
         await wait_for_space(state)
         state.reopen()
 
-    state.problems[Kind.DISK_LOW] = ""
-    state.problems[Kind.DISK_FULL] = describe_full_disk(state, directory)
+    state.problems[ProblemKind.DISK_LOW] = ""
+    state.problems[ProblemKind.DISK_FULL] = describe_full_disk(state, directory)
     state.tasks.start(reopen_when_space_is_free())

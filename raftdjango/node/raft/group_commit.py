@@ -38,9 +38,9 @@ TIMER_TOLERANCE_S = 0.001
 WRITERS_MIN = 5
 """Minimum number of concurrent writers at which the leader waits for more proposals. With fewer
 writers, the nodes can keep up without larger batches."""
-EXPECTED_MAX = 32
+EXPECTED_PROPOSALS_MAX = 32
 """Maximum number of proposals that the leader waits for. Larger batches bring little benefit."""
-BYTES_MAX = 32 * 1024
+BATCH_BYTES_MAX = 32 * 1024
 """Size at which a batch is appended immediately, because the overhead of a round is then small
 compared with the cost of the batch itself."""
 
@@ -59,25 +59,25 @@ class GroupCommit:
         self._loop = loop
         self._on_due = on_due
         self._waiting: list[Callable[[], None]] = []
-        self._bytes = 0
-        self._writers = 0
+        self._waiting_bytes = 0
+        self._writer_count = 0
         """The estimated number of writers: the size of the previous batch, plus the number of
         proposals that arrived during its round."""
         self._released_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, append: Callable[[], None], size: int, *, at_once: bool = False) -> None:
+    def add(self, append: Callable[[], None], size: int, *, immediately: bool = False) -> None:
         """Call `append` when the next batch is released, or immediately on a follower.
 
-        `size` is the proposal's size in bytes. Pass `at_once` for the holder of the write lock,
+        `size` is the proposal's size in bytes. Pass `immediately` for the holder of the write lock,
         because delaying the holder would also delay every other writer.
         """
         core = self._core
         self._waiting.append(append)
-        self._bytes += size
+        self._waiting_bytes += size
         if core.commit_index < core.last_index:
-            self._writers += 1
-        if at_once or core.role is not Role.LEADER:
+            self._writer_count += 1
+        if immediately or core.role is not Role.LEADER:
             self.release()
         elif self.is_due():
             self._on_due()
@@ -87,15 +87,17 @@ class GroupCommit:
         if not self._waiting:
             return False
         core = self._core
-        writers = self._writers
-        expected = min(writers * 7 // 8, EXPECTED_MAX) if writers >= WRITERS_MIN else 0
-        if len(self._waiting) >= expected and core.commit_index == core.last_index:
+        writer_count = self._writer_count
+        expected_count = 0
+        if writer_count >= WRITERS_MIN:
+            expected_count = min(writer_count * 7 // 8, EXPECTED_PROPOSALS_MAX)
+        if len(self._waiting) >= expected_count and core.commit_index == core.last_index:
             return True
-        due_at = self._released_at + min(writers * WAIT_PER_WRITER_S, WAIT_S_MAX)
+        due_at = self._released_at + min(writer_count * WAIT_PER_WRITER_S, WAIT_S_MAX)
         remaining_s = due_at - self._loop.time()
         if (
             remaining_s <= TIMER_TOLERANCE_S
-            or self._bytes >= BYTES_MAX
+            or self._waiting_bytes >= BATCH_BYTES_MAX
             or core.role is not Role.LEADER
         ):
             return True
@@ -109,8 +111,8 @@ class GroupCommit:
             self._timer.cancel()
             self._timer = None
         batch, self._waiting = self._waiting, []
-        self._bytes = 0
-        self._writers = len(batch)
+        self._waiting_bytes = 0
+        self._writer_count = len(batch)
         self._released_at = self._loop.time()
         for append in batch:
             try:

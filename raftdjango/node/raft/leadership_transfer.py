@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from raftcore.errors import NotLeader, TransferRefused
 from raftcore.types import Role
 from raftdjango.entries import member_name
-from raftdjango.node.limits import DRAIN_S, TRANSFER_S
+from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import wait_until
 
@@ -56,8 +56,8 @@ class LeadershipTransfer:
         term = state.term
         if state.role is not Role.LEADER:
             return
-        lock_manager.pause(DRAIN_S + TRANSFER_S)
-        await wait_until(lambda: lock_manager.holder is None, DRAIN_S)
+        lock_manager.pause(DRAIN_TIMEOUT_S + TRANSFER_TIMEOUT_S)
+        await wait_until(lambda: lock_manager.holder is None, DRAIN_TIMEOUT_S)
         try:
             state.core.transfer_leadership(to, monotonic_ms())
         except (NotLeader, TransferRefused) as error:
@@ -67,8 +67,8 @@ class LeadershipTransfer:
                     "Group %s: Could not transfer leadership to %s: %s", state.name, to, error
                 )
             return
-        self._raft_loop.touch()
-        if not await wait_until(lambda: state.role is not Role.LEADER, TRANSFER_S):
+        self._raft_loop.schedule_step()
+        if not await wait_until(lambda: state.role is not Role.LEADER, TRANSFER_TIMEOUT_S):
             logger.warning(
                 "Group %s: Timed out waiting for another node to take over as leader.", state.name
             )
@@ -91,12 +91,20 @@ def balance_leaders(groups: Collection[LeadershipTransfer]) -> None:
     if len(led_groups) < 2:
         return
     group = led_groups[-1]
-    counts = Counter(member_name(other.state.leader) for other in groups if other.state.leader)
+    group_count_by_leader = Counter(
+        member_name(other.state.leader) for other in groups if other.state.leader
+    )
     status = group.state.core.status(monotonic_ms())
     target = min(
-        _responsive_voters(status), key=lambda voter: counts[member_name(voter)], default=None
+        _responsive_voters(status),
+        key=lambda voter: group_count_by_leader[member_name(voter)],
+        default=None,
     )
-    if target is not None and counts[member_name(status.node_id)] - counts[member_name(target)] > 1:
+    if target is None:
+        return
+    own_count = group_count_by_leader[member_name(status.node_id)]
+    target_count = group_count_by_leader[member_name(target)]
+    if own_count - target_count > 1:
         group.begin_handover(target)
 
 

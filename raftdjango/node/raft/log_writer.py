@@ -20,8 +20,12 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
 
 from raftcore.types import data_bytes
-from raftdjango.node.limits import LOG_INLINE_BYTES_MAX, LOG_INLINE_ENTRIES_MAX, LOG_INLINE_S
-from raftdjango.node.pace import Pace
+from raftdjango.node.duration_average import DurationAverage
+from raftdjango.node.limits import (
+    LOG_INLINE_AVERAGE_S_MAX,
+    LOG_INLINE_BYTES_MAX,
+    LOG_INLINE_ENTRIES_MAX,
+)
 from raftdjango.node.tasks import post_to_loop
 
 if TYPE_CHECKING:
@@ -61,12 +65,13 @@ class LogWriter:
         """The last ticket that was queued for the thread."""
         self._reported_ticket = 0
         """The last ticket that the thread has reported to the event loop as durable."""
-        self._persisted = 0
+        self._persisted_ticket = 0
         """The last ticket that the thread made durable."""
         self._is_delivery_posted = False
         self._is_stopped = False
-        self._pace = Pace(LOG_INLINE_S)
+        self._write_duration = DurationAverage(LOG_INLINE_AVERAGE_S_MAX)
         self._busy_since = 0.0
+        """The monotonic time at which the current write began, or 0 if the writer is idle."""
         self._accepted_bytes = 0
         self._written_bytes = 0
         self.syncs = 0
@@ -83,7 +88,7 @@ class LogWriter:
         self._accepted_bytes += size
         can_write_inline = (
             self._reported_ticket == self._queued_ticket  # The thread is idle.
-            and self._pace.is_fast
+            and self._write_duration.is_fast
             and len(effect.entries) <= LOG_INLINE_ENTRIES_MAX
             and size <= LOG_INLINE_BYTES_MAX
             and self._store.has_room(size)
@@ -133,7 +138,7 @@ class LogWriter:
         # Clear the flag before reading the ticket. Otherwise, a write that finished between the two
         # statements would never be reported.
         self._is_delivery_posted = False
-        self._reported_ticket = self._persisted
+        self._reported_ticket = self._persisted_ticket
         self._on_persisted(self._reported_ticket)
 
     def _fail(self, error: BaseException) -> None:
@@ -147,7 +152,7 @@ class LogWriter:
             while (batch := self._next_batch()) is not None:
                 self._write(batch, sum(data_bytes(effect.entries) for effect in batch))
                 self._busy_since = 0.0 if self._queue.empty() else time.monotonic()
-                self._persisted = batch[-1].ticket
+                self._persisted_ticket = batch[-1].ticket
                 if not self._is_delivery_posted:
                     self._is_delivery_posted = True
                     post_to_loop(self._loop, self._deliver)
@@ -184,4 +189,4 @@ class LogWriter:
         self._written_bytes += size
         # Exclude large batches from the speed measurement, because they are slow on any disk.
         if size <= LOG_INLINE_BYTES_MAX:
-            self._pace.record(time.monotonic() - started_at)
+            self._write_duration.record(time.monotonic() - started_at)

@@ -81,21 +81,21 @@ class RaftLoop:
         self._on_role = on_role
         self._on_reads = on_reads
         self._on_failure = on_failure
-        self._step_scheduled = False
+        self._is_step_scheduled = False
         self.stopped = False
-        self._persisted = 0
+        self._persisted_ticket = 0
         self._held_sends: deque[Send] = deque()
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_due = 0
-        self.group_commit = GroupCommit(core, loop, on_due=self.touch)
+        self._timer_due_ms = 0
+        self.group_commit = GroupCommit(core, loop, on_due=self.schedule_step)
         self._offered_index = core.applied_index
         """The index of the last entry that was passed to `apply`."""
-        self._pending_reads = 0
+        self._pending_read_count = 0
         """The number of reads for which the core has not yet reported an outcome."""
 
     def start(self) -> None:
         """Schedule the first step, which executes the core's initial effects and sets the timer."""
-        self.touch()
+        self.schedule_step()
 
     def stop(self) -> None:
         """Stop passing input to the core and executing its effects."""
@@ -104,10 +104,10 @@ class RaftLoop:
             self._timer.cancel()
             self._timer = None
 
-    def touch(self) -> None:
+    def schedule_step(self) -> None:
         """Schedule a step for the end of this iteration. Call this after any input to the core."""
-        if not self._step_scheduled:
-            self._step_scheduled = True
+        if not self._is_step_scheduled:
+            self._is_step_scheduled = True
             self._loop.call_soon(self._step)
 
     def receive(self, message: Message) -> None:
@@ -122,25 +122,25 @@ class RaftLoop:
             logger.debug("Dropped a message that contradicts a committed entry: %s", error)
         except Exception as error:
             self._fail(error)
-        self.touch()
+        self.schedule_step()
 
     def peer_gone(self, peer: str) -> None:
         """Notify the core that a peer's process has probably exited."""
         if not self.stopped:
             self.core.peer_gone(peer, monotonic_ms())
-            self.touch()
+            self.schedule_step()
 
     def hurry(self, peer: str) -> None:
         """Make the core send entries immediately to a peer whose clients are waiting."""
         if not self.stopped:
             self.core.hurry(peer, monotonic_ms())
-            self.touch()
+            self.schedule_step()
 
     def persisted(self, ticket: int) -> None:
         """Notify the core that all log writes up to `ticket` are durable."""
         if self.stopped:
             return
-        self._persisted = max(self._persisted, ticket)
+        self._persisted_ticket = max(self._persisted_ticket, ticket)
         core = self.core
         is_candidate = core.role is Role.CANDIDATE
         try:
@@ -150,7 +150,7 @@ class RaftLoop:
         except Exception as error:
             self._fail(error)
         if is_candidate or core.commit_index > self._offered_index or core.announces_writes:
-            self.touch()
+            self.schedule_step()
 
     def applied(self, index: int) -> None:
         """Notify the core that all entries up to `index` have been applied."""
@@ -160,27 +160,27 @@ class RaftLoop:
             self.core.applied(index)
         except Exception as error:
             self._fail(error)
-        if self._pending_reads or self.core.commit_index > self._offered_index:
-            self.touch()
+        if self._pending_read_count or self.core.commit_index > self._offered_index:
+            self.schedule_step()
 
     def resume_after_snapshots(self) -> None:
         """Resume replication to the members that needed a snapshot."""
         requests, self._snapshot_requests = self._snapshot_requests, []
         for effect in requests:
             self.core.snapshot_sent(effect.to, effect.message, monotonic_ms(), ok=True)
-            self.touch()
+            self.schedule_step()
 
     def read_index(self) -> int:
         """Start a ReadIndex request and return its id. The outcome is passed to `on_reads`."""
         read_id = self.core.read_index(monotonic_ms())
-        self._pending_reads += 1
-        self.touch()
+        self._pending_read_count += 1
+        self.schedule_step()
         return read_id
 
     def _step(self) -> None:
         if self.group_commit.is_due():
             self.group_commit.release()
-        self._step_scheduled = False
+        self._is_step_scheduled = False
         if self.stopped:
             return
         try:
@@ -195,7 +195,7 @@ class RaftLoop:
         other_effects: list[Effect] = []
         for effect in effects:
             if type(effect) is Send:
-                if effect.after <= self._persisted:
+                if effect.after <= self._persisted_ticket:
                     self._send(effect.to, effect.message)
                 else:
                     self._hold_send(effect)
@@ -228,7 +228,7 @@ class RaftLoop:
             elif isinstance(effect, SendSnapshot):
                 self._snapshot_requests.append(effect)
         if reads:
-            self._pending_reads -= len(reads)
+            self._pending_read_count -= len(reads)
             self._on_reads(reads)
 
     def _hold_send(self, send: Send) -> None:
@@ -239,7 +239,7 @@ class RaftLoop:
     def _release_sends(self) -> None:
         sends, self._held_sends = self._held_sends, deque()
         for send in sends:
-            if send.after <= self._persisted:
+            if send.after <= self._persisted_ticket:
                 self._send(send.to, send.message)
             else:
                 self._held_sends.append(send)
@@ -247,13 +247,13 @@ class RaftLoop:
 
     def _set_timer(self) -> None:
         """Set the timer for the core's next deadline, unless it is already due to fire sooner."""
-        due = self.core.next_timer()
-        if due is None or (self._timer is not None and self._timer_due <= due):
+        due_ms = self.core.next_timer()
+        if due_ms is None or (self._timer is not None and self._timer_due_ms <= due_ms):
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_due = due
-        delay_s = max(0, due - monotonic_ms()) / 1000
+        self._timer_due_ms = due_ms
+        delay_s = max(0, due_ms - monotonic_ms()) / 1000
         self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
@@ -267,7 +267,7 @@ class RaftLoop:
         except Exception as error:
             self._fail(error)
             return
-        self.touch()
+        self.schedule_step()
 
     def _fail(self, error: BaseException) -> None:
         self.stop()

@@ -37,7 +37,7 @@ from raftdjango.node.link.roster import Roster
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.stuck.record import RejectionRecord
 from raftdjango.node.raft.watermarks import WatermarkFile, check_log_end, read_watermarks
-from raftdjango.node.startup_checks import check_state, save_stop_index
+from raftdjango.node.startup_checks import check_applied_state, save_stop_index
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
 
@@ -152,7 +152,7 @@ def _open_with_log(
     name = identity.group
     group_dir = settings.group_dir(name)
     if identity.cluster_id and is_lost(database):
-        _quarantine_remains(name, database)
+        _quarantine_leftover_files(name, database)
     with ExitStack() as on_error:
         try:
             connection = on_error.enter_context(closing(open_database(database)))
@@ -167,7 +167,7 @@ def _open_with_log(
             raise StartupError(f"The database file {database} cannot be used: {error}") from error
         if join and not store.last_index and not applier.state.applied_index:
             raise MustJoin(name)
-        check_state(database, applier.state, identity, store, group_dir)
+        check_applied_state(database, applier.state, identity, store, group_dir)
         node_id = _find_node_id(settings, identity, members)
         opened = OpenedGroup(
             database=database,
@@ -191,7 +191,7 @@ def _open_with_log(
         return opened
 
 
-def _quarantine_remains(group: str, database: Path) -> None:
+def _quarantine_leftover_files(group: str, database: Path) -> None:
     """Move the remaining files of a lost database to quarantine, and log a warning."""
     if quarantined := quarantine_database(database):
         logger.warning(
@@ -234,7 +234,7 @@ def _open_watermarks(database: Path, group_dir: Path, applied_index: int) -> Wat
     comparison with the other nodes.
     """
     previous = read_watermarks(group_dir)
-    if previous.is_of_this_boot and 0 < applied_index < previous.applied_index:
+    if previous.is_from_current_boot and 0 < applied_index < previous.applied_index:
         # SQLite ignores everything after a corrupt frame in the `-wal` file, even though the
         # database file may already contain pages from the ignored commits.
         logger.warning(

@@ -64,14 +64,14 @@ class IndexReads:
     ) -> None:
         self._state = state
         self._barriers = barriers
-        self._loop = loop
+        self._raft_loop = loop
         self._database = database
         self._in_flight: dict[int, PendingRead] = {}
         """The reads that the core is processing, keyed by read id."""
         self._deferred: list[PendingRead] = []
         """The reads that are waiting to be retried."""
         self._is_open = False
-        self._closed: RequestFailure | None = None
+        self._close_failure: RequestFailure | None = None
 
     def __len__(self) -> int:
         return len(self._in_flight) + len(self._deferred)
@@ -83,7 +83,7 @@ class IndexReads:
 
     def close(self, failure: RequestFailure) -> None:
         """Fail all pending and future reads because the node is stopping or out of service."""
-        self._closed = failure
+        self._close_failure = failure
         reads = [*self._in_flight.values(), *self._deferred]
         self._in_flight = {}
         self._deferred = []
@@ -97,8 +97,8 @@ class IndexReads:
 
         If `by_entry` is true, use a barrier entry, which advances the cluster time in the database.
         """
-        if self._closed is not None:
-            on_refreshed(self._closed)
+        if self._close_failure is not None:
+            on_refreshed(self._close_failure)
         elif by_entry:
             self._barriers.refresh(deadline=deadline, on_refreshed=on_refreshed)
         elif len(self) >= WAITING_READS_MAX:
@@ -148,7 +148,7 @@ class IndexReads:
         if not self._is_open or self._state.leader is None:
             self._deferred.append(read)
         else:
-            self._in_flight[self._loop.read_index()] = read
+            self._in_flight[self._raft_loop.read_index()] = read
 
     def _timeout_failure(self) -> RequestFailure:
         return RequestFailure(

@@ -20,14 +20,14 @@ from raftdjango.node.context import Component
 from raftdjango.node.guards import history
 from raftdjango.node.limits import (
     APPLY_QUEUE_BYTES_MAX,
-    DISK_STALL_S,
-    DRAIN_S,
+    DISK_STALL_THRESHOLD_S,
+    DRAIN_TIMEOUT_S,
     LOG_QUEUE_BYTES_MAX,
     READY_LAG_MAX,
 )
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.transport import Transport
-from raftdjango.node.problems import Kind, join_sentences, with_reason
+from raftdjango.node.problems import ProblemKind, join_sentences, with_reason
 from raftdjango.node.raft import faults
 from raftdjango.node.raft.compaction import LogCompactor
 from raftdjango.node.raft.leader_info import last_info_from_leader
@@ -36,7 +36,7 @@ from raftdjango.node.raft.log_writer import LogWriter
 from raftdjango.node.raft.loop import RaftLoop, monotonic_ms
 from raftdjango.node.raft.proposals.pending import (
     NO_LEADER_MESSAGE,
-    SWEEP_S,
+    SWEEP_INTERVAL_S,
     FailureReason,
     RequestFailure,
     nothing_written,
@@ -61,11 +61,11 @@ logger = logging.getLogger("raftdjango.node")
 
 IDLE_AFTER_S = 2.0
 """A group with no pending requests is idle after this long without an entry or an election."""
-IDLE_SWEEP_S = 0.2
+IDLE_SWEEP_INTERVAL_S = 0.2
 """Interval between timeout checks while the group is idle."""
 CATCH_UP_TIMEOUT_S = 3600.0
 """Time after which a node that is still catching up requests the leader's commit index again."""
-FREE_SPACE_CHECK_S = 5.0
+FREE_SPACE_CHECK_INTERVAL_S = 5.0
 """Interval between checks for low disk space."""
 LOG_THREAD_TIMEOUT_S = 5.0
 """Maximum time to wait for the log thread to finish writing when the group is closed."""
@@ -92,7 +92,7 @@ class Replication(Component):
         connection_limits: ConnectionLimits,
     ) -> None:
         self._state = state
-        self._applier = database.runner
+        self._applier_runner = database.runner
         self._owner = owner
         self._event_loop = asyncio.get_running_loop()
         opened = state.opened
@@ -136,21 +136,23 @@ class Replication(Component):
         self._is_catching_up = False
         self.is_log_in_use = True
         state.problems.on_leaving_service = self._leave_service
-        state.problems.watch(Kind.DISK_HANGS, self._describe_stall)
-        state.problems.watch(Kind.NO_LEADER, self._describe_no_leader)
-        state.problems.watch(Kind.BEHIND, self._describe_lag)
+        state.problems.watch(ProblemKind.DISK_HANGS, self._describe_stall)
+        state.problems.watch(ProblemKind.NO_LEADER, self._describe_no_leader)
+        state.problems.watch(ProblemKind.BEHIND, self._describe_lag)
 
     async def run(self) -> None:
         self.log.start()
         self._state.transport.start()
         self.loop.start()
         self._sweep()
-        await run_periodically(FREE_SPACE_CHECK_S, partial(faults.check_free_space, self._state))
+        await run_periodically(
+            FREE_SPACE_CHECK_INTERVAL_S, partial(faults.check_free_space, self._state)
+        )
 
     async def drain(self) -> None:
         """Let pending writes finish and transfer the leadership. Every wait has a timeout."""
         self.locks.drain()
-        await wait_until(lambda: not self.locks.is_held_here, DRAIN_S)
+        await wait_until(lambda: not self.locks.is_held_here, DRAIN_TIMEOUT_S)
         self._state.stopping = True
         failure = RequestFailure(
             FailureReason.STOPPING,
@@ -160,7 +162,7 @@ class Replication(Component):
         self.reads.close(failure)
         self.loop.group_commit.release()
         await self.leadership.hand_over()
-        await wait_until(lambda: not len(self.proposals), DRAIN_S)
+        await wait_until(lambda: not len(self.proposals), DRAIN_TIMEOUT_S)
 
     def stop(self) -> None:
         """Stop sending and receiving messages. Entries that are already durable are not lost."""
@@ -203,7 +205,7 @@ class Replication(Component):
 
     def _apply(self, entries: tuple[Entry, ...]) -> None:
         history.extend(self._state.history, entries)
-        self._applier.put(entries)
+        self._applier_runner.put(entries)
 
     def _on_role(self, change: RoleChanged) -> None:
         state = self._state
@@ -224,7 +226,7 @@ class Replication(Component):
         if self._sweep_timer is not None and not state.tasks.is_closed:
             # Switch to the short interval so that writes waiting for a leader are retried promptly.
             self._sweep_timer.cancel()
-            self._sweep_timer = self._event_loop.call_later(SWEEP_S, self._sweep)
+            self._sweep_timer = self._event_loop.call_later(SWEEP_INTERVAL_S, self._sweep)
         self._owner.on_leader()
 
     def _log_role_change(self, change: RoleChanged) -> None:
@@ -256,7 +258,7 @@ class Replication(Component):
         """
         state = self._state
         message = with_reason(f"Node {state.machine} is out of service.", problem.detail)
-        if problem.kind is not Kind.STOPPED_APPLYING:
+        if problem.kind is not ProblemKind.STOPPED_APPLYING:
             logger.critical("Group %s: %s", state.name, message)
             message = nothing_written(message)
             # Step down, because many of a leader's duties depend on reading its own database.
@@ -277,7 +279,7 @@ class Replication(Component):
             elif isinstance(item, Forward):
                 append = partial(self._on_forward, sender, item)
                 has_write_lock = item.proposal_id == self.locks.manager.holder
-                loop.group_commit.add(append, len(item.command), at_once=has_write_lock)
+                loop.group_commit.add(append, len(item.command), immediately=has_write_lock)
             elif isinstance(item, ForwardResponse):
                 self.proposals.on_forward_response(item)
             elif isinstance(item, LockMessage):
@@ -294,7 +296,7 @@ class Replication(Component):
 
     def on_disconnected(self, to: str) -> None:
         if to == self._state.leader:
-            self.proposals.on_cut_off()
+            self.proposals.on_leader_unreachable()
 
     def on_peer_down(self, peer: str) -> None:
         self.loop.peer_gone(peer)
@@ -334,7 +336,7 @@ class Replication(Component):
     def _is_overloaded(self) -> bool:
         return (
             self.log.pending_bytes > LOG_QUEUE_BYTES_MAX
-            or self._applier.pending_bytes > APPLY_QUEUE_BYTES_MAX
+            or self._applier_runner.pending_bytes > APPLY_QUEUE_BYTES_MAX
         )
 
     # -- Deadlines and retries -----------------------------------------------------------------
@@ -352,17 +354,19 @@ class Replication(Component):
             # consistent read.
             self._is_catching_up = True
             deadline = state.now() + CATCH_UP_TIMEOUT_S
-            self.reads.refresh(deadline=deadline, on_refreshed=self._on_refreshed)
+            self.reads.refresh(deadline=deadline, on_refreshed=self._on_catch_up_result)
 
     def _schedule_sweep(self) -> None:
         event_loop = self._event_loop
         is_busy = len(self.proposals) > 0 or len(self.reads) > 0 or not self.locks.is_idle
         if is_busy or self._state.now() - self._last_active_at < IDLE_AFTER_S:
-            self._sweep_timer = event_loop.call_later(SWEEP_S, self._sweep)
+            self._sweep_timer = event_loop.call_later(SWEEP_INTERVAL_S, self._sweep)
         else:
-            self._sweep_timer = event_loop.call_at(next_tick(event_loop, IDLE_SWEEP_S), self._sweep)
+            self._sweep_timer = event_loop.call_at(
+                next_tick(event_loop, IDLE_SWEEP_INTERVAL_S), self._sweep
+            )
 
-    def _on_refreshed(self, result: int | RequestFailure) -> None:
+    def _on_catch_up_result(self, result: int | RequestFailure) -> None:
         self._is_catching_up = False
         if not isinstance(result, RequestFailure):
             self._state.has_caught_up = True
@@ -373,7 +377,7 @@ class Replication(Component):
 
     def _describe_stall(self) -> str:
         stalled_s = self.log.stalled_s
-        if stalled_s > DISK_STALL_S:
+        if stalled_s > DISK_STALL_THRESHOLD_S:
             return f"The disk has not responded for {stalled_s:.0f} s."
         return ""
 

@@ -9,7 +9,7 @@ from raftdjango.entries import member_name
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.guards.member_context import MemberContext
 from raftdjango.node.link.peers import Peers
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.watermarks import mark_entries_lost
@@ -55,7 +55,7 @@ class GroupState(MemberContext):
         self.has_caught_up = False
         """Whether the database contains all entries that were committed when this node first
         learned of a leader."""
-        self.applied_elsewhere = 0
+        self.applied_elsewhere_index = 0
         """The index of the last entry that this node was stuck on but another member applied."""
         self.process.serving_machines[self.name] = self._serving_machines
 
@@ -90,7 +90,7 @@ class GroupState(MemberContext):
         return {
             member_name(member)
             for member, report in self.peers.recent(MemberReport, REPORT_AGE_S_MAX).items()
-            if not report.reason or report.reason_code == Kind.NO_LEADER.code
+            if not report.reason or report.reason_code == ProblemKind.NO_LEADER.code
         }
 
     @property
@@ -107,7 +107,11 @@ class GroupState(MemberContext):
     def is_read_only(self) -> bool:
         """Whether the cluster has had no leader for so long that writes should fail immediately."""
         since = self.leaderless_since
-        return since is not None and bool(self.cluster_id) and self.now() - since >= self.outage_s
+        return (
+            since is not None
+            and bool(self.cluster_id)
+            and self.now() - since >= self.outage_threshold_s
+        )
 
     def members_at_abandoned_addresses(self) -> list[MemberRow]:
         """Return the unreachable members that are still listed at an abandoned address."""
@@ -134,6 +138,6 @@ class GroupState(MemberContext):
         """
         # Installing a snapshot would overwrite any writes that the cluster has lost. A corrupt file
         # is the exception, because it is quarantined rather than overwritten.
-        if self.corruption or not self.problems[Kind.LOST_WRITES]:
-            required_index = max(self.applied_index, index_min, self.applied_elsewhere)
+        if self.corruption or not self.problems[ProblemKind.LOST_WRITES]:
+            required_index = max(self.applied_index, index_min, self.applied_elsewhere_index)
             self.reopen(SnapshotNeeded(reason, required_index))

@@ -40,7 +40,7 @@ class Watermarks(NamedTuple):
 
     log_position: tuple[int, int]
     applied_index: int
-    is_of_this_boot: bool
+    is_from_current_boot: bool
     """Whether the applied index was recorded since the machine last booted. If so, a power
     failure cannot explain any missing commits."""
 
@@ -54,7 +54,7 @@ class WatermarkFile:
 
     def record_log_position(self, position: tuple[int, int]) -> None:
         """Record the position up to which the log is durable."""
-        self._write(_LOG_RECORD.pack(*position), 0)
+        self._write(_LOG_RECORD.pack(*position), offset=0)
 
     def record_applied_index(self, index: int) -> None:
         """Record the index of the last entry that was committed to the database."""
@@ -82,7 +82,7 @@ def read_watermarks(group_dir: Path) -> Watermarks:
     return Watermarks(
         log_position=_LOG_RECORD.unpack(log_record),
         applied_index=applied_index,
-        is_of_this_boot=recorded_boot_id == boot_id(),
+        is_from_current_boot=recorded_boot_id == boot_id(),
     )
 
 
@@ -98,9 +98,11 @@ def check_log_end(group_dir: Path, position: tuple[int, int]) -> None:
         )
     watermark = read_watermarks(group_dir).log_position
     if position < watermark:
+        end_segment, end_offset = position
+        written_segment, written_offset = watermark
         raise LogLost(
-            f"The log is truncated. It ends at offset {position[1]} of segment {position[0]}, but "
-            f"it was written up to offset {watermark[1]} of segment {watermark[0]}.",
+            f"The log is truncated. It ends at offset {end_offset} of segment {end_segment}, but "
+            f"it was written up to offset {written_offset} of segment {written_segment}.",
             group_dir,
         )
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 from raftcore.storage.errors import StorageError
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.node.archiving.applied import FeedGap, feed_entry, read_log, term_and_time
-from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.link.batches import ITEM_BYTES
 from raftdjango.node.raft.stuck.decision import rejections_in
 from raftdjango.node.tasks import offload
@@ -165,7 +165,7 @@ class RecentEntries:
         """Append entries, and discard the oldest entries if the buffer has grown too large.
 
         A downstream replica still needs the entries after the index `needed_after`, so the buffer
-        may grow to the higher limit `LOG_KEPT_BYTES` in order to retain them.
+        may grow to the higher limit `LOG_RETAINED_BYTES_MAX` in order to retain them.
         """
         self._entries.update((entry.index, entry) for entry in entries)
         self._size_bytes += flow_control_bytes(entries)
@@ -175,7 +175,9 @@ class RecentEntries:
             self._size_bytes -= flow_control_bytes([oldest])
 
     def _size_limit(self, needed_after: int) -> int:
-        return RECENT_ENTRIES_BYTES_MAX if self._base.index < needed_after else LOG_KEPT_BYTES
+        return (
+            RECENT_ENTRIES_BYTES_MAX if self._base.index < needed_after else LOG_RETAINED_BYTES_MAX
+        )
 
     async def begin_after(self, index: int) -> Position:
         if index == self._base.index:

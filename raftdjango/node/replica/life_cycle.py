@@ -14,7 +14,7 @@ from raftdjango.node.context import Components
 from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.errors import StartupError
 from raftdjango.node.life_cycle import LifeCycle
-from raftdjango.node.limits import DRAIN_S
+from raftdjango.node.limits import DRAIN_TIMEOUT_S
 from raftdjango.node.problems import Blocks
 from raftdjango.node.replica.applied import RecentEntries
 from raftdjango.node.replica.comparing import ReplicaComparer
@@ -138,7 +138,7 @@ class Replica(LifeCycle[ReplicaState]):
 
     async def _drain(self) -> None:
         self._state.stopping = True
-        await wait_until(lambda: self._relay.is_idle, DRAIN_S)
+        await wait_until(lambda: self._relay.is_idle, DRAIN_TIMEOUT_S)
 
     # -- Events ----------------------------------------------------------------------------------
 

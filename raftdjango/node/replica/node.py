@@ -20,7 +20,7 @@ from raftdjango.node.link.http.address import is_loopback
 from raftdjango.node.process import Node
 from raftdjango.node.replica.life_cycle import Replica
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.startup_checks import check_file, check_permissions, check_socket_path
+from raftdjango.node.startup_checks import check_database_file, check_permissions, check_socket_path
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -136,7 +136,7 @@ def _check_database(settings: Settings, name: str, database: Path) -> None:
     check_socket_path(settings.socket_path(name))
     check_permissions(group_dir, database)
     is_own_file = recorded_database(group_dir) == database.resolve()
-    check_file(database, has_identity=is_own_file)
+    check_database_file(database, has_identity=is_own_file)
     if is_own_file or is_lost(database):
         return
     state = local_state(database)

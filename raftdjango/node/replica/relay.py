@@ -23,7 +23,7 @@ from raftdjango import __version__
 from raftdjango.client.interface import NOTHING_WRITTEN
 from raftdjango.node.app_socket.sessions import REQUEST_TIMEOUT_S_MAX, check_hello
 from raftdjango.node.problems import describe_not_ready, join_sentences
-from raftdjango.node.raft.proposals.pending import PROGRESS_NOTICE_S
+from raftdjango.node.raft.proposals.pending import PROGRESS_NOTICE_INTERVAL_S
 from raftdjango.wire.application_pb2 import (
     ErrorResponse,
     KeepLock,
@@ -352,7 +352,7 @@ class RelaySession:
         pending.response = response
         pending.index = index
         self._relay.deferring_sessions.add(self)
-        delay_s = PROGRESS_NOTICE_S
+        delay_s = PROGRESS_NOTICE_INTERVAL_S
         if _grants_write_lock(pending.request, response):
             delay_s = min(delay_s, self._grant_time_left_s(pending))
         pending.timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer, pending)
@@ -394,7 +394,7 @@ class RelaySession:
             self._finish(pending, response)
         elif request.propose.wait_while_applying and not self._relay.describe_blocked_applier():
             self._send(request, Response(applying={}))
-            pending.deadline = max(pending.deadline, time.monotonic() + PROGRESS_NOTICE_S)
+            pending.deadline = max(pending.deadline, time.monotonic() + PROGRESS_NOTICE_INTERVAL_S)
             self._defer(pending, response, pending.index)
         elif time.monotonic() < pending.deadline:
             self._defer(pending, response, pending.index)

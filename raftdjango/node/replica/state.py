@@ -10,7 +10,7 @@ from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.context import Context
 from raftdjango.node.errors import SnapshotNeeded
 from raftdjango.node.limits import READY_LAG_MAX
-from raftdjango.node.problems import Kind, join_sentences, with_reason
+from raftdjango.node.problems import ProblemKind, join_sentences, with_reason
 from raftdjango.node.tasks import Tasks
 from raftdjango.wire.replica_pb2 import SourceInfo
 
@@ -55,10 +55,10 @@ class ReplicaState(Context):
         action by an operator."""
         self._time_sample: tuple[int, float] | None = None
         """The last cluster time received from a source, and the monotonic time of its arrival."""
-        self.problems.watch(Kind.CANNOT_FOLLOW, self._describe_cannot_follow)
-        self.problems.watch(Kind.NO_SOURCE, self._describe_no_source)
-        self.problems.watch(Kind.SOURCE_NOT_READY, self._describe_source_not_ready)
-        self.problems.watch(Kind.BEHIND, self._describe_lag)
+        self.problems.watch(ProblemKind.CANNOT_FOLLOW, self._describe_cannot_follow)
+        self.problems.watch(ProblemKind.NO_SOURCE, self._describe_no_source)
+        self.problems.watch(ProblemKind.SOURCE_NOT_READY, self._describe_source_not_ready)
+        self.problems.watch(ProblemKind.BEHIND, self._describe_lag)
 
     def reset_after_open(self) -> None:
         """Reset the state that is left over from the last time the database was closed."""
@@ -100,7 +100,7 @@ class ReplicaState(Context):
         if self.link is not None:
             return self.source_info.is_read_only
         since = self.leaderless_since
-        return since is not None and time.monotonic() - since >= self.outage_s
+        return since is not None and time.monotonic() - since >= self.outage_threshold_s
 
     @property
     def has_cluster_time(self) -> bool:

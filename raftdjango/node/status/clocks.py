@@ -17,35 +17,38 @@ if TYPE_CHECKING:
 
     from raftdjango.node.link.peers import Peers
 
-DIFFERENCE_S_MAX = 5.0
+CLOCK_OFFSET_S_MAX = 5.0
 ROUND_TRIP_S_MAX = 2.0
 """A report with a longer round-trip time is too imprecise for comparing clocks."""
-REPORT_VALID_S = 3.0
+REPORT_AGE_S_MAX = 3.0
 
 
 def member_clocks(peers: Peers) -> list[int]:
     """Return the current Unix time in milliseconds on each member that reported recently."""
     return [
         round(1000 * (report.wall_s + peers[member].age_s(MemberReport)))
-        for member, report in peers.recent(MemberReport, REPORT_VALID_S).items()
+        for member, report in peers.recent(MemberReport, REPORT_AGE_S_MAX).items()
         if report.HasField("wall_s")
     ]
 
 
-def describe_wrong_clock(node: str, ahead_s: Mapping[str, float]) -> str:
+def describe_wrong_clock(node: str, ahead_s_by_peer: Mapping[str, float]) -> str:
     """Return a warning if this node's clock disagrees with most other members' clocks, or "".
 
-    `ahead_s` maps each peer to the number of seconds by which this node's clock is ahead of it.
+    `ahead_s_by_peer` contains the number of seconds by which this node's clock is ahead of each
+    peer's clock.
     """
-    offsets_s = {
-        member: offset_s for member, offset_s in ahead_s.items() if abs(offset_s) > DIFFERENCE_S_MAX
+    excessive_offsets_s = {
+        member: offset_s
+        for member, offset_s in ahead_s_by_peer.items()
+        if abs(offset_s) > CLOCK_OFFSET_S_MAX
     }
-    if 2 * len(offsets_s) <= len(ahead_s):
+    if 2 * len(excessive_offsets_s) <= len(ahead_s_by_peer):
         return ""
-    median_s = median_low(offsets_s.values())
+    median_s = median_low(excessive_offsets_s.values())
     amount = _format_duration(abs(median_s))
     direction = "ahead of" if median_s > 0 else "behind"
-    names = " and ".join(sorted(map(member_name, offsets_s)))
+    names = " and ".join(sorted(map(member_name, excessive_offsets_s)))
     return f"The clock of {node} is {amount} {direction} that of {names}."
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.node.problems import Kind, Problem, Severity
+from raftdjango.node.problems import Problem, ProblemKind, Severity
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -28,6 +28,11 @@ class Condition(NamedTuple):
     """If the node is not ready, the reason is listed first. The reason `NO_LEADER` is omitted."""
 
 
+class _CommitSample(NamedTuple):
+    sampled_at: float
+    commit_index: int
+
+
 class ApplyDelay:
     """Detects whether this node is behind by measuring how long entries remain unapplied.
 
@@ -37,27 +42,30 @@ class ApplyDelay:
     """
 
     def __init__(self) -> None:
-        self._commits: deque[tuple[float, int]] = deque()
-        """Samples of (time, commit index), covering the last `LATENESS_THRESHOLD_S` seconds."""
+        self._samples: deque[_CommitSample] = deque()
+        """Samples of the commit index, covering the last `APPLY_DELAY_THRESHOLD_S` seconds."""
 
     def is_late(self, now: float, commit_index: int, applied_index: int) -> bool:
-        """Sample the commit index, and return whether applying lags by the lateness threshold."""
-        commits = self._commits
-        if not commits or now - commits[-1][0] >= LATENESS_THRESHOLD_S / 10:
-            commits.append((now, commit_index))
-        while len(commits) > 1 and now - commits[1][0] >= LATENESS_THRESHOLD_S:
-            commits.popleft()
-        sampled_at, sampled_index = commits[0]
-        return now - sampled_at >= LATENESS_THRESHOLD_S and applied_index < sampled_index
+        """Sample the commit index, and return whether this node is late in applying entries."""
+        samples = self._samples
+        if not samples or now - samples[-1].sampled_at >= APPLY_DELAY_THRESHOLD_S / 10:
+            samples.append(_CommitSample(now, commit_index))
+        while len(samples) > 1 and now - samples[1].sampled_at >= APPLY_DELAY_THRESHOLD_S:
+            samples.popleft()
+        oldest = samples[0]
+        return (
+            now - oldest.sampled_at >= APPLY_DELAY_THRESHOLD_S
+            and applied_index < oldest.commit_index
+        )
 
 
-def condition_of(
+def evaluate_condition(
     reason: Problem | None, warnings: Sequence[Problem], *, is_behind: bool
 ) -> Condition:
     """Return a node's condition. `reason` is the problem that blocks readiness, or None."""
     if reason is None:
         # While an entry is stuck, all members are equally late, so none of them counts as behind.
-        is_stuck = any(warning.kind is Kind.STUCK_ENTRY for warning in warnings)
+        is_stuck = any(warning.kind is ProblemKind.STUCK_ENTRY for warning in warnings)
         state = MemberState.BEHIND if is_behind and not is_stuck else MemberState.UP
         return Condition(state, list(warnings))
 
@@ -65,6 +73,6 @@ def condition_of(
     problems = [warning for warning in warnings if warning.kind.row.superseded_by != reason.code]
     # Leave `NO_LEADER` to `summary.py`, which can distinguish a cluster that has no leader from a
     # node that cannot reach the leader.
-    if reason.kind is not Kind.NO_LEADER:
+    if reason.kind is not ProblemKind.NO_LEADER:
         problems.insert(0, reason)
     return Condition(state, problems)

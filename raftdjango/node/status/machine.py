@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftdjango.node.link.http.server import HttpServer
     from raftdjango.wire.peer_pb2 import MemberReport
 
-MEASURE_S = 5.0
+CACHE_TTL_S = 5.0
 """How long file system measurements and the result of the certificate check are cached."""
 
 
@@ -28,35 +28,35 @@ class MachineInfo:
         self._server = server
         self._started_at = time.monotonic()
         self._versions = versions()
-        self._measured_at = -math.inf
-        self._sizes: dict[Path, int] = {}
+        self._refreshed_at = -math.inf
+        self._bytes_by_path: dict[Path, int] = {}
         """A cache of the free bytes of each directory and the size of each database file."""
         self._certificate_warning = ""
 
     def describe(self, context: Context, report: MemberReport) -> None:
         """Fill in the fields of a group's report that describe the machine."""
-        self._measure()
+        self._refresh_if_expired()
         report.uptime_s = time.monotonic() - self._started_at
         report.versions.update(self._versions)
-        sizes = self._sizes
+        bytes_by_path = self._bytes_by_path
         with suppress(OSError):  # This fails during a database replacement or a disk failure.
-            for directory in {*context.directories} - sizes.keys():
-                sizes[directory] = shutil.disk_usage(directory).free
-            report.free_bytes = min(sizes[directory] for directory in context.directories)
-            if context.database not in sizes:
+            for directory in {*context.directories} - bytes_by_path.keys():
+                bytes_by_path[directory] = shutil.disk_usage(directory).free
+            report.free_bytes = min(bytes_by_path[directory] for directory in context.directories)
+            if context.database not in bytes_by_path:
                 # Ignore the -wal file, because its size reflects only its peak usage.
-                sizes[context.database] = context.database.stat().st_size
-            report.database_bytes = sizes[context.database]
+                bytes_by_path[context.database] = context.database.stat().st_size
+            report.database_bytes = bytes_by_path[context.database]
 
     def certificate_warning(self) -> str:
         """Return a warning if this node's certificate is invalid or about to expire, or ""."""
-        self._measure()
+        self._refresh_if_expired()
         return self._certificate_warning
 
-    def _measure(self) -> None:
-        if time.monotonic() - self._measured_at >= MEASURE_S:
-            self._measured_at = time.monotonic()
-            self._sizes = {}
+    def _refresh_if_expired(self) -> None:
+        if time.monotonic() - self._refreshed_at >= CACHE_TTL_S:
+            self._refreshed_at = time.monotonic()
+            self._bytes_by_path = {}
             if (certificate := self._server.certificate) is not None:
                 certificate.context()  # Reload the certificate in case it has been renewed.
                 self._certificate_warning = certificate.validity().warning()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.entries import MemberRole, member_name
 from raftdjango.node.context import Component
-from raftdjango.node.problems import Kind, join_sentences
+from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.raft.leader_info import current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
 
@@ -54,7 +54,7 @@ class RaftStatus(Component):
             "log_disk_bytes": store.size_bytes,
             "log_first_index": store.first_index,
             "log_compacted": store.first_index > 1,
-            "log_held_up_by": raft.compaction.held_up_by(report) if report is not None else [],
+            "log_held_up_by": raft.compaction.lagging_members(report) if report is not None else [],
             "log_syncs": raft.log.syncs,
             "members": member_rows(status, state.roster.rows, report, age_ms or 0),
             "expected": self._expected_members(),
@@ -63,12 +63,12 @@ class RaftStatus(Component):
             "read_only": state.is_read_only,
             # These keys duplicate some problems for backward compatibility. New kinds of problem
             # appear only under `health`.
-            "disk_low": problems[Kind.DISK_LOW] or problems[Kind.DISK_FULL],
-            "differs": problems[Kind.RESYNCING] or problems[Kind.DIFFERS],
+            "disk_low": problems[ProblemKind.DISK_LOW] or problems[ProblemKind.DISK_FULL],
+            "differs": problems[ProblemKind.RESYNCING] or problems[ProblemKind.DIFFERS],
             "damage": self._describe_corruption(),
-            "other_cluster": problems[Kind.OTHER_CLUSTER],
-            "old_worker": problems[Kind.OLD_WORKER],
-            "certificate_warning": problems[Kind.CERTIFICATE],
+            "other_cluster": problems[ProblemKind.OTHER_CLUSTER],
+            "old_worker": problems[ProblemKind.OLD_WORKER],
+            "certificate_warning": problems[ProblemKind.CERTIFICATE],
             "queues": {
                 "proposals": len(raft.proposals),
                 "proposal_bytes": raft.proposals.waiting_bytes,
@@ -89,9 +89,9 @@ class RaftStatus(Component):
 
     def _describe_corruption(self) -> str:
         problems = self.state.problems
-        if detail := problems[Kind.DAMAGED]:
+        if detail := problems[ProblemKind.DAMAGED]:
             return join_sentences(detail, self.state.wait_reason)
-        return problems[Kind.MAY_BE_DAMAGED]
+        return problems[ProblemKind.MAY_BE_DAMAGED]
 
 
 def member_rows(

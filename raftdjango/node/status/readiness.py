@@ -6,7 +6,13 @@ import logging
 from typing import TYPE_CHECKING
 
 from raftdjango.node.context import Component
-from raftdjango.node.problems import Blocks, Kind, Problem, describe_not_ready, join_sentences
+from raftdjango.node.problems import (
+    Blocks,
+    Problem,
+    ProblemKind,
+    describe_not_ready,
+    join_sentences,
+)
 
 if TYPE_CHECKING:
     import asyncio
@@ -20,7 +26,7 @@ logger = logging.getLogger("raftdjango.node")
 def readiness_problem(context: Context) -> Problem | None:
     """Return the problem that blocks a group's readiness, or None if the group is ready."""
     problem = context.problems.first(Blocks.READINESS)
-    if problem is not None and problem.kind in {Kind.DAMAGED, Kind.LEFT_OUT}:
+    if problem is not None and problem.kind in {ProblemKind.DAMAGED, ProblemKind.LEFT_OUT}:
         detail = join_sentences(problem.detail, context.wait_reason)
         return context.problems.record(problem.kind, detail)
     return problem
@@ -42,8 +48,8 @@ def may_serve_reads(context: Context) -> bool:
     if problems.blocking(Blocks.READS):
         return False
     # The Raft core detects the loss of the leader shortly before the context is updated.
-    is_leaderless = context.leaderless_since is not None or problems[Kind.NO_LEADER]
-    all_disks_hang = problems[Kind.DISK_HANGS] and not context.another_machine_serves
+    is_leaderless = context.leaderless_since is not None or problems[ProblemKind.NO_LEADER]
+    all_disks_hang = problems[ProblemKind.DISK_HANGS] and not context.another_machine_serves
     affects_all_nodes = is_leaderless or all_disks_hang or problems.blocking(Blocks.APPLYING)
     return bool(affects_all_nodes) or not problems.blocking(Blocks.READINESS)
 
@@ -55,27 +61,28 @@ class Readiness(Component):
         self._context = context
         self._first_ready = first_ready
         self.was_ready = False
-        self._awaits_election = False
+        self._is_awaiting_election = False
         """Whether the group has lost its leader and no warning has been logged yet."""
 
     def has_changed(self) -> bool:
         """Check the group's readiness, and return whether it has changed since the last check."""
         context = self._context
         reason = not_ready_reason(context)
-        if self.was_ready == (not reason):
-            if self._awaits_election and not context.stopping and self._is_election_overdue():
-                self._awaits_election = False
+        is_ready = not reason
+        if is_ready == self.was_ready:
+            if self._is_awaiting_election and not context.stopping and self._is_election_overdue():
+                self._is_awaiting_election = False
                 self._log_not_ready(logging.WARNING, reason)
             return False
-        self.was_ready = not reason
+        self.was_ready = is_ready
         problem = readiness_problem(context)
-        self._awaits_election = problem is not None and problem.kind is Kind.NO_LEADER
+        self._is_awaiting_election = problem is not None and problem.kind is ProblemKind.NO_LEADER
         if self.was_ready:
             logger.info("Group %s is ready at index %d.", context.name, context.applied_index)
             self._first_ready.set()
         elif not context.stopping:
             # A failover is routine. It becomes a warning only if no new leader is elected in time.
-            level = logging.INFO if self._awaits_election else logging.WARNING
+            level = logging.INFO if self._is_awaiting_election else logging.WARNING
             self._log_not_ready(level, reason)
         return True
 
@@ -85,7 +92,7 @@ class Readiness(Component):
     def _is_election_overdue(self) -> bool:
         context = self._context
         since = context.leaderless_since
-        return since is not None and context.now() - since >= context.outage_s
+        return since is not None and context.now() - since >= context.outage_threshold_s
 
     def status(self) -> Status:
         context = self._context

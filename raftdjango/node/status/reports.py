@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import member_name
 from raftdjango.node.context import Component
 from raftdjango.node.members.versions import version_warnings
-from raftdjango.node.problems import Kind, Problem
+from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail.files import sanitize_text, wall_time
 from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
-from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, condition_of
+from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, evaluate_condition
 from raftdjango.node.status.readiness import readiness_problem
 from raftdjango.node.status.summary import SERVING_STATES, summarize
 from raftdjango.wire.peer_pb2 import MemberReport
@@ -35,15 +35,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-REPORT_S = 1.0
+REPORT_INTERVAL_S = 1.0
 TEXT_LENGTH_MAX = 2000
 """Longer texts are truncated so that a report never delays a heartbeat."""
 
 
-def silence_s(election_timeout_s: float) -> float:
+def silence_timeout_s(election_timeout_s: float) -> float:
     """Return how long a member must be out of contact with all nodes to be considered down."""
     # Tolerate one late report, even if the election timeout is very short.
-    return REPORT_S + max(2 * election_timeout_s, REPORT_S)
+    return REPORT_INTERVAL_S + max(2 * election_timeout_s, REPORT_INTERVAL_S)
 
 
 class MemberReports(Component):
@@ -63,15 +63,15 @@ class MemberReports(Component):
         self._lost_writes = lost_writes
         self._fairness = fairness
         self._audit_trail = audit_trail
-        self._silent_s = silence_s(state.settings.election_timeout_ms / 1000)
+        self._silence_timeout_s = silence_timeout_s(state.settings.election_timeout_ms / 1000)
         self._apply_delay = ApplyDelay()
         self._started_at = state.now()
         self._state_since = self._started_at
         self._own_report = MemberReport()
         self._reported_commit_index = 0
         """The highest commit index that any member has reported."""
-        state.problems.watch(Kind.CERTIFICATE, machine.certificate_warning)
-        state.problems.watch(Kind.CLOCK, self._describe_clock)
+        state.problems.watch(ProblemKind.CERTIFICATE, machine.certificate_warning)
+        state.problems.watch(ProblemKind.CLOCK, self._describe_clock)
 
     def handlers(self) -> Handlers:
         return {MemberReport: self._receive}
@@ -81,14 +81,14 @@ class MemberReports(Component):
     def send(self, status: Status, replicas: bytes) -> None:
         """Send a report to every other member. `status` must have been passed to `describe`."""
         self._own_report.replicas = replicas
-        others = {row["member"]: row for row in status["members"]}
-        others.pop(self._state.node_id, None)
-        for member in self._peers.keys() - others.keys() - self._state.roster.rows.keys():
+        row_by_peer = {row["member"]: row for row in status["members"]}
+        row_by_peer.pop(self._state.node_id, None)
+        for member in self._peers.keys() - row_by_peer.keys() - self._state.roster.rows.keys():
             del self._peers[member]
-        for member, row in others.items():
+        for member, row in row_by_peer.items():
             if row["state"] == MemberState.DOWN and row["heard_ms"] is not None:
                 self._own_report.silent_ms[member] = row["heard_ms"]
-        for member in others:
+        for member in row_by_peer:
             self._send_to(member)
 
     def _send_to(self, member: str) -> None:
@@ -104,7 +104,7 @@ class MemberReports(Component):
             age_s = peer.age_s(MemberReport)
             report.echo_s = peer_report.sent_s + age_s
             trail_differs = peer_report.audit_trail_digest != report.audit_trail_digest
-            if age_s < self._silent_s and trail_differs:
+            if age_s < self._silence_timeout_s and trail_differs:
                 report.audit_trail.events.extend(self._audit_trail.events)
         self._state.transport.send(member, report)
 
@@ -169,21 +169,21 @@ class MemberReports(Component):
         self._own_report = self._build_own_report(status, lag, now)
         for row in status["members"]:
             if row["member"] == node_id:
-                row.update(_reported_row(self._own_report, 0.0))
+                row.update(_reported_row(self._own_report, age_s=0.0))
                 row["lag"] = lag
                 row["heard_ms"] = 0
-        self._drop_former_leaders(status, others)
+        self._clear_deposed_leader_roles(status, others)
         status["last_backup"] = self._audit_trail.latest("backup")
         status["last_comparison"] = self._audit_trail.latest("comparison")
         status["health"] = summarize(status)
 
     def _describe_clock(self) -> str:
-        ahead_s = {}
-        for member in self._peers.recent(MemberReport, self._silent_s):
+        ahead_s_by_peer = {}
+        for member in self._peers.recent(MemberReport, self._silence_timeout_s):
             offset_s = self._peers[member].clock_ahead_s
             if offset_s is not None:
-                ahead_s[member] = offset_s
-        return describe_wrong_clock(self._state.machine, ahead_s)
+                ahead_s_by_peer[member] = offset_s
+        return describe_wrong_clock(self._state.machine, ahead_s_by_peer)
 
     def _build_own_report(self, status: Status, lag: int, now: float) -> MemberReport:
         state = self._state
@@ -191,7 +191,7 @@ class MemberReports(Component):
         is_late = self._apply_delay.is_late(now, self._commit_index, state.applied_index)
         is_catching_up = self._own_report.state != MemberState.UP and lag > LAG_ENTRIES_MAX
         warnings = [*state.problems.warnings(), *self._network_problems(status)]
-        condition = condition_of(reason, warnings, is_behind=is_late or is_catching_up)
+        condition = evaluate_condition(reason, warnings, is_behind=is_late or is_catching_up)
         if condition.state != self._own_report.state:
             self._state_since = now
         report = MemberReport(
@@ -218,7 +218,7 @@ class MemberReports(Component):
         faults = status["peer_faults"]
         for peer, fault in faults.items():
             detail = f"{self._state.machine} cannot communicate with {peer}. {fault}"
-            yield problems.record(Kind.PEER_FAULT, detail)
+            yield problems.record(ProblemKind.PEER_FAULT, detail)
         for peer in status["unreached"]:
             if peer not in faults:
                 # Begin with the sorted names, which `summary.py` uses to detect duplicates.
@@ -227,7 +227,7 @@ class MemberReports(Component):
                     f"{first} and {second} cannot reach each other, although the leader can reach "
                     "both."
                 )
-                yield problems.record(Kind.UNREACHED, detail)
+                yield problems.record(ProblemKind.UNREACHED, detail)
 
     def _describe_peer(self, row: MemberStatus, now: float) -> None:
         """Complete another member's status row from its latest report and its last contact."""
@@ -239,7 +239,7 @@ class MemberReports(Component):
         age_s = peer.age_s(MemberReport)
         row.update(_reported_row(report, age_s))
         row["heard_ms"] = None if peer.heard_at is None else round(1000 * (now - peer.heard_at))
-        if report is not None and peer.gone_at is None and age_s < self._silent_s:
+        if report is not None and peer.gone_at is None and age_s < self._silence_timeout_s:
             self._describe_reporting_peer(row, report)
         else:
             self._describe_silent_peer(row, report, age_s, now)
@@ -266,8 +266,10 @@ class MemberReports(Component):
             row["lag"] = max(0, self._commit_index - report.applied_index)
         silent_since = self._started_at if heard_at is None else heard_at
         # The leader's report arrives with a delay, so its contact time appears too recent.
-        is_disconnected = peer.gone_at is not None and silent_since <= peer.gone_at + REPORT_S
-        if is_disconnected or now - silent_since >= self._silent_s:
+        is_disconnected = (
+            peer.gone_at is not None and silent_since <= peer.gone_at + REPORT_INTERVAL_S
+        )
+        if is_disconnected or now - silent_since >= self._silence_timeout_s:
             row["state"] = MemberState.DOWN.value
             row["is_unresponsive"] = self._state.transport.may_be_running(row["id"])
             row["since"] = None if heard_at is None else round(wall_time() - (now - heard_at))
@@ -275,16 +277,18 @@ class MemberReports(Component):
             # Only the leader has had recent contact with the member. That contact may predate a
             # disconnect, so do not report a network problem until the member's report is outdated.
             row["state"] = MemberState.UNKNOWN.value
-            row["is_unreached"] = age_s >= self._silent_s
+            row["is_unreached"] = age_s >= self._silence_timeout_s
 
-    def _drop_former_leaders(self, status: Status, rows: list[MemberStatus]) -> None:
+    def _clear_deposed_leader_roles(self, status: Status, rows: list[MemberStatus]) -> None:
         """Correct the role of a leader that has been deposed since its last report."""
         reports = self._peers.recent(MemberReport)
-        terms = {member: report.term for member, report in reports.items()}
-        term = max([status["term"] or 0, *terms.values()])
+        term_by_member = {member: report.term for member, report in reports.items()}
+        latest_term = max([status["term"] or 0, *term_by_member.values()])
         for row in rows:
             claims_leadership = row["role"] == "leader" and row["id"] != status["leader"]
-            if claims_leadership and (status["leader"] or terms.get(row["member"], 0) < term):
+            if claims_leadership and (
+                status["leader"] or term_by_member.get(row["member"], 0) < latest_term
+            ):
                 row["role"] = None
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.node.context import Component
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class SlownessMonitor(Component):
 
     async def close(self) -> None:
         self._fairness.reset()
-        self._context.problems[Kind.SLOW_DISK] = ""
+        self._context.problems[ProblemKind.SLOW_DISK] = ""
 
     def _check(self) -> None:
         context = self._context
@@ -42,9 +42,9 @@ class SlownessMonitor(Component):
         if fairness.is_slow and not context.another_machine_serves:
             fairness.reset()
         if not fairness.is_slow:
-            context.problems[Kind.SLOW_DISK] = ""
-        elif fairness.is_late or not context.problems[Kind.SLOW_DISK]:
-            context.problems[Kind.SLOW_DISK] = (
+            context.problems[ProblemKind.SLOW_DISK] = ""
+        elif fairness.is_late or not context.problems[ProblemKind.SLOW_DISK]:
+            context.problems[ProblemKind.SLOW_DISK] = (
                 f"The node is slow: it applies writes {fairness.lateness_s(now):.1f} s later than "
                 "the other nodes, which delays transactions on this machine."
             )

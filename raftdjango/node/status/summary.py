@@ -20,7 +20,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
-from raftdjango.node.problems import Kind, Problem, Severity, describe_not_ready
+from raftdjango.node.problems import Problem, ProblemKind, Severity, describe_not_ready
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 SILENT_STATES = (MemberState.DOWN, MemberState.UNKNOWN)
 SERVING_STATES = (MemberState.UP, MemberState.BEHIND)
-SPLIT_BRAIN = (Kind.YIELDS, Kind.OTHER_CLUSTER)
+SPLIT_BRAIN_KINDS = (ProblemKind.YIELDS, ProblemKind.OTHER_CLUSTER)
 
 
 def summarize(status: Status) -> HealthStatus:
@@ -43,30 +43,32 @@ def summarize(status: Status) -> HealthStatus:
 
 def down_health(reason: str) -> HealthStatus:
     """Return the `health` to report when no member is known to be running."""
-    return _unhealthy(Health.DOWN, 0, [Problem.create(Kind.NO_STATUS, reason)])
+    return _unhealthy(Health.DOWN, [Problem.create(ProblemKind.NO_STATUS, reason)])
 
 
 def replica_health(node: str, not_ready_reason: str, source: str) -> HealthStatus:
     """Return a replica's own `health`. Only a member can report the health of the cluster."""
     if not_ready_reason:
         return down_health(describe_not_ready(node, not_ready_reason))
-    return _healthy(0, f"{node} is a replica that follows {source}.")
+    return _healthy(f"{node} is a replica that follows {source}.")
 
 
-def _healthy(survives: int, text: str) -> HealthStatus:
+def _healthy(text: str, tolerated_failures: int = 0) -> HealthStatus:
     return {
         "state": Health.HEALTHY.value,
-        "survives": survives,
+        "survives": tolerated_failures,
         "summary": f"Healthy: {text}",
         "problems": [],
     }
 
 
-def _unhealthy(state: Health, survives: int, problems: Sequence[Problem]) -> HealthStatus:
+def _unhealthy(
+    state: Health, problems: Sequence[Problem], tolerated_failures: int = 0
+) -> HealthStatus:
     first = problems[0]
     return {
         "state": state.value,
-        "survives": survives,
+        "survives": tolerated_failures,
         "summary": f"{state.capitalize()}: {first.text} {first.next_step}".rstrip(),
         "problems": [problem.to_health_json() for problem in problems],
     }
@@ -90,24 +92,24 @@ class _Cluster:
         outage = self._outage()
         urgent, others = self._problems_of_members(can_commit=outage is None)
         if outage is not None:
-            return _unhealthy(Health.READ_ONLY, 0, _deduplicate([*urgent, outage, *others]))
+            return _unhealthy(Health.READ_ONLY, _deduplicate([*urgent, outage, *others]))
 
-        election = [] if self._has_leader else [self._create(Kind.ELECTING)]
+        election = [] if self._has_leader else [self._create_problem(ProblemKind.ELECTING)]
         # A replacement is not complete until the new machine has joined.
         expected = sorted(self._status.get("expected") or ())
-        awaited = [self._create(Kind.AWAITED, peer=name) for name in expected]
+        awaited = [self._create_problem(ProblemKind.AWAITED, peer=name) for name in expected]
         problems = _deduplicate([*urgent, *election, *others, *awaited])
 
         voters_up = sum(member["state"] == MemberState.UP for member in self._voters)
-        survives = max(0, voters_up - self._quorum)
+        tolerated_failures = max(0, voters_up - self._quorum)
         if problems:
-            return _unhealthy(Health.DEGRADED, survives, problems)
-        return _healthy(survives, self._describe_fault_tolerance(survives))
+            return _unhealthy(Health.DEGRADED, problems, tolerated_failures)
+        return _healthy(self._describe_fault_tolerance(tolerated_failures), tolerated_failures)
 
-    def _describe_fault_tolerance(self, survives: int) -> str:
-        if survives:
-            machines = "machine" if survives == 1 else "machines"
-            return f"The cluster can survive the loss of {survives} more {machines}."
+    def _describe_fault_tolerance(self, tolerated_failures: int) -> str:
+        if tolerated_failures:
+            machines = "machine" if tolerated_failures == 1 else "machines"
+            return f"The cluster can survive the loss of {tolerated_failures} more {machines}."
         if len(self._members) == 1:
             return (
                 "The cluster runs on one machine. At least three machines are required to "
@@ -119,8 +121,8 @@ class _Cluster:
             "a machine failure."
         )
 
-    def _create(
-        self, kind: Kind, detail: str = "", *, machine: str | None = None, peer: str = ""
+    def _create_problem(
+        self, kind: ProblemKind, detail: str = "", *, machine: str | None = None, peer: str = ""
     ) -> Problem:
         return Problem.create(kind, detail, machine=machine, peer=peer, database=self._database)
 
@@ -140,28 +142,32 @@ class _Cluster:
             is_serving = any(member["state"] in SERVING_STATES for member in self._members)
             return None if is_serving else self._likeliest_cause()
         if self._status.get("read_only"):
-            return self._likeliest_cause() or self._create(Kind.NOT_ELECTED)
+            return self._likeliest_cause() or self._create_problem(ProblemKind.NOT_ELECTED)
         return None
 
     def _lost_quorum(self) -> Problem | None:
         """Return a problem if too few voters are running and able to write to disk."""
         missing = [member["id"] for member in self._voters if member["state"] == MemberState.DOWN]
-        running = len(self._voters) - len(missing)
-        if running < self._quorum:
+        running_count = len(self._voters) - len(missing)
+        if running_count < self._quorum:
             return self._no_majority(missing)
 
         # A member whose disk hangs still responds to heartbeats, so the leader keeps its role even
         # though it cannot commit anything.
-        hung = [member["id"] for member in self._voters if _reason_kind(member) is Kind.DISK_HANGS]
-        if running - len(hung) < self._quorum:
+        hung = [
+            member["id"]
+            for member in self._voters
+            if _reason_kind(member) is ProblemKind.DISK_HANGS
+        ]
+        if running_count - len(hung) < self._quorum:
             detail = f"{join_names(hung)} cannot write to disk. {self._describe_quorum()}"
-            return self._create(Kind.DISKS_HANG, detail)
+            return self._create_problem(ProblemKind.DISKS_HANG, detail)
         return None
 
     def _no_majority(self, missing: Sequence[str]) -> Problem:
         verb = "are" if len(missing) > 1 else "is"
         detail = f"{join_names(missing)} {verb} down or unreachable. {self._describe_quorum()}"
-        problem = self._create(Kind.NO_MAJORITY, detail)
+        problem = self._create_problem(ProblemKind.NO_MAJORITY, detail)
         unresponsive = [member["id"] for member in self._voters if member.get("is_unresponsive")]
         if unresponsive:
             return replace(
@@ -179,8 +185,10 @@ class _Cluster:
         cause than a problem of one machine.
         """
         problems = [problem for member in self._members for problem in self._reported_by(member)]
-        reports = Counter(map(_identity, problems))
-        return max(problems, key=lambda problem: reports[_identity(problem)], default=None)
+        report_counts = Counter(map(_deduplication_key, problems))
+        return max(
+            problems, key=lambda problem: report_counts[_deduplication_key(problem)], default=None
+        )
 
     # -- Problems of individual members ---------------------------------------------------------
 
@@ -188,8 +196,10 @@ class _Cluster:
         """Return the urgent problems and the other problems. The two lists may overlap."""
         urgent = list(self._lost_writes())
         # Omit other advice for a member with lost writes, because replacing it would destroy data.
-        with_lost_writes = {problem.machine for problem in urgent}
-        members = [member for member in self._members if member["id"] not in with_lost_writes]
+        machines_with_lost_writes = {problem.machine for problem in urgent}
+        members = [
+            member for member in self._members if member["id"] not in machines_with_lost_writes
+        ]
         others = _deduplicate(
             problem
             for member in sorted(members, key=_member_rank)
@@ -201,7 +211,7 @@ class _Cluster:
         """Return the problems that put data at risk, followed by any detected split brain."""
         urgent = [problem for problem in problems if problem.severity is Severity.DATA_AT_RISK]
         if self._status.get("other_cluster"):
-            urgent += [problem for problem in problems if problem.kind in SPLIT_BRAIN][:1]
+            urgent += [problem for problem in problems if problem.kind in SPLIT_BRAIN_KINDS][:1]
         return urgent
 
     def _lost_writes(self) -> Iterator[Problem]:
@@ -210,15 +220,17 @@ class _Cluster:
         # If the lost writes are on this node, every other member appears to have a different
         # history. Those members must not be reported as faulty.
         is_this_node_at_fault = any(
-            member["id"] == node and _reason_kind(member) is Kind.LOST_WRITES
+            member["id"] == node and _reason_kind(member) is ProblemKind.LOST_WRITES
             for member in self._members
         )
         other_history = () if is_this_node_at_fault else self._status.get("other_history", ())
         for member in self._members:
-            if _reason_kind(member) is Kind.LOST_WRITES:
+            if _reason_kind(member) is ProblemKind.LOST_WRITES:
                 yield self._reported_by(member)[0]
             elif member["id"] in other_history:
-                yield self._create(Kind.OTHER_HISTORY, machine=member["id"], peer=node)
+                yield self._create_problem(
+                    ProblemKind.OTHER_HISTORY, machine=member["id"], peer=node
+                )
 
     def _problems_of(self, member: MemberStatus, *, can_commit: bool) -> Iterator[Problem]:
         """Yield the problems that a member has reported or that its status row implies."""
@@ -229,15 +241,15 @@ class _Cluster:
         if state == MemberState.DOWN and wanted_role != "leaving":
             yield self._member_down(member, can_commit=can_commit)
         if state == MemberState.UNKNOWN and not member.get("is_unreached"):
-            yield self._create(Kind.UNHEARD, machine=name)
+            yield self._create_problem(ProblemKind.UNHEARD, machine=name)
 
         yield from self._reported_by(member)
         yield from self._replication_problems(member)
 
         if wanted_role == "leaving":
-            yield self._create(Kind.LEAVING, machine=name)
+            yield self._create_problem(ProblemKind.LEAVING, machine=name)
         if wanted_role == "voter" and not member.get("voter", True):
-            yield self._create(Kind.AWAITS_VOTE, machine=name)
+            yield self._create_problem(ProblemKind.AWAITS_VOTE, machine=name)
 
     def _replication_problems(self, member: MemberStatus) -> Iterator[Problem]:
         """Yield a problem if a member has lost contact with the leader or is behind.
@@ -246,15 +258,15 @@ class _Cluster:
         method overrides them.
         """
         name = member["id"]
-        if _reason_kind(member) is Kind.NO_LEADER and self._has_leader:
+        if _reason_kind(member) is ProblemKind.NO_LEADER and self._has_leader:
             yield replace(
-                self._create(Kind.NO_LEADER, machine=name),
+                self._create_problem(ProblemKind.NO_LEADER, machine=name),
                 text=f"{name} has no contact with the leader.",
                 next_step="If the problem persists, check the network.",
             )
         if member["state"] == MemberState.BEHIND:
             yield replace(
-                self._create(Kind.BEHIND, machine=name),
+                self._create_problem(ProblemKind.BEHIND, machine=name),
                 text=f"{name} is behind.",
                 next_step="If the lag does not decrease, check the machine's disk, CPU and "
                 "network.",
@@ -262,7 +274,7 @@ class _Cluster:
 
     def _member_down(self, member: MemberStatus, *, can_commit: bool) -> Problem:
         name = member["id"]
-        problem = self._create(Kind.DOWN, machine=name)
+        problem = self._create_problem(ProblemKind.DOWN, machine=name)
         if member.get("is_unresponsive"):
             problem = replace(
                 problem,
@@ -278,9 +290,9 @@ class _Cluster:
         return replace(problem, next_step=f"{problem.next_step} {last_resort}")
 
 
-def _reason_kind(member: MemberStatus) -> Kind:
+def _reason_kind(member: MemberStatus) -> ProblemKind:
     """Return the kind of problem that blocks a member's readiness, or `UNKNOWN`."""
-    return Kind.from_code(member.get("reason_code", ""))
+    return ProblemKind.from_code(member.get("reason_code", ""))
 
 
 def _member_rank(member: MemberStatus) -> tuple[Severity, tuple[int, int], str]:
@@ -291,21 +303,23 @@ def _member_rank(member: MemberStatus) -> tuple[Severity, tuple[int, int], str]:
 
 def _deduplicate(problems: Iterable[Problem]) -> list[Problem]:
     """Return the problems without duplicates, keeping the first occurrence of each."""
-    unique: dict[str, Problem] = {}
+    problem_by_key: dict[str, Problem] = {}
     for problem in problems:
-        unique.setdefault(_identity(problem), problem)
-    return list(unique.values())
+        problem_by_key.setdefault(_deduplication_key(problem), problem)
+    return list(problem_by_key.values())
 
 
-def _identity(problem: Problem) -> str:
+def _deduplication_key(problem: Problem) -> str:
     """Return a key that is equal for different members' reports of the same problem.
 
     The key is normally the text. Release 0.4 words two shared problems differently, so their keys
     use only the prefix that is the same in all releases.
     """
-    if problem.kind is Kind.UNREACHED:  # The text begins with "<machine> and <machine>".
+    if problem.kind is ProblemKind.UNREACHED:  # The text begins with "<machine> and <machine>".
         return " ".join([problem.code, *problem.text.split()[:3]])
-    if problem.kind is Kind.STUCK_ENTRY:  # The text begins with "No member has applied entry N".
+    if (
+        problem.kind is ProblemKind.STUCK_ENTRY
+    ):  # The text begins with "No member has applied entry N".
         return problem.text.partition(" yet")[0]
     return problem.text
 

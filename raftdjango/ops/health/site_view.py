@@ -4,8 +4,8 @@ Each database has its own Raft group, so a machine that is down causes a problem
 The view merges these reports into one headline, one problem per cause and one row per machine.
 
 Problems that put data at risk come first, followed by the problems that explain an outage, and then
-by all other problems in the order of `Kind.rank`. The problems of a single database always stay in
-the order in which its raftnode reported them.
+by all other problems in the order of `ProblemKind.rank`. The problems of a single database always
+stay in the order in which its raftnode reported them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from django.utils.translation import gettext
 
-from raftdjango.node.problems import Kind, Problem, Severity
+from raftdjango.node.problems import Problem, ProblemKind, Severity
 from raftdjango.node.status.summary import join_names
 from raftdjango.ops.health.status import collect_notes
 from raftdjango.wire.status import Health
@@ -166,13 +166,13 @@ def _database_rank(overview: Overview) -> tuple[int, tuple[int, int], int, int]:
 def _distinct_problems(overview: Overview) -> list[Problem]:
     """Return a database's problems, without the `DOWN` problems that `NO_MAJORITY` covers."""
     problems = _database_problems(overview)
-    if not any(problem.kind is Kind.NO_MAJORITY for problem in problems):
+    if not any(problem.kind is ProblemKind.NO_MAJORITY for problem in problems):
         return problems
     voters = {row["id"] for row in overview.status["members"] if row.get("voter")}
     return [
         problem
         for problem in problems
-        if problem.kind is not Kind.DOWN or problem.machine not in voters
+        if problem.kind is not ProblemKind.DOWN or problem.machine not in voters
     ]
 
 
@@ -195,7 +195,7 @@ def _database_notes(overview: Overview) -> Iterator[Problem]:
     if overview.source is None:  # The `health` section already explains why there is no status.
         return
     if overview.local_problem:
-        yield Problem.create(Kind.LOCAL, overview.local_problem, database=overview.alias)
+        yield Problem.create(ProblemKind.LOCAL, overview.local_problem, database=overview.alias)
     yield from collect_notes(overview.status, overview.alias)
 
 

@@ -15,7 +15,7 @@ from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.members.versions import mixed_releases_warning
-from raftdjango.node.problems import Kind, Problem, with_reason
+from raftdjango.node.problems import Problem, ProblemKind, with_reason
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.replicas import replica_problem, with_cluster_status
 from raftdjango.ops.local_node import node_client
@@ -165,24 +165,24 @@ def collect_notes(status: Status, alias: str) -> list[Problem]:
     """Return information about a node that is useful to the operator but doesn't affect health."""
     node = status.get("node")
     details = {
-        Kind.REPLICA: replica_problem(status),
-        Kind.RELEASES: mixed_releases_warning(status.get("members") or ()),
+        ProblemKind.REPLICA: replica_problem(status),
+        ProblemKind.RELEASES: mixed_releases_warning(status.get("members") or ()),
     }
     if lagging_members := status.get("log_held_up_by"):
         text = gettext(
             "The log is longer than usual, because old entries are kept so that %(members)s can "
             "catch up."
         )
-        details[Kind.LOG] = text % {"members": ", ".join(lagging_members)}
+        details[ProblemKind.LOG] = text % {"members": ", ".join(lagging_members)}
     if entry := status.get("long_entry"):
         tables = ", ".join(entry["tables"]) or "unknown"
-        details[Kind.LONG_ENTRY] = (
+        details[ProblemKind.LONG_ENTRY] = (
             f"{node} has been applying entry {entry['index']} for {entry['seconds']} s "
             f"(tables: {tables}). Later writes must wait until it finishes."
         )
     if healed := status.get("healed"):
         # In every release, the `healed` value is a verb phrase that begins with "healed".
-        details[Kind.HEALED] = f"{node} has {healed}"
+        details[ProblemKind.HEALED] = f"{node} has {healed}"
     return [
         Problem.create(kind, detail, database=alias) for kind, detail in details.items() if detail
     ]

@@ -13,7 +13,7 @@ from raftdjango.conf import get_settings, group_of, raftctl
 from raftdjango.node.link.calls import RejectEntry
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.problems import sentence
-from raftdjango.node.raft.stuck.rejection import PROMISE_MS, REPORT_VALID_S
+from raftdjango.node.raft.stuck.rejection import PROMISE_DURATION_MS, REPORT_AGE_S_MAX
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from raftdjango.wire.status import StuckEntryStatus
 
-DECISION_TIMEOUT_S = PROMISE_MS / 1000 + 10
+DECISION_TIMEOUT_S = PROMISE_DURATION_MS / 1000 + 10
 """How long to wait for the members to agree on a rejection."""
 _PROGRESS_MESSAGES = {
     "applying": "{name} is still applying the entry.",
@@ -44,7 +44,7 @@ def find_stuck_entry(
     lists the members that the operator has declared permanently lost.
     """
     # A node needs a few seconds to detect a slow entry and to receive the other members' reports.
-    for _ in polling(REPORT_VALID_S):
+    for _ in polling(REPORT_AGE_S_MAX):
         entry = wait_for_leader(alias, timeout_s=timeout_s, format_version=1).get("stuck_entry")
         if entry and "silent" not in entry["members"].values():
             break

@@ -58,7 +58,7 @@ def vacuum(alias: str) -> VacuumResult:
             % {"version": sqlite3.sqlite_version}
         )
     # Imported here because `node.resources` is not available on Windows.
-    from raftdjango.node.resources import keep_temporary_files_in
+    from raftdjango.node.resources import set_sqlite_temp_directory
 
     lock = DataDirLock(data_dir)
     try:
@@ -73,7 +73,7 @@ def vacuum(alias: str) -> VacuumResult:
         ) from error
     try:
         lock.add_databases(get_settings().node_id, [path])
-        keep_temporary_files_in(data_dir)
+        set_sqlite_temp_directory(data_dir)
         with closing(open_database(path, timeout_s=BUSY_TIMEOUT_S)) as connection:
             return _rebuild(connection, [data_dir, path.resolve().parent])
     except (sqlite3.Error, OSError, StartupError) as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.overview import get_command_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, replica_problem
@@ -103,7 +103,9 @@ class ShowStatus(Operation):
     def _print_site(self, site: Site, *, is_reachable: bool) -> None:
         if not is_reachable:
             # Omit the notes that would duplicate the `Unreachable` error raised by `run()`.
-            site = site._replace(notes=[note for note in site.notes if note.kind is not Kind.LOCAL])
+            site = site._replace(
+                notes=[note for note in site.notes if note.kind is not ProblemKind.LOCAL]
+            )
         if any(overview.source for overview in site.databases):
             self.dialog.say(format_site(site, self.dialog.style, lists_all=self.options.all))
 

@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy as _
 from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.conf import get_settings
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, HandOver, MemberRole, member_id
-from raftdjango.node.status.reports import silence_s
+from raftdjango.node.status.reports import silence_timeout_s
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
@@ -296,7 +296,7 @@ class Replace(MemberChange):
             return states.get(name) != MemberState.UP
 
         # A machine that has just lost power is still reported as up for this long.
-        detection_time_s = silence_s(get_settings().election_timeout_ms / 1000) + 0.5
+        detection_time_s = silence_timeout_s(get_settings().election_timeout_ms / 1000) + 0.5
         if name == status["node"] or not self.wait_for_status(alias, is_not_up, detection_time_s):
             raise OperationAborted(
                 gettext(

@@ -90,7 +90,7 @@ def run(maintainer, source, cluster_ms=None):
         is_writer=True,
         is_trusted=True,
         cluster_ms=cluster_ms or source.last.cluster_ms,
-        base_after=0,
+        base_required_after=0,
     )
 
 

@@ -26,7 +26,7 @@ from raftdjango.node.database import corruption
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.client import UNKNOWN_GROUP
-from raftdjango.node.problems import Kind, Severity
+from raftdjango.node.problems import ProblemKind, Severity
 from raftdjango.node.raft import log_writer
 from raftdjango.ops.repair.resync import resync
 from tests.raftdjango.node.guards.test_cloned_disks import copy_of
@@ -60,10 +60,10 @@ ELSEWHERE = (
 )
 """The other modules with a test that `carries_out` advice."""
 NOT_SHOWN = {
-    Kind.LEFT_BEHIND: "it only keeps pages from being served",
-    Kind.SUSPECT: "it only keeps snapshots from being served",
-    Kind.EVICTED: "the raftnode exits at once: see test_removal.py",
-    Kind.UNKNOWN: "it only stands for the codes of newer releases",
+    ProblemKind.LEFT_BEHIND: "it only keeps pages from being served",
+    ProblemKind.SUSPECT: "it only keeps snapshots from being served",
+    ProblemKind.EVICTED: "the raftnode exits at once: see test_removal.py",
+    ProblemKind.UNKNOWN: "it only stands for the codes of newer releases",
 }
 READ_THE_LOG = "If the problem persists, check the raftnode's log on the affected machine."
 
@@ -81,7 +81,7 @@ def raftctl_resync(cluster, name):
     run_command(cluster["n3"], resync, GROUP, name, **timeouts)
 
 
-@case(Kind.LOST_WRITES)
+@case(ProblemKind.LOST_WRITES)
 def a_disk_is_put_back(cluster, patch):
     lose_writes(cluster)
     cluster.kill("n1")
@@ -91,7 +91,7 @@ def a_disk_is_put_back(cluster, patch):
     take_kept_rows(cluster)
 
 
-@case(Kind.KEPT_WRITES)
+@case(ProblemKind.KEPT_WRITES)
 def a_member_with_lost_writes_is_resynced(cluster, patch):
     lose_writes(cluster)
     cluster.kill("n1")
@@ -101,7 +101,7 @@ def a_member_with_lost_writes_is_resynced(cluster, patch):
     take_kept_rows(cluster)  # cluster/test_accidents.py runs the restore.
 
 
-@case(Kind.DISK_FULL)
+@case(ProblemKind.DISK_FULL)
 def the_disk_is_full(cluster, patch):
     free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 0
     write(cluster, cluster.client("n1"), 1)
@@ -109,14 +109,14 @@ def the_disk_is_full(cluster, patch):
     cluster["n2"].free_bytes = free
 
 
-@case(Kind.DISK_LOW)
+@case(ProblemKind.DISK_LOW)
 def the_disk_is_nearly_full(cluster, patch):
     free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 1 << 20
     yield "n2", "Free up disk space on the affected machine."
     cluster["n2"].free_bytes = free
 
 
-@case(Kind.DAMAGED)
+@case(ProblemKind.DAMAGED)
 def the_database_is_deleted_while_no_copy_can_come(cluster, patch):
     cluster.network.isolate("n2")
     cluster.lose_database("n2")
@@ -125,7 +125,7 @@ def the_database_is_deleted_while_no_copy_can_come(cluster, patch):
     cluster.network.mend()
 
 
-@case(Kind.MAY_BE_DAMAGED)
+@case(ProblemKind.MAY_BE_DAMAGED)
 def a_worker_has_reported_damage_before_a_start(cluster, patch):
     cluster.kill("n2")
     report_corruption(cluster.settings("n2").group_dir(GROUP))
@@ -136,7 +136,7 @@ def a_worker_has_reported_damage_before_a_start(cluster, patch):
     ends.set()
 
 
-@case(Kind.STOPPING)
+@case(ProblemKind.STOPPING)
 def a_stop_waits_for_a_write(cluster, patch):
     with not_applying(cluster, "n2"):
         cluster.begin(write, cluster, cluster.client("n2"), 1)
@@ -152,7 +152,7 @@ def stop_applying(cluster):
     write(cluster, cluster.client("n1"), 1)
 
 
-@case(Kind.STOPPED_APPLYING)
+@case(ProblemKind.STOPPED_APPLYING)
 def the_applier_fails_and_is_restarted(cluster, patch):
     stop_applying(cluster)
     yield "n2", "Fix the cause and restart the raftnode"
@@ -161,7 +161,7 @@ def the_applier_fails_and_is_restarted(cluster, patch):
     cluster.start("n2")
 
 
-@case(Kind.STOPPED_APPLYING)
+@case(ProblemKind.STOPPED_APPLYING)
 def the_applier_fails_and_is_resynced(cluster, patch):
     stop_applying(cluster)
     yield "n2", "raftctl resync n2"
@@ -169,7 +169,7 @@ def the_applier_fails_and_is_resynced(cluster, patch):
     raftctl_resync(cluster, "n2")
 
 
-@case(Kind.LACKS_RESTORED_FILE)
+@case(ProblemKind.LACKS_RESTORED_FILE)
 def a_member_was_away_when_a_file_was_restored(cluster, patch):
     patch.setattr(UploadedFiles, "find", files.found)
     cluster.kill()
@@ -181,7 +181,7 @@ def a_member_was_away_when_a_file_was_restored(cluster, patch):
     comes.set()
 
 
-@case(Kind.YIELDS, Kind.OTHER_CLUSTER)
+@case(ProblemKind.YIELDS, ProblemKind.OTHER_CLUSTER)
 def a_machine_has_run_alone(cluster, patch):
     for key in (1, 2):
         write(cluster, cluster.client("n1"), key)
@@ -194,7 +194,7 @@ def a_machine_has_run_alone(cluster, patch):
     cluster.start("n4")
 
 
-@case(Kind.ASKS_FOR_OTHER_CLUSTERS)
+@case(ProblemKind.ASKS_FOR_OTHER_CLUSTERS)
 def a_lone_machine_awaits_the_first_answers(cluster, patch):
     cluster.add("n4")
     run_alone(cluster, "n4")
@@ -205,7 +205,7 @@ def a_lone_machine_awaits_the_first_answers(cluster, patch):
     cluster.kill("n4")
 
 
-@case(Kind.RESYNCING)
+@case(ProblemKind.RESYNCING)
 def a_resync_waits_for_its_copy(cluster, patch):
     comes = Event()
     cluster.network.carry_answer = lambda sender, to, answer: (
@@ -217,7 +217,7 @@ def a_resync_waits_for_its_copy(cluster, patch):
     resyncing.result()
 
 
-@case(Kind.DIFFERS)
+@case(ProblemKind.DIFFERS)
 def a_program_has_written_to_the_database(cluster, patch):
     cluster.stop("n2")
     with closing(sqlite3.connect(cluster.database("n2"))) as shell, shell:
@@ -234,7 +234,7 @@ def add_replica(cluster):
     cluster.settle()
 
 
-@case(Kind.CANNOT_FOLLOW)
+@case(ProblemKind.CANNOT_FOLLOW)
 def the_applier_of_a_replica_fails(cluster, patch):
     add_replica(cluster)
     cluster["r1"].before_applying = mock.Mock(side_effect=EnvironmentFault("disk I/O error"))
@@ -245,7 +245,7 @@ def the_applier_of_a_replica_fails(cluster, patch):
     cluster.start("r1")
 
 
-@case(Kind.NO_SOURCE)
+@case(ProblemKind.NO_SOURCE)
 def a_replica_is_cut_off(cluster, patch):
     add_replica(cluster)
     cluster.network.isolate("r1")
@@ -253,7 +253,7 @@ def a_replica_is_cut_off(cluster, patch):
     cluster.network.mend()
 
 
-@case(Kind.SOURCE_NOT_READY)
+@case(ProblemKind.SOURCE_NOT_READY)
 def the_source_of_a_replica_has_no_leader(cluster, patch):
     add_replica(cluster)
     cluster.kill("n1", "n3")
@@ -261,7 +261,7 @@ def the_source_of_a_replica_has_no_leader(cluster, patch):
     cluster.start("n1", "n3")
 
 
-@case(Kind.DISK_HANGS)
+@case(ProblemKind.DISK_HANGS)
 def a_disk_hangs(cluster, patch):
     patch.setattr(log_writer, "LOG_INLINE_ENTRIES_MAX", 0)
     answers = Event()
@@ -271,7 +271,7 @@ def a_disk_hangs(cluster, patch):
     answers.set()
 
 
-@case(Kind.LEFT_OUT)
+@case(ProblemKind.LEFT_OUT)
 def a_new_machine_is_at_another_address(cluster, patch):
     wipe(cluster, "n2")
     cluster["n2"].move("http://elsewhere")
@@ -280,14 +280,14 @@ def a_new_machine_is_at_another_address(cluster, patch):
     expect(cluster, "n2", "http://n2")
 
 
-@case(Kind.NO_LEADER)
+@case(ProblemKind.NO_LEADER)
 def the_majority_is_down(cluster, patch):
     cluster.kill("n1", "n3")
     yield "n2", "Start the missing raftnodes"
     cluster.start("n1", "n3")
 
 
-@case(Kind.NOT_FORMED, Kind.PEER_FAULT)
+@case(ProblemKind.NOT_FORMED, ProblemKind.PEER_FAULT)
 def the_first_machines_have_different_nodes(cluster, patch):
     wipe(cluster, *cluster.names)
     cluster.pass_time(1)  # A message still in transit would reveal the former cluster.
@@ -299,7 +299,7 @@ def the_first_machines_have_different_nodes(cluster, patch):
     cluster.start("n3")
 
 
-@case(Kind.BEHIND)
+@case(ProblemKind.BEHIND)
 def a_restarted_member_applies_slowly(cluster, patch):
     cluster.kill("n2")
     write(cluster, cluster.client("n1"), 1)
@@ -308,7 +308,7 @@ def a_restarted_member_applies_slowly(cluster, patch):
         yield "n2", "still applying entries that were committed before it started"
 
 
-@case(Kind.STUCK_ENTRY)
+@case(ProblemKind.STUCK_ENTRY)
 def an_entry_never_ends(cluster, patch):
     endless = stuck.begin_statement(cluster, "n1", stuck.ENDLESS)
     yield "n2", "to apply the entry, run 'manage.py raftctl reject'."
@@ -317,14 +317,14 @@ def an_entry_never_ends(cluster, patch):
     endless.result()
 
 
-@case(Kind.COPIED)
+@case(ProblemKind.COPIED)
 def a_copy_of_a_disk_is_started(cluster, patch):
     with pytest.raises(StartupError):
         cluster.start(copy_of(cluster, "n2"))
     yield "n2", "manage.py raftctl clone"
 
 
-@case(Kind.OLD_WORKER)
+@case(ProblemKind.OLD_WORKER)
 def a_worker_of_an_old_release_asks_for_the_lock(cluster, patch):
     """`tests/system/cluster/test_upgrades.py` tests this with processes of real old releases."""
     with mock.patch("raftdjango.client.socket.__version__", ""), pytest.raises(OperationalError):
@@ -335,14 +335,14 @@ def a_worker_of_an_old_release_asks_for_the_lock(cluster, patch):
         assert lock(new, b"new").granted
 
 
-@case(Kind.CLOCK)
+@case(ProblemKind.CLOCK)
 def a_clock_is_wrong(cluster, patch):
     cluster["n2"].clock_ahead_s = 600
     yield "n2", "clocks of all machines with NTP"
     cluster["n2"].clock_ahead_s = 0
 
 
-@case(Kind.UNREACHED)
+@case(ProblemKind.UNREACHED)
 def two_followers_do_not_hear_each_other(cluster, patch):
     cluster.network.cut_between("n2", "n3")
     yield "n2", "Check the network between the two machines."
@@ -352,8 +352,10 @@ def two_followers_do_not_hear_each_other(cluster, patch):
 def has(cluster, name, kind):
     """Return a true value if the node has this problem, even if its status shows another."""
     machine = cluster[name]
-    if kind in {Kind.PEER_FAULT, Kind.UNREACHED}:
-        return cluster.status(name)["peer_faults" if kind is Kind.PEER_FAULT else "unreached"]
+    if kind in {ProblemKind.PEER_FAULT, ProblemKind.UNREACHED}:
+        return cluster.status(name)[
+            "peer_faults" if kind is ProblemKind.PEER_FAULT else "unreached"
+        ]
     return machine.process.run(lambda: machine.node.groups[GROUP].context.problems[kind])
 
 
@@ -417,7 +419,7 @@ def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
         assert site.worker("n1").call("items") == {"kept": 0, "new": 0}
 
 
-@carries_out(Kind.BEING_ADDED)
+@carries_out(ProblemKind.BEING_ADDED)
 def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
     """The rejection is simulated. `tests/system/shards/test_cluster.py` uses real nodes."""
 
@@ -435,7 +437,7 @@ def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
 
         with mock.patch.object(SimulatedLink, "on_undelivered", refuse):
             restart_with_it("n1")
-            advice = await_problem(Kind.BEING_ADDED, lambda: cluster.status("n1", "new"))
+            advice = await_problem(ProblemKind.BEING_ADDED, lambda: cluster.status("n1", "new"))
         assert "a majority of the raftnodes have been restarted" in advice
         restart_with_it("n2")
         cluster.await_ready("n1", "new")
@@ -443,11 +445,11 @@ def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
         await_health(*(partial(cluster.status, n, g) for n in files for g in cluster.groups))
 
 
-@carries_out(Kind.CERTIFICATE)
+@carries_out(ProblemKind.CERTIFICATE)
 def test_a_certificate_that_expires_soon_is_renewed(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftdjango.node.status.machine.MEASURE_S", 0)
+    monkeypatch.setattr("raftdjango.node.status.machine.CACHE_TTL_S", 0)
     with OneNode(secret="s" * 50, **issue(tmp_path, days=3)) as node:
-        assert "Renew it" in await_problem(Kind.CERTIFICATE, node.status)
+        assert "Renew it" in await_problem(ProblemKind.CERTIFICATE, node.status)
         issue(tmp_path)
         await_health(node.status)
 
@@ -473,8 +475,8 @@ def test_each_problem_has_a_case():
         import_module(module)
     covered = {kind for kind, _ in CASES} | TESTS.keys() | NOT_SHOWN.keys()
     covered |= {kind for _, kinds in test_summary_advice.CASES.values() for kind in kinds}
-    notes = {kind for kind in Kind if kind.row.severity is Severity.NOTE}
-    assert set(Kind) - notes - covered == set()
+    notes = {kind for kind in ProblemKind if kind.row.severity is Severity.NOTE}
+    assert set(ProblemKind) - notes - covered == set()
 
 
 @pytest.mark.parametrize("steps", ["", "health", "problem", "health problem"])
@@ -484,11 +486,11 @@ def test_carries_out_fails_a_test_that_skips_a_step(monkeypatch, steps):
         {"code": "certificate", "text": "n1: its certificate has expired.", "next_step": ""}
     ]
 
-    @carries_out(Kind.CERTIFICATE)
+    @carries_out(ProblemKind.CERTIFICATE)
     def test():
         for step in steps.split():
             if step == "problem":
-                await_problem(Kind.CERTIFICATE, lambda: {"health": {"problems": problems}})
+                await_problem(ProblemKind.CERTIFICATE, lambda: {"health": {"problems": problems}})
             else:
                 await_health(lambda: {"health": {"summary": "Healthy"}})
 

@@ -13,7 +13,11 @@ from raftcore.types import Entry, EntryKind
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import Identity
 from raftdjango.node.errors import StartupError
-from raftdjango.node.startup_checks import check_file, check_socket_path, check_state
+from raftdjango.node.startup_checks import (
+    check_applied_state,
+    check_database_file,
+    check_socket_path,
+)
 from raftdjango.system_tables.schema import AppliedState
 
 CLUSTER = b"c" * 16
@@ -31,23 +35,23 @@ def test_file_with_foreign_tables_is_rejected_and_unchanged(tmp_path):
         connection.execute("CREATE TABLE precious (id INTEGER PRIMARY KEY)")
     before = path.read_bytes()
     with pytest.raises(StartupError, match=r"precious.*raftctl adopt"):
-        check_file(path)
+        check_database_file(path)
     assert path.read_bytes() == before
     assert list(tmp_path.iterdir()) == [path]
 
 
 def test_missing_or_empty_file_is_accepted_but_missing_directory_is_not(tmp_path):
-    check_file(tmp_path / "new.db")
+    check_database_file(tmp_path / "new.db")
     (tmp_path / "empty.db").touch()
-    check_file(tmp_path / "empty.db")
+    check_database_file(tmp_path / "empty.db")
     with pytest.raises(StartupError, match="directory"):
-        check_file(tmp_path / "nowhere" / "new.db")
+        check_database_file(tmp_path / "nowhere" / "new.db")
 
 
 def test_file_that_is_not_a_database_is_rejected(tmp_path):
     (tmp_path / "text.db").write_text("This is no database, but long enough to be looked at." * 20)
     with pytest.raises(StartupError, match="cannot be read"):
-        check_file(tmp_path / "text.db")
+        check_database_file(tmp_path / "text.db")
 
 
 def log_of(*terms: int) -> MemoryLog:
@@ -81,9 +85,9 @@ IDENTITY = Identity("g", "n1", b"i" * 16, CLUSTER)
 )
 def test_database_that_does_not_match_log_or_identity_is_rejected(tmp_path, found, log, words):
     with pytest.raises(StartupError, match=words):
-        check_state(tmp_path / "db", found, IDENTITY, log, tmp_path)
+        check_applied_state(tmp_path / "db", found, IDENTITY, log, tmp_path)
 
 
 @pytest.mark.parametrize("found", [state(), state(1, 1, CLUSTER, "g"), state(2, 1, CLUSTER, "g")])
 def test_a_database_behind_the_log_is_fine(tmp_path, found):
-    check_state(tmp_path / "db", found, IDENTITY, log_of(1, 1), tmp_path)
+    check_applied_state(tmp_path / "db", found, IDENTITY, log_of(1, 1), tmp_path)

@@ -12,7 +12,7 @@ import pytest
 from raftdjango.node.tasks import (
     Stopped,
     Tasks,
-    back_off,
+    backoff_delays,
     cancel_on,
     next_tick,
     offload,
@@ -182,6 +182,6 @@ def test_cancelling_cancel_on_cancels_its_work(loop):
 
 
 def test_pauses_double_up_to_the_limit():
-    assert list(islice(back_off(1, 5), 5)) == [1, 2, 4, 5, 5]
-    assert next(back_off(9, 5)) == 5
-    assert next(islice(back_off(1.0, 5.0), 2000, None)) == 5
+    assert list(islice(backoff_delays(1, 5), 5)) == [1, 2, 4, 5, 5]
+    assert next(backoff_delays(9, 5)) == 5
+    assert next(islice(backoff_delays(1.0, 5.0), 2000, None)) == 5

@@ -11,7 +11,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from raftdjango.entries import ChangeMember, HandOver, MemberRole
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.subcommands import members
 from tests.support.fake_status import (
     CLOSED_STATUS,
@@ -43,7 +43,7 @@ def cluster(**changes: dict[str, Any]) -> dict[str, Any]:
 
 
 SILENT = {"last_contact_ms": 60_000}
-WAITING = {"cluster_id": None, **not_ready(Kind.LEFT_OUT, "it waits to be let in")}
+WAITING = {"cluster_id": None, **not_ready(ProblemKind.LEFT_OUT, "it waits to be let in")}
 
 
 @pytest.fixture(autouse=True)

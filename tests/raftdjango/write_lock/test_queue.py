@@ -10,7 +10,7 @@ import pytest
 from raftcore.messages import AppendEntries, TimeoutNow
 from raftdjango.applier import Locked
 from raftdjango.entries import Barrier, HandOver, KeyLease
-from raftdjango.node.limits import DRAIN_S, TRANSFER_S
+from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals import forwarded as forwards
 from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
@@ -296,7 +296,7 @@ def test_handover_admits_writes_but_delays_grants_until_it_fails(cluster, n2, n3
     n3.write(b"w")
     n2.end(b"first")
     assert (b"w" in n3.ends, n3.has(b"second")) == (True, False)
-    cluster.pass_time(DRAIN_S + TRANSFER_S)
+    cluster.pass_time(DRAIN_TIMEOUT_S + TRANSFER_TIMEOUT_S)
     assert (n3.has(b"second"), locks(cluster)["holder"]) == (True, "n3")
 
 

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.write_lock.fairness import RECOVERY_PERIOD_S, SLOW_DELAY_THRESHOLD_S
 from tests.raftdjango.write_lock.faults import elect
 from tests.raftdjango.write_lock.slow_machines import (
@@ -113,7 +113,7 @@ def test_slow_machine_stays_unready_until_its_disk_recovers(cluster):
     assert cluster.log_of("n3").count("is not ready. The node is slow") == 1
 
 
-@carries_out(Kind.SLOW_DISK)
+@carries_out(ProblemKind.SLOW_DISK)
 def test_machine_too_slow_to_get_the_lock_is_reported_and_can_be_replaced(cluster):
     others = others_write(cluster, "n3")
     slow_log(cluster, "n3", 5)
@@ -127,7 +127,7 @@ def test_machine_too_slow_to_get_the_lock_is_reported_and_can_be_replaced(cluste
     assert "Check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
     assert all(max(each.waits) < 4 and not each.failures for each in others)
 
-    advice = await_problem(Kind.SLOW_DISK, lambda: cluster.status("n1"))
+    advice = await_problem(ProblemKind.SLOW_DISK, lambda: cluster.status("n1"))
     assert "stop the slow raftnode" in advice
     assert advice.endswith("raftctl replace n3'.")
     cluster.stop("n3")

@@ -35,8 +35,8 @@ def loop():
 def small_logs(monkeypatch):
     """Lower the log's size limits so that a few notes reach them."""
     monkeypatch.setattr(compaction, "LOG_COMPACT_BYTES", SEGMENT_BYTES)
-    monkeypatch.setattr(compaction, "LOG_HELD_UP_BYTES", 2 * SEGMENT_BYTES)
-    monkeypatch.setattr(compaction, "LOG_KEPT_BYTES", 8 * SEGMENT_BYTES)
+    monkeypatch.setattr(compaction, "LOG_LAG_WARNING_BYTES", 2 * SEGMENT_BYTES)
+    monkeypatch.setattr(compaction, "LOG_RETAINED_BYTES_MAX", 8 * SEGMENT_BYTES)
 
 
 @pytest.fixture

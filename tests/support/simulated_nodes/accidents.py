@@ -32,7 +32,11 @@ STAGING = {name: f"http://staging-{name}" for name in MEMBERS}
 STEPS = 25
 CALM_S = 30.0
 NOTE_BYTES = 4000
-SMALL_LOGS = {"LOG_COMPACT_BYTES": 30_000, "LOG_KEPT_BYTES": 60_000, "ABSENCE_MS": 1000}
+SMALL_LOGS = {
+    "LOG_COMPACT_BYTES": 30_000,
+    "LOG_RETAINED_BYTES_MAX": 60_000,
+    "ABSENCE_TIMEOUT_MS": 1000,
+}
 WARNS_OF_WRITES = "writes that the cluster has lost", "each have writes", "two clusters"
 
 

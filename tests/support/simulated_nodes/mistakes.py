@@ -52,7 +52,7 @@ MISTAKES = (
     Mistake(
         "messages leave before what they say is durable",
         NODE + "raft/loop.py",
-        "if effect.after <= self._persisted:\n",
+        "if effect.after <= self._persisted_ticket:\n",
         "if True:\n",
     ),
     Mistake(

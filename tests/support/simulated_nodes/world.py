@@ -127,9 +127,9 @@ class World(Cluster):
         """Run the simulation, and raise `Failed` if an invariant is violated."""
         watched = {
             (compaction, "LOG_COMPACT_BYTES"): 100_000,
-            (compaction, "LOG_HELD_UP_BYTES"): 200_000,
-            (compaction, "LOG_KEPT_BYTES"): 400_000,
-            (compaction, "ABSENCE_MS"): 2000,
+            (compaction, "LOG_LAG_WARNING_BYTES"): 200_000,
+            (compaction, "LOG_RETAINED_BYTES_MAX"): 400_000,
+            (compaction, "ABSENCE_TIMEOUT_MS"): 2000,
             (UploadedFiles, "find"): files.found,
             (Group, "on_applied"): _watching(self.on_applied, "on_applied"),
             (Group, "on_leader"): _watching(self.on_leader, "on_leader"),

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 from raftdjango.archive.writing import write_segment
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from tests.raftdjango.ops.databases import rows
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.harness import Cluster
@@ -48,7 +48,7 @@ def check_times(cluster, name, directory, began_ms):
     assert began_ms - 60_000 < times[0] <= times[-1] < time.time_ns() // 10**6 + 60_000
 
 
-@carries_out(Kind.ARCHIVE_HAS_THE_SITE, Kind.ARCHIVE_IS_SHARED)
+@carries_out(ProblemKind.ARCHIVE_HAS_THE_SITE, ProblemKind.ARCHIVE_IS_SHARED)
 def test_advice_resolves_empty_cluster_and_shared_archive_problems(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     settings = {"size": 1, "COMMIT_TIMEOUT_S": 30, "ARCHIVE": str(directory)}
@@ -58,7 +58,7 @@ def test_advice_resolves_empty_cluster_and_shared_archive_problems(tmp_path):
         own = archived(site, "n1", directory)
 
         new.start()
-        advice = await_problem(Kind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
+        advice = await_problem(ProblemKind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
         new.raftctl("n1", *re.search(r"raftctl (restore .*?)\. ", advice)[1].split(), "--yes")
         assert not problem(new, "has no data"), "it advises a second restore"
         assert new.worker("n1").call("items") == {"real": 0}
@@ -70,7 +70,7 @@ def test_advice_resolves_empty_cluster_and_shared_archive_problems(tmp_path):
         wait_until(writes_later, "a write of the second site")
         site.raftctl("n1", "restore", "--as-of", "latest", "--yes")
         assert site.worker("n1").call("items") == {"real": 0}
-        advice = await_problem(Kind.ARCHIVE_IS_SHARED, lambda: site.status("n1"))
+        advice = await_problem(ProblemKind.ARCHIVE_IS_SHARED, lambda: site.status("n1"))
 
         (elsewhere := tmp_path / "elsewhere" / "default").mkdir(parents=True)
         new.settings["ARCHIVE"] = str(elsewhere.parent)

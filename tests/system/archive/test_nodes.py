@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from raftdjango.archive import open_archive
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.harness import Cluster, applied_index
 from tests.support.waiting import wait_until
@@ -138,7 +138,7 @@ def test_feed_file_is_deleted_when_database_is_lost_or_archiving_is_disabled(tmp
 
 
 @pytest.mark.slow
-@carries_out(Kind.ARCHIVE)
+@carries_out(ProblemKind.ARCHIVE)
 def test_long_archive_outage_is_reported_and_delays_log_compaction(tmp_path):
     (directory := tmp_path / "archive").mkdir()
     with Cluster(tmp_path, COMMIT_TIMEOUT_S=30, ARCHIVE=str(directory)) as cluster:
@@ -157,7 +157,8 @@ def test_long_archive_outage_is_reported_and_delays_log_compaction(tmp_path):
             return cluster.await_status("n1")
 
         wait_until(
-            lambda: "archived. The directory" in await_problem(Kind.ARCHIVE, status), "the cause"
+            lambda: "archived. The directory" in await_problem(ProblemKind.ARCHIVE, status),
+            "the cause",
         )
         assert not cluster.await_status("n2")["log_compacted"]
         cluster.signal(signal.SIGSTOP, "n2", "n3")

@@ -13,7 +13,7 @@ import pytest
 
 from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
-from raftdjango.node.problems import Kind, manual_entry
+from raftdjango.node.problems import ProblemKind, manual_entry
 from raftdjango.ops.subcommands import SUBCOMMANDS
 from raftdjango.ops.subcommands.operation import Dialog
 from tests import ROOT
@@ -82,7 +82,7 @@ def test_every_url_is_documented() -> None:
 
 
 def test_every_problem_has_an_entry_in_troubleshooting() -> None:
-    codes = [kind.code for kind in Kind if kind is not Kind.UNKNOWN]
+    codes = [kind.code for kind in ProblemKind if kind is not ProblemKind.UNKNOWN]
     page = manual_entry("")
     entries = re.findall(r"^(<a .+)\n\n### ", (ROOT / page).read_text(), re.MULTILINE)
     named = [f"{page}#{name}" for name in re.findall(r'<a name="(\w+)"></a>', "".join(entries))]

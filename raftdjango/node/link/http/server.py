@@ -34,7 +34,7 @@ from raftdjango.node.link.http.failed_logins import FailedLogins
 from raftdjango.node.link.http.tls import TLS_HANDSHAKE_BYTE, ServerCertificate
 from raftdjango.node.link.http.wire import BODY_BYTES_MAX, BodyTooLarge, next_event, read_body
 from raftdjango.node.link.sockets import wrap_in_streams
-from raftdjango.node.resources import OPEN_FILES_RESERVED_FROM_HTTP, is_reserved
+from raftdjango.node.resources import OPEN_FILES_RESERVED_FROM_HTTP, is_descriptor_reserved
 
 if TYPE_CHECKING:
     from asyncio import StreamReader, StreamWriter
@@ -175,7 +175,7 @@ class HttpServer:
             self._loop.remove_reader(self._listener)
             self._loop.call_later(ACCEPT_RETRY_DELAY_S, self._listen)
             return
-        if is_reserved(connection.fileno(), OPEN_FILES_RESERVED_FROM_HTTP):
+        if is_descriptor_reserved(connection.fileno(), OPEN_FILES_RESERVED_FROM_HTTP):
             connection.close()  # The log and the database need the remaining descriptors.
             return
         connection.setblocking(False)  # noqa: FBT003

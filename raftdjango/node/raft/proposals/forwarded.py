@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from raftdjango.node.raft.state import GroupState
 
 _ACCEPTED = ForwardResponse.ACCEPTED
-_RESULTS = {
+_RESULT_BY_REASON = {
     NotAppended.BUSY: ForwardResponse.BUSY,
     NotAppended.HELD: ForwardResponse.BUSY,
     NotAppended.LOCKED: ForwardResponse.LOCKED,
@@ -38,12 +38,12 @@ class Forwards:
         self._append = append
         self._send = state.transport.send
         self._queue = state.transport.queue
-        self._held: dict[bytes, tuple[str, Forward]] = {}
+        self._held_by_id: dict[bytes, tuple[str, Forward]] = {}
         """The sender and the message of each held proposal, keyed by proposal id."""
         self._held_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._held)
+        return len(self._held_by_id)
 
     def receive(self, sender: str, forward: Forward) -> None:
         """Append a peer's proposal, and respond with its index or the reason it was rejected."""
@@ -69,11 +69,11 @@ class Forwards:
 
     def retry_all(self) -> None:
         """Retry all held proposals after a change of role or term."""
-        for proposal_id in list(self._held):
+        for proposal_id in list(self._held_by_id):
             self.retry(proposal_id)
 
     def _pop(self, proposal_id: bytes) -> tuple[str, Forward] | None:
-        held = self._held.pop(proposal_id, None)
+        held = self._held_by_id.pop(proposal_id, None)
         if held is not None:
             _, forward = held
             self._held_bytes -= len(forward.command)
@@ -81,7 +81,10 @@ class Forwards:
 
     def _respond(self, sender: str, proposal_id: bytes, placement: Placement) -> None:
         if isinstance(placement, NotAppended):
-            self._send(sender, ForwardResponse(proposal_id=proposal_id, result=_RESULTS[placement]))
+            self._send(
+                sender,
+                ForwardResponse(proposal_id=proposal_id, result=_RESULT_BY_REASON[placement]),
+            )
         else:
             index, term = placement
             # Queue the response so that it is sent together with the new entry.
@@ -95,10 +98,12 @@ class Forwards:
 
         A duplicate replaces the proposal that is already held, so it never exceeds a limit.
         """
-        if forward.proposal_id not in self._held:
-            new_size = self._held_bytes + len(forward.command)
-            if len(self._held) >= HELD_FORWARDS_MAX or (self._held and new_size > HELD_BYTES_MAX):
+        if forward.proposal_id not in self._held_by_id:
+            new_held_bytes = self._held_bytes + len(forward.command)
+            if len(self._held_by_id) >= HELD_FORWARDS_MAX or (
+                self._held_by_id and new_held_bytes > HELD_BYTES_MAX
+            ):
                 return False
-            self._held_bytes = new_size
-        self._held[forward.proposal_id] = sender, forward
+            self._held_bytes = new_held_bytes
+        self._held_by_id[forward.proposal_id] = sender, forward
         return True

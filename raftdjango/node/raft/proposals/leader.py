@@ -47,22 +47,22 @@ class Intake:
     ) -> None:
         self._core = core
         self._command_bytes_max = command_bytes_max
-        self._overloaded = overloaded
+        self._is_overloaded = overloaded
         self._admit = admit
-        self._recent_positions: dict[bytes, tuple[int, int]] = {}
+        self._position_by_id: dict[bytes, tuple[int, int]] = {}
 
     def append(self, proposal_id: bytes, command: bytes) -> Placement:
         """Append a proposal and return its log position, or the reason it was not appended.
 
         If the proposal was appended in this term and is not yet applied, return that position.
         """
-        if position := self._recent_positions.get(proposal_id):
+        if position := self._position_by_id.get(proposal_id):
             return position
         if len(command) > self._command_bytes_max or len(proposal_id) > PROPOSAL_ID_BYTES_MAX:
             return NotAppended.TOO_LARGE
         if lock_conflict := self._admit(proposal_id, command):
             return lock_conflict
-        if self._overloaded():
+        if self._is_overloaded():
             return NotAppended.BUSY
         try:
             position = self._core.propose(command, monotonic_ms())
@@ -75,15 +75,15 @@ class Intake:
         self._remember(proposal_id, position)
         return position
 
-    def applied(self, proposal_id: bytes) -> None:
+    def on_applied(self, proposal_id: bytes) -> None:
         """Forget a proposal that has been applied, so that any later duplicate is appended."""
-        self._recent_positions.pop(proposal_id, None)
+        self._position_by_id.pop(proposal_id, None)
 
-    def forget(self) -> None:
+    def forget_all(self) -> None:
         """Forget all proposals, because a change of role or term may overwrite their entries."""
-        self._recent_positions.clear()
+        self._position_by_id.clear()
 
     def _remember(self, proposal_id: bytes, position: tuple[int, int]) -> None:
-        self._recent_positions[proposal_id] = position
-        if len(self._recent_positions) > RECENT_IDS_MAX:
-            del self._recent_positions[next(iter(self._recent_positions))]
+        self._position_by_id[proposal_id] = position
+        if len(self._position_by_id) > RECENT_IDS_MAX:
+            del self._position_by_id[next(iter(self._position_by_id))]

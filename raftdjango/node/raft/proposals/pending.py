@@ -25,7 +25,7 @@ from raftdjango.client import proposal_ids
 from raftdjango.client.interface import NOTHING_WRITTEN
 from raftdjango.entries import Command, encode_command
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
-from raftdjango.node.problems import Blocks, Kind, sentence
+from raftdjango.node.problems import Blocks, ProblemKind, sentence
 from raftdjango.wire import application_pb2
 from raftdjango.wire.peer_pb2 import ForwardResponse
 from raftdjango.wire.placement import NotAppended, Placement
@@ -38,16 +38,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-SWEEP_S = 0.05
+SWEEP_INTERVAL_S = 0.05
 """Interval between checks for expired deadlines and due retries."""
-BUSY_RETRY_S = 0.05
+BUSY_RETRY_DELAY_S = 0.05
 """Minimum delay before a rejected proposal is retried. Jitter adds up to 100%."""
 RESPONSE_TIMEOUT_S = 1.0
 """Minimum time to wait for the leader's response before a proposal is retried. Jitter adds up
 to 100%."""
 FORWARD_BYTES_PER_S = 4 * 1024 * 1024
 """Assumed transfer rate to the leader, used to extend the response timeout for large commands."""
-PROGRESS_NOTICE_S = 0.25
+PROGRESS_NOTICE_INTERVAL_S = 0.25
 """Interval between progress notices to a client that is waiting for the applier."""
 INTERNAL_TIMEOUT_S = 10.0
 """Timeout for the node's own proposals. The caller proposes the command again if necessary."""
@@ -122,7 +122,7 @@ class PendingProposal:
     """Notifies the client that the applier is still working. None if the client does not want to
     wait for the applier beyond the deadline."""
     next_notice_at: float = 0.0
-    committed_at_deadline: int = 0
+    commit_index_at_deadline: int = 0
     """The commit index at the time the deadline passed, or 0 until then. Only recorded for a
     proposal that has an `on_applying` callback."""
 
@@ -160,12 +160,12 @@ class Proposals:
         self._rng = rng or random.Random()  # noqa: S311 - only used for jitter
         self._pending: dict[bytes, PendingProposal] = {}
         self._ids_by_index: dict[int, bytes] = {}
-        self._internal_ids: dict[Body, bytes] = {}
+        self._internal_ids_by_body: dict[Body, bytes] = {}
         """The proposal id of each pending command that was passed to `submit_internal`."""
-        self._bytes = 0
+        self._waiting_bytes = 0
         self._applied_term = 0
         self._is_open = False
-        self.closed: RequestFailure | None = None
+        self.close_failure: RequestFailure | None = None
         """The failure that is returned for new proposals, or None while the node accepts them."""
 
     def __len__(self) -> int:
@@ -177,7 +177,7 @@ class Proposals:
     @property
     def waiting_bytes(self) -> int:
         """The total size of the pending commands."""
-        return self._bytes
+        return self._waiting_bytes
 
     def open(self) -> None:
         """Start sending the application's proposals. Call this once the cluster has formed."""
@@ -187,7 +187,7 @@ class Proposals:
 
     def close(self, failure: RequestFailure) -> None:
         """Fail new and unsent proposals. Proposals that were already sent remain pending."""
-        self.closed = failure
+        self.close_failure = failure
         unsent = [proposal for proposal in self._pending.values() if not proposal.was_sent]
         for proposal in unsent:
             self._settle(proposal, failure)
@@ -215,13 +215,13 @@ class Proposals:
             proposal.callbacks.append(on_settled)
             proposal.deadline = max(proposal.deadline, deadline)
             proposal.on_applying = on_applying
-            proposal.committed_at_deadline = 0
+            proposal.commit_index_at_deadline = 0
             return
-        if self.closed is not None:
-            on_settled(self.closed)
+        if self.close_failure is not None:
+            on_settled(self.close_failure)
             return
         is_full = len(self._pending) >= WAITING_PROPOSALS_MAX
-        if is_full or (self._pending and self._bytes + len(command) > WAITING_BYTES_MAX):
+        if is_full or (self._pending and self._waiting_bytes + len(command) > WAITING_BYTES_MAX):
             message = f"The proposal queue is full ({len(self._pending)} pending)."
             on_settled(RequestFailure(FailureReason.BUSY, message))
             return
@@ -233,10 +233,10 @@ class Proposals:
             internal=internal,
             fail_if_locked=fail_if_locked,
             on_applying=on_applying,
-            next_notice_at=self._now() + PROGRESS_NOTICE_S,
+            next_notice_at=self._now() + PROGRESS_NOTICE_INTERVAL_S,
         )
         self._pending[proposal_id] = proposal
-        self._bytes += len(command)
+        self._waiting_bytes += len(command)
         self._dispatch(proposal)
 
     def submit_internal(self, body: Body, on_settled: ProposalCallback | None = None) -> None:
@@ -244,16 +244,16 @@ class Proposals:
 
         The command has no expiry time because it is safe to apply more than once.
         """
-        if body in self._internal_ids and on_settled is None:
+        if body in self._internal_ids_by_body and on_settled is None:
             return
-        proposal_id = self._internal_ids.setdefault(body, proposal_ids.next())
+        proposal_id = self._internal_ids_by_body.setdefault(body, proposal_ids.next())
 
         def finish(result: Applied | RequestFailure) -> None:
-            self._internal_ids.pop(body, None)
+            self._internal_ids_by_body.pop(body, None)
             if on_settled is not None:
                 on_settled(result)
 
-        command = encode_command(Command(proposal_id, 0, body))
+        command = encode_command(Command(proposal_id, expires_at_ms=0, body=body))
         deadline = self._now() + INTERNAL_TIMEOUT_S
         self.submit(proposal_id, command, deadline=deadline, on_settled=finish, internal=True)
 
@@ -293,7 +293,7 @@ class Proposals:
         if response.result == ForwardResponse.ACCEPTED:
             self.on_accepted(response.proposal_id, response.term, response.index)
         elif response.result == ForwardResponse.TOO_LARGE:
-            self.on_rejected(response.proposal_id, too_large=True)
+            self.on_attempt_failed(response.proposal_id, too_large=True)
         else:
             is_locked = response.result == ForwardResponse.LOCKED
             self.on_not_appended(response.proposal_id, is_locked=is_locked)
@@ -307,13 +307,13 @@ class Proposals:
         if index <= self._state.applied_index:
             # Either this node applied the entry before the proposal was submitted here, or another
             # entry has replaced it. Delay the retry, because the leader's applier may be behind.
-            proposal.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
+            proposal.retry_at = self._now() + self._jitter(BUSY_RETRY_DELAY_S)
             return
         proposal.term = term
         proposal.index = index
         self._ids_by_index[index] = proposal_id
 
-    def on_rejected(self, proposal_id: bytes, *, too_large: bool = False) -> None:
+    def on_attempt_failed(self, proposal_id: bytes, *, too_large: bool = False) -> None:
         """Schedule a retry of a proposal that was rejected or may not have been delivered.
 
         If `too_large` is true, fail the proposal instead. Do nothing if the proposal is known to be
@@ -327,7 +327,7 @@ class Proposals:
             self._settle(proposal, _too_large_failure(proposal, is_certain=proposal.attempts <= 1))
             return
         proposal.term = 0
-        proposal.retry_at = self._now() + self._jitter(BUSY_RETRY_S)
+        proposal.retry_at = self._now() + self._jitter(BUSY_RETRY_DELAY_S)
 
     def on_not_appended(self, proposal_id: bytes, *, is_locked: bool) -> None:
         """Handle a peer's response that a forwarded proposal was definitely not appended."""
@@ -338,7 +338,7 @@ class Proposals:
         if is_locked:
             self.on_locked(proposal_id)
         else:
-            self.on_rejected(proposal_id)
+            self.on_attempt_failed(proposal_id)
 
     def on_locked(self, proposal_id: bytes) -> None:
         """Fail or retry a proposal that was rejected because of another transaction's lock."""
@@ -349,13 +349,13 @@ class Proposals:
             failure = RequestFailure(FailureReason.LOCKED, "Another transaction holds a lock.")
             self._settle(proposal, failure)
         else:
-            self.on_rejected(proposal_id)
+            self.on_attempt_failed(proposal_id)
 
     def on_undelivered(self, proposal_id: bytes) -> None:
         """Schedule a retry of a proposal that the transport may not have delivered."""
-        self.on_rejected(proposal_id)
+        self.on_attempt_failed(proposal_id)
 
-    def on_cut_off(self) -> None:
+    def on_leader_unreachable(self) -> None:
         """Schedule a retry of all unacknowledged proposals after losing contact with the leader."""
         for proposal in self._pending.values():
             if proposal.term:
@@ -380,15 +380,15 @@ class Proposals:
         """
         if proposal.on_applying is None:
             return False
-        target_index = proposal.committed_at_deadline or self._state.commit_index
+        target_index = proposal.commit_index_at_deadline or self._state.commit_index
         if now >= proposal.deadline:
-            proposal.committed_at_deadline = target_index
+            proposal.commit_index_at_deadline = target_index
         if self._state.applied_index >= target_index:
             return False
         if now >= proposal.next_notice_at:
-            if self._sqlite_lock_holder() or self._state.problems[Kind.DISK_HANGS]:
+            if self._sqlite_lock_holder() or self._state.problems[ProblemKind.DISK_HANGS]:
                 return False
-            proposal.next_notice_at = now + PROGRESS_NOTICE_S
+            proposal.next_notice_at = now + PROGRESS_NOTICE_INTERVAL_S
             proposal.on_applying()
         return True
 
@@ -408,7 +408,7 @@ class Proposals:
 
     def fail_all(self, failure: RequestFailure) -> None:
         """Fail all pending and future proposals because this node is out of service."""
-        self.closed = failure
+        self.close_failure = failure
         for proposal in list(self._pending.values()):
             if proposal.was_sent:
                 self._settle(proposal, RequestFailure(FailureReason.UNCERTAIN, failure.message))
@@ -443,7 +443,7 @@ class Proposals:
         self._forward(leader, proposal.proposal_id, proposal.command)
 
     def _must_defer_new_writes(self) -> bool:
-        if self._state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]:
+        if self._state.problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS]:
             return True
         # While another process blocks the applier, a write would be committed but this node could
         # not apply or confirm it. The application might then repeat the write.
@@ -459,7 +459,7 @@ class Proposals:
             proposal.index = 0
             # A held proposal is dispatched when the lock is released, so its timed retry is only a
             # fallback and can use a longer delay.
-            delay_s = RESPONSE_TIMEOUT_S if placement is NotAppended.HELD else BUSY_RETRY_S
+            delay_s = RESPONSE_TIMEOUT_S if placement is NotAppended.HELD else BUSY_RETRY_DELAY_S
             proposal.retry_at = self._now() + self._jitter(delay_s)
         else:
             proposal.attempts += 1
@@ -484,7 +484,7 @@ class Proposals:
         del self._pending[proposal.proposal_id]
         if self._ids_by_index.get(proposal.index) == proposal.proposal_id:
             del self._ids_by_index[proposal.index]
-        self._bytes -= len(proposal.command)
+        self._waiting_bytes -= len(proposal.command)
         for callback in proposal.callbacks:
             try:
                 callback(result)
@@ -513,7 +513,7 @@ class Proposals:
             return NOT_FORMED_MESSAGE
         if lock_holder:
             return describe_sqlite_lock(lock_holder)
-        return self._state.problems[Kind.ASKS_FOR_OTHER_CLUSTERS] or "The leader was busy."
+        return self._state.problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS] or "The leader was busy."
 
     def _jitter(self, minimum_s: float) -> float:
         return minimum_s * (1.0 + self._rng.random())

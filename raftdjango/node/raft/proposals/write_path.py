@@ -64,7 +64,7 @@ class WritePath:
 
     def on_leader(self) -> None:
         """Reset the locks and retry the pending proposals after a change of leader or term."""
-        self._intake.forget()
+        self._intake.forget_all()
         self.locks.on_leader(self._raft_loop.core.membership.voters)
         self.forwards.retry_all()
         self.proposals.on_leader()
@@ -73,7 +73,7 @@ class WritePath:
         """Settle the pending proposals that are included in an applied batch."""
         for applied in batch.applied:
             if applied.proposal_id is not None:
-                self._intake.applied(applied.proposal_id)
+                self._intake.on_applied(applied.proposal_id)
         self.proposals.on_applied(batch)
 
     def _append(self, proposal_id: bytes, command: bytes) -> Placement:
@@ -81,8 +81,9 @@ class WritePath:
             return NotAppended.NOT_LEADER
         placement = self._intake.append(proposal_id, command)
         if not isinstance(placement, NotAppended):
-            self._raft_loop.touch()
-            self.locks.manager.appended(proposal_id, placement[0], command)
+            self._raft_loop.schedule_step()
+            index, _ = placement
+            self.locks.manager.appended(proposal_id, index, command)
         return placement
 
     def _forward(self, to: str, proposal_id: bytes, command: bytes) -> None:

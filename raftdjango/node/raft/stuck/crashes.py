@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 CRASHES_MAX = 3
 """Number of consecutive crashes at the same entry after which the node pauses."""
-PAUSE_S = 60.0
+CRASH_RETRY_DELAY_S = 60.0
 """Time to wait before retrying an entry that has repeatedly crashed the raftnode."""
 _RECORD = struct.Struct("<QQ")
 """The index of the entry being applied, and the number of previous crashes at that entry."""
@@ -56,7 +56,7 @@ class CrashCounter:
         crashes = self._crash_count if index == self._crash_index else 0
         # Failing to write the record, for example on a full disk, must not stop the applier.
         with self._lock, suppress(OSError):
-            if self._last_index:
+            if self._last_index:  # `close` sets this index to 0.
                 if self._descriptor is None:
                     self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
                 os.pwrite(self._descriptor, _RECORD.pack(index, crashes), 0)
@@ -64,7 +64,7 @@ class CrashCounter:
             raise CrashLoop(
                 f"The raftnode has crashed {crashes} times in a row while applying entry {index}, "
                 "possibly because it ran out of memory. The entry will be retried in "
-                f"{PAUSE_S:.0f} seconds."
+                f"{CRASH_RETRY_DELAY_S:.0f} seconds."
             )
 
     def close(self) -> None:

@@ -43,15 +43,15 @@ class Decision:
 
 def rejections_in(log: LogStore, after: int) -> dict[int, str]:
     """Scan the log after an index, and return a mapping from rejected indexes to their reasons."""
-    reasons: dict[int, str] = {}
+    reason_by_index: dict[int, str] = {}
     while after < log.last_index:
         entries = log.entries(after + 1, log.last_index, APPLY_BATCH_BYTES_MAX)
         for entry in entries:
             reject = _valid_reject(entry)
             if reject is not None:
-                reasons.setdefault(reject.index, reject.reason)
+                reason_by_index.setdefault(reject.index, reject.reason)
         after = entries[-1].index
-    return reasons
+    return reason_by_index
 
 
 def _valid_reject(entry: Entry) -> Reject | None:

@@ -40,7 +40,7 @@ class RejectionRecord:
         """Load the file, ignoring entries that precede the log's `first_index`."""
         self._path = group_dir / layout.REJECTIONS
         self._applied_index = applied_index
-        self._promises: dict[int, Promise] = {}
+        self._promise_by_index: dict[int, Promise] = {}
         """The undecided promises, keyed by index. A promise is kept even if a snapshot covers its
         entry, because the node would have to apply the entry again if it lost its database."""
         self.rejected: dict[int, str] = {}
@@ -55,16 +55,18 @@ class RejectionRecord:
     @property
     def promise(self) -> Promise | None:
         """The first undecided promise for an entry that has not been applied, or None."""
-        unapplied = [index for index in self._promises if index > self._applied_index]
-        return self._promises[min(unapplied)] if unapplied else None
+        unapplied_indexes = [
+            index for index in self._promise_by_index if index > self._applied_index
+        ]
+        return self._promise_by_index[min(unapplied_indexes)] if unapplied_indexes else None
 
     def save_promise(self, promise: Promise) -> None:
         """Store a promise durably. Raise `OSError` if the file cannot be written."""
-        self._save(self._promises | {promise.index: promise}, self.rejected)
+        self._save(self._promise_by_index | {promise.index: promise}, self.rejected)
 
     def end_promise(self, index: int, reason: str | None) -> None:
         """Store the decision about an entry durably. The entry is rejected if `reason` is given."""
-        promises = self._promises.copy()
+        promises = self._promise_by_index.copy()
         promises.pop(index, None)
         rejected = self.rejected if reason is None else self.rejected | {index: reason}
         self._save(promises, rejected)
@@ -78,7 +80,7 @@ class RejectionRecord:
             if fields["index"] >= first_index:
                 fields["lost"] = tuple(fields["lost"])
                 fields["restarted"] = tuple(fields["restarted"])
-                self._promises[fields["index"]] = Promise(**fields)
+                self._promise_by_index[fields["index"]] = Promise(**fields)
 
     def _save(self, promises: dict[int, Promise], rejected: dict[int, str]) -> None:
         content = {
@@ -86,5 +88,5 @@ class RejectionRecord:
             "rejected": list(rejected.items()),
         }
         write_atomically(self._path, json.dumps(content))
-        self._promises = promises
+        self._promise_by_index = promises
         self.rejected = rejected

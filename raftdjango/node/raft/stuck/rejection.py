@@ -32,11 +32,11 @@ from raftdjango.entries import Barrier, Command, MemberRole, Reject, encode_comm
 from raftdjango.node.context import Component
 from raftdjango.node.database.long_entry import table_names
 from raftdjango.node.link.calls import RejectEntry
-from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.problems import Blocks, ProblemKind
 from raftdjango.node.raft import faults
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
-from raftdjango.node.raft.stuck.crashes import PAUSE_S, CrashCounter, CrashLoop
+from raftdjango.node.raft.stuck.crashes import CRASH_RETRY_DELAY_S, CrashCounter, CrashLoop
 from raftdjango.node.raft.stuck.decision import Decision
 from raftdjango.node.raft.stuck.record import Promise
 from raftdjango.node.tasks import run_periodically
@@ -54,13 +54,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-TICK_S = 0.2
-REPORT_S = 1.0
+TICK_INTERVAL_S = 0.2
+REPORT_INTERVAL_S = 1.0
 """Interval between the reports that a stuck node sends to the other members."""
-REPORT_VALID_S = 5.0
+REPORT_AGE_S_MAX = 5.0
 """How long a report remains valid. A node whose applier has failed also waits this long to
 see whether the other members fail too."""
-PROMISE_MS = 10_000
+PROMISE_DURATION_MS = 10_000
 """The duration of a promise, in cluster time."""
 INTERRUPT_TIMEOUT_S = 30.0
 """Time after which the raftnode exits if the applier does not respond to being interrupted."""
@@ -68,8 +68,10 @@ REASON_LENGTH_MAX = 1000
 
 # The reason for a rejection must begin with "Nothing was written", because application processes of
 # all releases recognize a rejected write by this prefix.
-BY_OPERATOR = "Nothing was written: All nodes were stuck on this write, so an operator rejected it."
-_ALL_NODES_FAILED = "Nothing was written because no node could apply this write."
+OPERATOR_REJECTION_REASON = (
+    "Nothing was written: All nodes were stuck on this write, so an operator rejected it."
+)
+_ALL_NODES_FAILED_REASON = "Nothing was written because no node could apply this write."
 
 
 class Rejection(Component):
@@ -93,8 +95,8 @@ class Rejection(Component):
         self._database = database
         self._applier = database.applier
         self._record = opened.rejections
-        self._crashes = CrashCounter(state.directory, last_index=opened.store.last_index)
-        self._applier.gate = Gate(self._record.rejected, self._crashes.on_entry)
+        self._crash_counter = CrashCounter(state.directory, last_index=opened.store.last_index)
+        self._applier.gate = Gate(self._record.rejected, self._crash_counter.on_entry)
         self._previous_run_index = opened.store.last_index if passed_index is None else passed_index
         """The last entry that an earlier run may have applied and then lost in a crash."""
         self._next_report_at = 0.0
@@ -110,8 +112,8 @@ class Rejection(Component):
         self._next_append_at = 0.0
         if self._record.promise is not None:
             self._enforce_promise(self._record.promise)
-        state.problems.watch(Kind.STUCK_ENTRY, self._describe_stuck_entry)
-        state.problems.watch(Kind.LEFT_BEHIND, self._describe_left_behind)
+        state.problems.watch(ProblemKind.STUCK_ENTRY, self._describe_stuck_entry)
+        state.problems.watch(ProblemKind.LEFT_BEHIND, self._describe_left_behind)
 
     @property
     def passed_index(self) -> int:
@@ -119,13 +121,13 @@ class Rejection(Component):
         return max(self._previous_run_index, self._applier.gate.passed_index)
 
     def handlers(self) -> Handlers:
-        return {StuckEntry: self.on_report, RejectEntry: self._on_request}
+        return {StuckEntry: self.on_report, RejectEntry: self._handle_reject_entry}
 
     async def run(self) -> None:
-        await run_periodically(TICK_S, self._tick)
+        await run_periodically(TICK_INTERVAL_S, self._tick)
 
     async def close(self) -> None:
-        self._crashes.close()
+        self._crash_counter.close()
 
     # -- Events --------------------------------------------------------------------------------
 
@@ -166,24 +168,26 @@ class Rejection(Component):
         if not report.is_response:
             self._state.transport.send(sender, self._build_report(report.index, is_response=True))
         if report.progress == StuckEntry.APPLIED and report.index == self._reported_index:
-            self._state.applied_elsewhere = report.index
+            self._state.applied_elsewhere_index = report.index
             self._handle_error()
         self._promise_if_all_failed()
         self._propose_decision()
 
-    async def _on_request(self, call: RejectEntry, caller: object) -> None:
+    async def _handle_reject_entry(self, call: RejectEntry, caller: object) -> None:
         self.reject(call.reject)
 
     def reject(self, request: StuckEntry) -> None:
         """Start rejecting an entry at an operator's request."""
         lost = self._member_ids_named(request.lost)
         restarted = self._member_ids_named(request.restarted)
-        until_ms = self._state.cluster_time_ms() + PROMISE_MS
-        self._make_promise(Promise(request.index, until_ms, BY_OPERATOR, lost, restarted))
+        until_ms = self._state.cluster_time_ms() + PROMISE_DURATION_MS
+        self._make_promise(
+            Promise(request.index, until_ms, OPERATOR_REJECTION_REASON, lost, restarted)
+        )
 
     def _member_ids_named(self, names: Container[str]) -> tuple[str, ...]:
         """Return the member ids that correspond to the given machine names."""
-        return tuple(member for member in self._members() if member_name(member) in names)
+        return tuple(member for member in self._member_ids() if member_name(member) in names)
 
     def _tick(self) -> None:
         """Resend this node's report, and check for a decision or a timeout."""
@@ -195,9 +199,9 @@ class Rejection(Component):
         if self._promise is not None:
             self._propose_decision()
             self._check_for_decision(self._promise)
-        elif isinstance(self._error, CrashLoop) and now > self._stopped_at + PAUSE_S:
+        elif isinstance(self._error, CrashLoop) and now > self._stopped_at + CRASH_RETRY_DELAY_S:
             self._state.reopen()
-        elif now > self._stopped_at + REPORT_VALID_S:
+        elif now > self._stopped_at + REPORT_AGE_S_MAX:
             self._handle_error()
 
     def status(self) -> Status:
@@ -221,7 +225,7 @@ class Rejection(Component):
             ],
             "members": {
                 member_name(member): _progress_name(reports.get(member))
-                for member in self._members()
+                for member in self._member_ids()
             },
         }
 
@@ -231,13 +235,13 @@ class Rejection(Component):
             return ""
         reports = self._recent_reports(index).values()
         is_applied = any(report.progress == StuckEntry.APPLIED for report in reports)
-        if is_applied or self._state.problems[Kind.DAMAGED]:
+        if is_applied or self._state.problems[ProblemKind.DAMAGED]:
             return ""
         return f"No member has applied entry {index} yet, and later writes are waiting for it."
 
     def _describe_left_behind(self) -> str:
         state = self._state
-        is_behind = state.applied_elsewhere > state.applied_index
+        is_behind = state.applied_elsewhere_index > state.applied_index
         return state.problems.blocking(Blocks.APPLYING) if is_behind else ""
 
     # -- Reports -------------------------------------------------------------------------------
@@ -251,7 +255,10 @@ class Rejection(Component):
     def _applying_index(self) -> int:
         """The index of the entry that the applier is working on, or 0."""
         current = self._applier.current
-        return current[0] if current else 0
+        if not current:
+            return 0
+        index, _ = current
+        return index
 
     @property
     def _stuck_index(self) -> int:
@@ -270,7 +277,7 @@ class Rejection(Component):
         """
         if index := self._stuck_index:
             return index
-        if self._state.problems[Kind.DISK_FULL]:
+        if self._state.problems[ProblemKind.DISK_FULL]:
             return self._state.applied_index + 1
         return 0
 
@@ -281,7 +288,7 @@ class Rejection(Component):
         is_new_entry = self._applier.state.applied_index >= self._previous_run_index
         return error is not None and is_new_entry and may_be_caused_by_entry(error)
 
-    def _members(self) -> list[str]:
+    def _member_ids(self) -> list[str]:
         """Return the id of every member that may have received the entry, including non-voters."""
         rows = self._state.roster.rows.values()
         members = {row.node_id for row in rows if row.role is not MemberRole.EXPECTED}
@@ -310,12 +317,12 @@ class Rejection(Component):
         return report
 
     def _broadcast_report(self) -> None:
-        self._next_report_at = self._state.now() + REPORT_S
+        self._next_report_at = self._state.now() + REPORT_INTERVAL_S
         self._state.send_to_all(self._build_report(self._reported_index))
 
     def _recent_reports(self, index: int) -> dict[str, StuckEntry]:
         """Return each member's recent report about an entry, including this node's own report."""
-        recent = self._state.peers.recent(StuckEntry, REPORT_VALID_S)
+        recent = self._state.peers.recent(StuckEntry, REPORT_AGE_S_MAX)
         reports = {member: report for member, report in recent.items() if report.index == index}
         return reports | {self._state.node_id: self._build_report(index)}
 
@@ -332,10 +339,10 @@ class Rejection(Component):
         index = self._stuck_index
         reports = self._recent_reports(index)
         if all(
-            member in reports and reports[member].is_first_attempt for member in self._members()
+            member in reports and reports[member].is_first_attempt for member in self._member_ids()
         ):
-            reason = f"{_ALL_NODES_FAILED} {self._error}"
-            until_ms = self._state.cluster_time_ms() + PROMISE_MS
+            reason = f"{_ALL_NODES_FAILED_REASON} {self._error}"
+            until_ms = self._state.cluster_time_ms() + PROMISE_DURATION_MS
             self._make_promise(Promise(index, until_ms, reason[:REASON_LENGTH_MAX]))
 
     def _make_promise(self, promise: Promise) -> None:
@@ -391,7 +398,7 @@ class Rejection(Component):
         reports = self._recent_reports(promise.index)
         until_ms = min(
             reports[member].promised_until_ms if member in reports else 0
-            for member in self._members()
+            for member in self._member_ids()
             if member not in promise.lost or member == self._state.node_id
         )
         if until_ms > self._state.cluster_time_ms():
@@ -400,7 +407,7 @@ class Rejection(Component):
             self._append_if_leader(Barrier())
 
     def _append_if_leader(self, body: Body, expires_at_ms: int = 0) -> None:
-        """Append a command if this node is the leader, at most once every `REPORT_S` seconds.
+        """Append a command if this node is the leader, at most once per `REPORT_INTERVAL_S`.
 
         The command goes directly to the core because a stuck node rejects ordinary proposals.
         """
@@ -410,11 +417,11 @@ class Rejection(Component):
             and not self._raft.loop.stopped
             and state.now() >= self._next_append_at
         ):
-            self._next_append_at = state.now() + REPORT_S
+            self._next_append_at = state.now() + REPORT_INTERVAL_S
             with suppress(NotLeader, ProposalRefused):
                 command = Command(proposal_ids.next(), expires_at_ms, body)
                 state.core.propose(encode_command(command), monotonic_ms())
-                self._raft.loop.touch()
+                self._raft.loop.schedule_step()
 
     def _check_for_decision(self, promise: Promise) -> None:
         """Reopen the group once the decision is committed and work on the entry has stopped."""

@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from raftdjango.write_lock.node import Locks
 
 REPORT_INTERVAL_S = 1.0
-LONG_LOCK_S = 0.1
+LONG_LOCK_THRESHOLD_S = 0.1
 """An early report is sent when a lock has been held or awaited for this long, and again when the
 hold or wait ends."""
-STALE_S = 2.5
+REPORT_AGE_S_MAX = 2.5
 """Time without a report after which a machine's lock holder and waiters are no longer shown."""
 BACKFILL_REQUESTS = 3
 """Number of initial reports that request earlier statistics. A single request is not enough,
@@ -36,7 +36,7 @@ because the streams to the other members do not all open at the same time."""
 BACKFILL_MARGIN_S = 1.0
 """A member sends its earlier statistics only if they cover this much more time than the
 requester's statistics do."""
-TICK_S = 0.2
+TICK_INTERVAL_S = 0.2
 
 
 class ActivityExchange(Component):
@@ -54,7 +54,7 @@ class ActivityExchange(Component):
         if previous is not None:
             self.meter.totals = previous.meter.totals
         self._reported_at = state.now()
-        self._long_running: set[bytes] = set()
+        self._long_running_tokens: set[bytes] = set()
         self._last_report_had_locks = False
         self._has_had_leader = False
         self._backfill_requests_left = BACKFILL_REQUESTS
@@ -63,7 +63,7 @@ class ActivityExchange(Component):
         return {Activity: self.receive, GetActivity: self._handle_get_activity}
 
     async def run(self) -> None:
-        await run_periodically(TICK_S, self.tick)
+        await run_periodically(TICK_INTERVAL_S, self.tick)
 
     def status(self) -> Status:
         return {"counts": self.meter.totals.to_json()}
@@ -86,11 +86,11 @@ class ActivityExchange(Component):
         state = self._state
         now = state.now()
         self.meter.sweep(self._locks)
-        long_running = self.meter.long_running(LONG_LOCK_S)
-        is_due = now - self._reported_at >= REPORT_INTERVAL_S - TICK_S / 2
-        if is_due or long_running != self._long_running:
+        long_running_tokens = self.meter.long_running(LONG_LOCK_THRESHOLD_S)
+        is_due = now - self._reported_at >= REPORT_INTERVAL_S - TICK_INTERVAL_S / 2
+        if is_due or long_running_tokens != self._long_running_tokens:
             self._reported_at = now
-            self._long_running = long_running
+            self._long_running_tokens = long_running_tokens
             self._send_report()
         if state.leaderless_since is not None and (self._has_had_leader or state.is_read_only):
             self._last_hour.add_leaderless()
@@ -129,7 +129,7 @@ class ActivityExchange(Component):
         state = self._state
         reports = {
             member_name(member): (state.peers[member].age_s(Activity), activity)
-            for member, activity in state.peers.recent(Activity, STALE_S).items()
+            for member, activity in state.peers.recent(Activity, REPORT_AGE_S_MAX).items()
         }
         reports[state.machine] = 0.0, self.meter.current_locks()
         return self._last_hour.to_json() | {

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from heapq import nlargest
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from raftdjango.node.status.activity.meter import NAME_MAX, Tallies, Tally
+from raftdjango.node.status.activity.meter import NAME_LENGTH_MAX, Tallies, Tally
 from raftdjango.wire.peer_pb2 import Activity
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True)
-class _Summary:
+class _DurationSummary:
     count: int = 0
     total_s: float = 0.0
     longest_s: float = 0.0
@@ -58,14 +58,14 @@ class _Summary:
 
 
 @dataclass(slots=True)
-class _Point:
-    commits: _Summary = field(default_factory=_Summary)
-    lock_waits: _Summary = field(default_factory=_Summary)
+class _ChartPoint:
+    commits: _DurationSummary = field(default_factory=_DurationSummary)
+    lock_waits: _DurationSummary = field(default_factory=_DurationSummary)
     lag: int | None = None
     is_leaderless: bool = False
 
     @classmethod
-    def from_message(cls, message: Activity.Past.Point) -> _Point:
+    def from_message(cls, message: Activity.Past.Point) -> _ChartPoint:
         lag = message.lag if message.HasField("lag") else None
         point = cls(lag=lag, is_leaderless=message.is_leaderless)
         point.commits.add(message.commits)
@@ -101,7 +101,7 @@ class LastHour:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._points = _TimeSeries(STEP_S, _Point, now())
+        self._points = _TimeSeries(STEP_S, _ChartPoint, now())
         self._callers = _TimeSeries(CALLERS_STEP_S, Tallies, now())
 
     def add(self, activity: Activity) -> None:
@@ -160,7 +160,7 @@ class LastHour:
             return
         if STEP_S * (len(past.points) - 1) + last_point_s <= self.covered_s:
             return
-        points = [_Point.from_message(message) for message in past.points]
+        points = [_ChartPoint.from_message(message) for message in past.points]
         self._points.replace(points, now - last_point_s)
         callers = [_add_callers(Tallies(), step) for step in past.callers]
         self._callers.replace(callers, now - past.last_callers_ms / 1000)
@@ -187,16 +187,16 @@ class LastHour:
         }
 
     def _callers_to_json(self) -> dict[str, dict[str, Any]]:
-        totals: defaultdict[str, Tally] = defaultdict(Tally)
+        total_by_caller: defaultdict[str, Tally] = defaultdict(Tally)
         for tallies in self._callers.values:
             for name, tally in tallies.items():
-                totals[name].add(tally)
-        return {name: vars(tally) for name, tally in _top_callers(totals).items()}
+                total_by_caller[name].add(tally)
+        return {name: vars(tally) for name, tally in _top_callers(total_by_caller).items()}
 
 
 def _add_callers(tallies: Tallies, activity: Activity) -> Tallies:
     for caller in activity.callers:
-        tallies[caller.name[:NAME_MAX]].add(caller)
+        tallies[caller.name[:NAME_LENGTH_MAX]].add(caller)
     return tallies
 
 
@@ -204,7 +204,9 @@ def _top_callers(tallies: dict[str, Tally]) -> dict[str, Tally]:
     """Return the callers that rank highest by at least one of the measures in `_RANKINGS`."""
     top_callers = {}
     for measure in _RANKINGS:
-        scores = {name: measure(tally) for name, tally in tallies.items() if measure(tally)}
-        for name in nlargest(CALLERS_SHOWN, scores, key=scores.__getitem__):
+        score_by_caller = {
+            name: measure(tally) for name, tally in tallies.items() if measure(tally)
+        }
+        for name in nlargest(CALLERS_SHOWN, score_by_caller, key=score_by_caller.__getitem__):
             top_callers[name] = tallies[name]
     return top_callers

@@ -20,14 +20,30 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import CountsStatus, Histogram
     from raftdjango.write_lock.node import Locks
 
-BOUNDS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
+BUCKET_BOUNDS_S = (
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2.5,
+    5,
+    10,
+    30,
+)
 """The upper bounds of the histogram buckets."""
 LOCK_EVENT_NAMES = {number: name.lower() for name, number in LockEvent.Event.items() if number}
 CALLERS_MAX = 100
 """Number of callers to keep when pruning. Pruning is triggered at twice this number."""
-NAME_MAX = 200
+NAME_LENGTH_MAX = 200
 """Maximum length of a caller or process name."""
-LOCKING_MAX = 20
+LISTED_TRANSACTIONS_MAX = 20
 """Maximum number of transactions that a report lists, starting with the lock holder and the
 longest waiters. Any further waiters are only counted."""
 
@@ -42,7 +58,7 @@ class Durations:
     __slots__ = ("_longest_s", "_reported_count", "_reported_total_s", "buckets", "total_s")
 
     def __init__(self) -> None:
-        self.buckets = [0] * (len(BOUNDS_S) + 1)
+        self.buckets = [0] * (len(BUCKET_BOUNDS_S) + 1)
         self.total_s = 0.0
         self._longest_s = 0.0
         self._reported_count = 0
@@ -50,7 +66,7 @@ class Durations:
 
     def add(self, seconds: float) -> None:
         """Record one duration."""
-        self.buckets[bisect_left(BOUNDS_S, seconds)] += 1
+        self.buckets[bisect_left(BUCKET_BOUNDS_S, seconds)] += 1
         self.total_s += seconds
         if seconds > self._longest_s:
             self._longest_s = seconds
@@ -70,7 +86,7 @@ class Durations:
 
     def to_json(self) -> Histogram:
         """Return the histogram in the format that the status uses."""
-        return {"bounds": BOUNDS_S, "counts": self.buckets[:], "sum": self.total_s}
+        return {"bounds": BUCKET_BOUNDS_S, "counts": self.buckets[:], "sum": self.total_s}
 
 
 @dataclass(slots=True)
@@ -160,7 +176,7 @@ class Meter:
         self._now = now
         self.totals = Totals()
         self._tallies = Tallies()
-        self._lock_uses: dict[bytes, _LockUse] = {}
+        self._lock_use_by_token: dict[bytes, _LockUse] = {}
         """The transactions that are holding or waiting for a lock, keyed by token."""
 
     def on_lock_request(self, request: LockRequest) -> None:
@@ -169,18 +185,18 @@ class Meter:
         Repeated requests are ignored, as are row lock requests from the holder of the write lock.
         """
         token = request.proposal_id
-        existing = self._lock_uses.get(token)
+        existing = self._lock_use_by_token.get(token)
         if existing is not None:
             if existing.state == WAITS or request.rows:
                 return
             self.on_end(token)
         state = WAITS_FOR_ROWS if request.rows else WAITS
-        caller = request.caller[:NAME_MAX]
-        self._lock_uses[token] = _LockUse(caller, request.holder, state, self._now())
+        caller = request.caller[:NAME_LENGTH_MAX]
+        self._lock_use_by_token[token] = _LockUse(caller, request.holder, state, self._now())
 
     def on_lock_response(self, token: bytes, response: LockState) -> None:
         """Stop timing a lock wait, and start timing the hold if the write lock was granted."""
-        use = self._lock_uses.get(token)
+        use = self._lock_use_by_token.get(token)
         if use is None or use.state == HOLDS or response.waiting:
             return
         if use.state == WAITS and response.granted:
@@ -191,7 +207,7 @@ class Meter:
 
     def on_end(self, token: bytes) -> None:
         """Stop timing a transaction's lock hold or wait, if one is in progress."""
-        use = self._lock_uses.pop(token, None)
+        use = self._lock_use_by_token.pop(token, None)
         if use is not None:
             self._record_duration(use)
 
@@ -217,7 +233,7 @@ class Meter:
     def on_lock_events(self, events: Iterable[LockEvent]) -> None:
         """Record the lock events and idle times that an application process has reported."""
         for event in events:
-            tally = self._tallies[event.caller[:NAME_MAX]]
+            tally = self._tallies[event.caller[:NAME_LENGTH_MAX]]
             tally.idle_s += event.idle_ms / 1000
             if name := LOCK_EVENT_NAMES.get(event.event):
                 tally.events[name] += 1
@@ -225,7 +241,7 @@ class Meter:
 
     def sweep(self, locks: Locks) -> None:
         """Stop timing any holds and waits that were terminated by this node or by the leader."""
-        for token, use in list(self._lock_uses.items()):
+        for token, use in list(self._lock_use_by_token.items()):
             is_active = locks.is_held_by([token]) if use.state == HOLDS else token in locks
             if not is_active:
                 self.on_end(token)
@@ -233,17 +249,19 @@ class Meter:
     def long_running(self, seconds: float) -> set[bytes]:
         """Return the tokens of transactions whose lock hold or wait has reached `seconds`."""
         cutoff = self._now() - seconds
-        return {token for token, use in self._lock_uses.items() if use.since <= cutoff}
+        return {token for token, use in self._lock_use_by_token.items() if use.since <= cutoff}
 
     def current_locks(self) -> Activity:
         """Return a report that lists the current holder of the write lock and the waiters."""
         now = self._now()
-        uses = sorted(self._lock_uses.values(), key=lambda use: (use.state != HOLDS, use.since))
-        activity = Activity(unnamed_waiters=max(0, len(uses) - LOCKING_MAX))
-        for use in uses[:LOCKING_MAX]:
+        uses = sorted(
+            self._lock_use_by_token.values(), key=lambda use: (use.state != HOLDS, use.since)
+        )
+        activity = Activity(unnamed_waiters=max(0, len(uses) - LISTED_TRANSACTIONS_MAX))
+        for use in uses[:LISTED_TRANSACTIONS_MAX]:
             activity.locking.add(
                 caller=use.caller,
-                process=use.process[:NAME_MAX],
+                process=use.process[:NAME_LENGTH_MAX],
                 state=use.state,
                 seconds=now - use.since,
             )

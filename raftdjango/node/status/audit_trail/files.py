@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 Event = AuditTrail.Event
 
-KIND_EVENTS_MAX = 25
+EVENTS_PER_KIND_MAX = 25
 """Maximum number of retained events of each kind. The limit is per kind so that frequent events,
 such as elections, cannot evict rare events, such as restores."""
 TEXT_LENGTH_MAX = 500
@@ -71,12 +71,15 @@ def merge_events(events: Iterable[Event]) -> list[Event]:
     ordered = sorted(
         events, key=lambda event: (event.time, event.SerializeToString()), reverse=True
     )
-    earliest_positions = {event.key: position for position, event in enumerate(ordered)}
-    counts: Counter[str] = Counter()
+    earliest_position_by_key = {event.key: position for position, event in enumerate(ordered)}
+    count_by_kind: Counter[str] = Counter()
     retained = []
     for position, event in enumerate(ordered):
-        if earliest_positions[event.key] == position and counts[event.kind] < KIND_EVENTS_MAX:
-            counts[event.kind] += 1
+        if (
+            earliest_position_by_key[event.key] == position
+            and count_by_kind[event.kind] < EVENTS_PER_KIND_MAX
+        ):
+            count_by_kind[event.kind] += 1
             retained.append(event)
     return retained
 

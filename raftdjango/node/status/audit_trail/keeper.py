@@ -54,7 +54,7 @@ class AuditTrailKeeper:
         """The events, newest first."""
         self.digest = 0
         self._is_saved = True
-        self._observed: dict[str, Any] = {}
+        self._last_observed_by_key: dict[str, Any] = {}
         """The status values that were seen by the previous call to `observe_status`."""
         self.add(read_events(group_dir / layout.AUDIT_TRAIL))
 
@@ -132,8 +132,8 @@ class AuditTrailKeeper:
 
     def _has_new_value(self, key: str, value: object) -> bool:
         """Remember a status value, and return whether it is non-empty and has changed."""
-        previous = self._observed.get(key)
-        self._observed[key] = value
+        previous = self._last_observed_by_key.get(key)
+        self._last_observed_by_key[key] = value
         return bool(value) and value != previous
 
     def _observe_member(self, row: MemberStatus) -> None:

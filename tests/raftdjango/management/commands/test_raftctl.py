@@ -21,7 +21,7 @@ from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.management.commands.raftctl import Command
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.status import format_time_ago
 from raftdjango.ops.repair import reject, verify
@@ -127,7 +127,7 @@ def test_status_reports_that_there_is_no_leader() -> None:
 
 def test_node_that_is_not_ready_says_why() -> None:
     with raftnode_says(
-        LEADER_STATUS | not_ready(Kind.STOPPED_APPLYING, "stopped applying: disk full")
+        LEADER_STATUS | not_ready(ProblemKind.STOPPED_APPLYING, "stopped applying: disk full")
     ):
         assert "n1 is not ready: stopped applying: disk full" in raftctl("status")
 

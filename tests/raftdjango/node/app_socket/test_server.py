@@ -396,7 +396,7 @@ def test_connection_opened_during_shutdown_is_closed(tmp_path_factory, turns):
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_burst_of_rejected_connections_uses_few_descriptors(tmp_path_factory, monkeypatch, run):
     path, descriptors = tmp_path_factory.mktemp("c") / "s", []
-    monkeypatch.setattr(server, "is_reserved", lambda each: not descriptors.append(each))
+    monkeypatch.setattr(server, "is_descriptor_reserved", lambda each: not descriptors.append(each))
 
     async def burst():
         app_socket = server.AppSocketServer(path, command_bytes_max=100, session=Mock())

@@ -17,7 +17,7 @@ from raftdjango.node.archiving.applied import FeedGap
 from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.database.applier_runner import AppliedBatch, log_entries
-from raftdjango.node.problems import Kind, Problems
+from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.system_tables.schema import stored_outcome
 
 REJECTED = {6: "it never ends"}
@@ -154,7 +154,7 @@ def test_untrusted_metadata_is_dropped_and_feed_continues(node, tmp_path, why):
         remove_entry_metadata(tmp_path)
         node.restart()
     else:
-        node.feed.forget()
+        node.feed.discard_apply_results()
     with pytest.raises(FeedGap):
         node.outcomes()
     node.apply(Command(b"next", 0, Barrier()))
@@ -166,12 +166,12 @@ def test_the_log_is_kept_for_the_archive_within_a_bound(node, monkeypatch, caplo
     node.feed.read_index = 2
     assert node.feed.unneeded_index(6) == 2
     monkeypatch.setattr(feed_module, "LOG_COMPACT_BYTES", 1)
-    node.state.problems[Kind.DISK_LOW] = "nearly full"
+    node.state.problems[ProblemKind.DISK_LOW] = "nearly full"
     assert [node.feed.unneeded_index(6) for _ in range(2)] == [6, 6]
     assert caplog.text.count("have not been archived") == 1
-    node.state.problems[Kind.DISK_LOW] = ""
+    node.state.problems[ProblemKind.DISK_LOW] = ""
     assert node.feed.unneeded_index(6) == 2
-    monkeypatch.setattr(feed_module, "FEED_KEPT_BYTES", 1)
+    monkeypatch.setattr(feed_module, "FEED_RETAINED_BYTES_MAX", 1)
     assert node.feed.unneeded_index(6) == 6
 
 
@@ -188,28 +188,28 @@ def test_entry_time_is_commit_time_on_the_local_clock():
     times = CommitTimes(lambda: clock.monotonic, lambda: clock.wall)
     times.observe(2, cluster_ms=100, applied_at_ms=1100)
     times.observe(2, cluster_ms=200, applied_at_ms=8000)  # It has waited for the applier.
-    times.read_clock(0)
-    assert [times.time_of(2, each, None) for each in (100, 200)] == [5_001_100, 5_001_200]
+    times.update_offsets(0)
+    assert [times.unix_time_ms(2, each, None) for each in (100, 200)] == [5_001_100, 5_001_200]
     clock.wall -= 3_000_000  # The clock was set.
-    times.read_clock(0)
-    assert times.time_of(2, 300, None) == 2_001_300
+    times.update_offsets(0)
+    assert times.unix_time_ms(2, 300, None) == 2_001_300
 
 
 def test_entries_from_before_an_outage_keep_their_time():
     times = CommitTimes(lambda: 0, lambda: 9_000_000)
     times.resume(2, cluster_ms=100, time_ms=5_000_000)
-    times.read_clock(700)
+    times.update_offsets(700)
     proposed = (5_000_700 * 10**6).to_bytes(8)
-    assert times.time_of(2, 300, proposed) == 5_000_200
-    assert times.time_of(3, 400, None) == 5_000_300
-    assert times.time_of(3, 500, proposed) == 5_000_700
-    assert times.time_of(3, 600, b"\xff" * 8) == 8_999_900
+    assert times.unix_time_ms(2, 300, proposed) == 5_000_200
+    assert times.unix_time_ms(3, 400, None) == 5_000_300
+    assert times.unix_time_ms(3, 500, proposed) == 5_000_700
+    assert times.unix_time_ms(3, 600, b"\xff" * 8) == 8_999_900
 
 
 @pytest.mark.parametrize("hours", [-3, 3])
 def test_proposers_clock_does_not_date_entries_that_node_missed(hours):
     times = CommitTimes(lambda: 0, lambda: 90_000_000)
     times.resume(2, cluster_ms=1000, time_ms=81_000_000)
-    times.read_clock(9_001_000)
+    times.update_offsets(9_001_000)
     proposed = ((82_000_000 + hours * 3_600_000) * 10**6).to_bytes(8)
-    assert times.time_of(3, 1_001_000, proposed) == 82_000_000
+    assert times.unix_time_ms(3, 1_001_000, proposed) == 82_000_000

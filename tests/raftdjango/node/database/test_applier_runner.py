@@ -17,8 +17,8 @@ from raftdjango.node.limits import (
     APPLY_BATCH_BYTES_MAX,
     APPLY_BATCH_ENTRIES_MAX,
     APPLY_INLINE_BYTES_MAX,
+    APPLY_INLINE_CONSECUTIVE_MAX,
     APPLY_INLINE_ENTRIES_MAX,
-    APPLY_INLINE_IN_A_ROW,
 )
 from raftdjango.system_tables.schema import AppliedState
 from tests.support.node.loops import Clock, Loop
@@ -247,7 +247,7 @@ def test_slow_work_goes_to_the_thread_and_comes_back_when_it_is_fast(applying):
 
 def test_thread_applies_periodically_for_the_checkpoint(applying):
     applying.applier.gate.set()
-    last = 2 * APPLY_INLINE_IN_A_ROW
+    last = 2 * APPLY_INLINE_CONSECUTIVE_MAX
     for index in range(1, last + 1):
         applying.put(index)
         applying.hear(index)
@@ -255,7 +255,7 @@ def test_thread_applies_periodically_for_the_checkpoint(applying):
     on_thread = [index for batch in applying.applier.batches for index in batch]
     assert len(on_thread) == 4
     assert on_thread[1] == on_thread[0] + 1, "so is the batch that restarts the WAL"
-    assert on_thread[2] == on_thread[0] + APPLY_INLINE_IN_A_ROW
+    assert on_thread[2] == on_thread[0] + APPLY_INLINE_CONSECUTIVE_MAX
 
 
 # -- on the thread ---------------------------------------------------------------------------------

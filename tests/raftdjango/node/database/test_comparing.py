@@ -31,7 +31,7 @@ from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.link.calls import Declined, GetChunk, GetDigests
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.members.majority import HOUR_MS, MemberComparer
-from raftdjango.node.problems import Blocks, Kind
+from raftdjango.node.problems import Blocks, ProblemKind
 from raftdjango.system_tables.members import MemberRow
 from raftdjango.wire.peer_pb2 import CallEnvelope
 from tests.support.node.loops import finish
@@ -325,8 +325,12 @@ def test_a_node_that_is_behind_is_waited_for(node: Any) -> None:
         n.served_digests(5)
 
 
-@pytest.mark.parametrize("kind", [Kind.STOPPED_APPLYING, Kind.DAMAGED], ids=["failed", "damaged"])
-def test_node_that_cannot_reach_the_entry_declines_digest_request(node: Any, kind: Kind) -> None:
+@pytest.mark.parametrize(
+    "kind", [ProblemKind.STOPPED_APPLYING, ProblemKind.DAMAGED], ids=["failed", "damaged"]
+)
+def test_node_that_cannot_reach_the_entry_declines_digest_request(
+    node: Any, kind: ProblemKind
+) -> None:
     n = node()
     assert n.served_digests(9) == CallEnvelope(), "it is only behind: ask again"
     n.state.problems[kind] = "the file is damaged"

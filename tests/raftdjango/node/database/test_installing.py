@@ -15,7 +15,7 @@ import pytest
 from raftdjango.applier import open_database
 from raftdjango.node.database.installing import Download, install, received_snapshot_path
 from raftdjango.node.database.uploads import describe_restore_shortage
-from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.wire.peer_pb2 import CallEnvelope
 
 
@@ -141,6 +141,6 @@ def test_required_free_space_matches_the_manual(context, monkeypatch):
             2 * size + 1000, lambda: download.describe_space_shortage(CallEnvelope(size=size))
         )
     assert_needs(
-        2 * size + 1000 + LOG_KEPT_BYTES,
+        2 * size + 1000 + LOG_RETAINED_BYTES_MAX,
         lambda: describe_restore_shortage(context.directory, context.database, size),
     )

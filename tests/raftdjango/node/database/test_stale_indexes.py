@@ -22,7 +22,7 @@ from raftdjango.entries import Compare
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.database import integrity_check, stale_indexes
 from raftdjango.node.members.majority import MemberComparer
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.repair.recover import apply_whole_log
@@ -119,13 +119,15 @@ def test_a_restart_with_the_same_software_rebuilds_nothing(cluster, software):
     assert cluster.log_of("n2").count("Rebuilt these indexes: by_code") == 1
 
 
-@carries_out(Kind.REBUILDING_INDEXES)
+@carries_out(ProblemKind.REBUILDING_INDEXES)
 def test_a_node_is_not_ready_until_its_indexes_are_rebuilt(cluster, software):
     may_finish = Event()
     cluster.stop("n2")
     software.functions["n2"] = lambda text: may_finish.wait() and NEW(text)
     cluster.start("n2")
-    assert "Wait for" in await_problem(Kind.REBUILDING_INDEXES, partial(cluster.status, "n1"))
+    assert "Wait for" in await_problem(
+        ProblemKind.REBUILDING_INDEXES, partial(cluster.status, "n1")
+    )
     assert not cluster.status("n2")["may_serve_reads"]
     may_finish.set()
     await_all_healthy(cluster)
@@ -205,18 +207,18 @@ def test_the_log_is_applied_to_a_file_of_other_software(cluster, software, tmp_p
     assert software.findings("n2", old_file) == []
 
 
-@carries_out(Kind.STALE_INDEX)
+@carries_out(ProblemKind.STALE_INDEX)
 def test_a_unique_index_that_cannot_be_rebuilt_is_a_warning(cluster, software):
     for name in cluster.names:
         software.upgrade(name, len)
-    advice = await_problem(Kind.STALE_INDEX, partial(cluster.status, "n1"))
+    advice = await_problem(ProblemKind.STALE_INDEX, partial(cluster.status, "n1"))
     assert "by_code (UNIQUE constraint failed" in advice
     compare(cluster)
     assert_none_has_left_service(cluster)
     client = cluster.client("n1")
     with pytest.raises((AssertionError, OperationalError), match="malformed"):
         run_sql(client, "DELETE FROM place WHERE id = 2")
-    await_problem(Kind.STALE_INDEX, partial(cluster.status, "n1"))
+    await_problem(ProblemKind.STALE_INDEX, partial(cluster.status, "n1"))
     assert "Drop the index or constraint in a migration, correct the rows" in advice
     run_sql(
         client,
@@ -334,12 +336,12 @@ def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, mon
     await_all_healthy(cluster)
 
 
-@carries_out(Kind.SHARED_DAMAGE)
+@carries_out(ProblemKind.SHARED_DAMAGE)
 def test_corruption_shared_by_all_members_is_a_warning(cluster, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(integrity_check, "find_corruption", lambda *_, **__: "Page 7: never used")
         change(cluster, "n1", Compare())
-        advice = await_problem(Kind.SHARED_DAMAGE, partial(cluster.status, "n1"))
+        advice = await_problem(ProblemKind.SHARED_DAMAGE, partial(cluster.status, "n1"))
         run_sql(cluster.client("n2"), "CREATE TABLE more (id INTEGER PRIMARY KEY)")
         assert_none_has_left_service(cluster)
     # The finding is gone now, as it is after a restore has replaced all pages.

@@ -66,7 +66,7 @@ def test_second_sender_is_rejected_during_an_upload(
         files.receive(other)
     # The rejection did not interrupt the first upload.
     assert files.receive(part(10, DATA[10:20])) == 20
-    monkeypatch.setattr(uploaded, "SNAPSHOT_IDLE_S", 0)
+    monkeypatch.setattr(uploaded, "SNAPSHOT_IDLE_TIMEOUT_S", 0)
     files.sweep(0)
     with pytest.raises(
         Declined, match="corrupted in transit"

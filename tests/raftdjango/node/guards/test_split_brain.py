@@ -16,7 +16,7 @@ from raftdjango.node.guards.split_brain import (
 )
 from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.old_peers import OldPeers
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.replica.clusters import Lineage
 from raftdjango.system_tables.schema import AppliedState
 from raftdjango.wire.peer_pb2 import ClusterInfo
@@ -124,16 +124,16 @@ def test_cluster_that_contains_all_nodes_sends_no_comparison(loop) -> None:
 def test_only_a_cluster_with_a_leader_makes_another_yield_and_only_while_it_answers(loop) -> None:
     node = Node()
     node.answer(cluster_info(Y, 3, has_leader=False, rows=9))
-    assert not node.problems[Kind.YIELDS]
-    assert "FILE' there before you wipe either cluster" in node.problems[Kind.OTHER_CLUSTER]
+    assert not node.problems[ProblemKind.YIELDS]
+    assert "FILE' there before you wipe either cluster" in node.problems[ProblemKind.OTHER_CLUSTER]
     node.answer(cluster_info(Y, 3, rows=9))
     sleep(CONFLICT_EXPIRY_S - 1)
     node.answer(cluster_info(Y, 3, has_leader=False, rows=9))
     sleep(CONFLICT_EXPIRY_S - 1)
-    assert node.problems[Kind.YIELDS], "an election there changes nothing"
+    assert node.problems[ProblemKind.YIELDS], "an election there changes nothing"
     sleep(2)
-    assert not node.problems[Kind.YIELDS]
-    assert not node.problems[Kind.OTHER_CLUSTER]
+    assert not node.problems[ProblemKind.YIELDS]
+    assert not node.problems[ProblemKind.OTHER_CLUSTER]
 
 
 def test_member_learns_of_other_cluster_from_its_peer(loop) -> None:
@@ -142,7 +142,7 @@ def test_member_learns_of_other_cluster_from_its_peer(loop) -> None:
     sleep(1)
     told, answered = first.asked["b"]
     answer = second.answer(told)
-    assert "it has more rows" in second.problems[Kind.YIELDS]
+    assert "it has more rows" in second.problems[ProblemKind.YIELDS]
     answered.set_result(answer)
     sleep(1)
     assert "a" not in second.asked, "or the two would keep each other out of service for ever"
@@ -153,10 +153,10 @@ def test_precedence_is_reversed_immediately_only_if_node_was_behind(loop, had_le
     node = Node()
     node.state.has_caught_up = had_leader
     node.answer(cluster_info(Y, 2, applied_index=101))
-    assert node.problems[Kind.YIELDS]
+    assert node.problems[ProblemKind.YIELDS]
     node.state.has_caught_up, node.state.applied_index = True, 102
     node.answer(cluster_info(Y, 2, applied_index=101))
-    assert bool(node.problems[Kind.YIELDS]) == had_leader
+    assert bool(node.problems[ProblemKind.YIELDS]) == had_leader
 
 
 def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long(loop) -> None:
@@ -164,9 +164,9 @@ def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long(loop) -> 
     sleep(0)
     node.asked["b"][1].set_result(None)
     sleep(0)
-    assert "contacting c to check" in node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
+    assert "contacting c to check" in node.problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS]
     sleep(FIRST_RESPONSES_TIMEOUT_S + 1)
-    assert not node.problems[Kind.ASKS_FOR_OTHER_CLUSTERS]
+    assert not node.problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS]
 
 
 def test_replica_may_switch_only_to_a_later_recovery(tmp_path) -> None:
@@ -184,7 +184,7 @@ def test_replica_may_switch_only_to_a_later_recovery(tmp_path) -> None:
 def test_a_cluster_that_is_too_old_to_count_its_rows_is_not_judged(loop) -> None:
     node = Node()
     node.answer(cluster_info(Y, 3, applied_index=900, rows=None))
-    assert not node.problems[Kind.YIELDS]
+    assert not node.problems[ProblemKind.YIELDS]
 
 
 def test_a_machine_that_answers_with_a_supported_release_is_no_longer_called_old(loop) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from raftdjango.node.database import snapshots
 from raftdjango.node.errors import StartupError
-from raftdjango.node.limits import SNAPSHOT_IDLE_S
+from raftdjango.node.limits import SNAPSHOT_IDLE_TIMEOUT_S
 from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.remote import Caller
 from raftdjango.wire.peer_pb2 import CallEnvelope
@@ -137,7 +137,7 @@ def test_snapshot_is_sent_during_its_check_but_installed_only_if_it_passes(
         return 0 < received == size
 
     wait_until(has_all, "the last chunk")
-    cluster.pass_time(SNAPSHOT_IDLE_S + 5)
+    cluster.pass_time(SNAPSHOT_IDLE_TIMEOUT_S + 5)
     assert not ask(cluster).name, "a node of 0.3 installs what has a name"
     assert "Downloaded a snapshot" not in cluster.log_of("n3")
     checked.set()
@@ -236,7 +236,7 @@ def test_idle_snapshot_is_dropped(cluster):
     assert ask(cluster, name=head.name).data
     with pytest.raises(OSError, match="no longer available"):
         ask(cluster, name=b"another")
-    cluster.pass_time(SNAPSHOT_IDLE_S + 5)
+    cluster.pass_time(SNAPSHOT_IDLE_TIMEOUT_S + 5)
     with pytest.raises(OSError, match="no longer available"):
         ask(cluster, name=head.name)
 

@@ -42,7 +42,7 @@ def test_the_new_kind_is_shown_everywhere():
     # Nothing of raftdjango may be imported before the loader is installed.
     from raftdjango.admin.context import page_context
     from raftdjango.api.metrics import exposition
-    from raftdjango.node.problems import Kind
+    from raftdjango.node.problems import ProblemKind
     from tests.raftdjango.admin.test_cluster_page import text_of
     from tests.raftdjango.management.commands.test_raftctl import raftctl
     from tests.raftdjango.ops.health.test_site_view import site_is
@@ -55,10 +55,10 @@ def test_the_new_kind_is_shown_everywhere():
         n2 = cluster["n2"]
 
         def detect(detail):
-            n2.node.groups["default"].context.problems[Kind.OVERHEATED] = detail
+            n2.node.groups["default"].context.problems[ProblemKind.OVERHEATED] = detail
 
         n2.process.run(lambda: detect("its processor is at 99 degrees"))
-        await_problem(Kind.OVERHEATED, lambda: cluster.status("n1"))
+        await_problem(ProblemKind.OVERHEATED, lambda: cluster.status("n1"))
         status = cluster.status("n1")
 
         n2.process.run(lambda: detect(""))

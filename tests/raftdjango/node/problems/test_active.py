@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.node.problems import Blocks, Kind, Problems, sentence
+from raftdjango.node.problems import Blocks, ProblemKind, Problems, sentence
 
 
-def having(*kinds: Kind) -> Problems:
+def having(*kinds: ProblemKind) -> Problems:
     problems = Problems("n1", "default")
     for kind in kinds:
         problems[kind] = kind.name
@@ -15,7 +15,13 @@ def having(*kinds: Kind) -> Problems:
 
 
 def test_most_severe_problem_is_reported_regardless_of_order():
-    most_severe_first = [Kind.DISK_FULL, Kind.DAMAGED, Kind.DIFFERS, Kind.NO_LEADER, Kind.BEHIND]
+    most_severe_first = [
+        ProblemKind.DISK_FULL,
+        ProblemKind.DAMAGED,
+        ProblemKind.DIFFERS,
+        ProblemKind.NO_LEADER,
+        ProblemKind.BEHIND,
+    ]
     problems = having(*reversed(most_severe_first))
     for kind in most_severe_first:
         assert problems.first(Blocks.READINESS) == problems.record(kind, kind.name)
@@ -25,13 +31,20 @@ def test_most_severe_problem_is_reported_regardless_of_order():
 
 
 def test_more_severe_problem_hides_others_only_for_what_it_blocks():
-    problems = having(Kind.DISK_FULL, Kind.SUSPECT)
+    problems = having(ProblemKind.DISK_FULL, ProblemKind.SUSPECT)
     assert problems.blocking(Blocks.SNAPSHOTS) == "SUSPECT"
     assert problems.blocking(Blocks.SNAPSHOTS | Blocks.APPLYING) == "DISK_FULL"
 
 
 @pytest.mark.parametrize(
-    "kind", [Kind.DAMAGED, Kind.MAY_BE_DAMAGED, Kind.DIFFERS, Kind.RESYNCING, Kind.CANNOT_FOLLOW]
+    "kind",
+    [
+        ProblemKind.DAMAGED,
+        ProblemKind.MAY_BE_DAMAGED,
+        ProblemKind.DIFFERS,
+        ProblemKind.RESYNCING,
+        ProblemKind.CANNOT_FOLLOW,
+    ],
 )
 def test_rows_that_may_be_wrong_reach_nobody(kind):
     for use in (Blocks.READINESS, Blocks.READS, Blocks.SNAPSHOTS, Blocks.ARCHIVE, Blocks.FEEDING):
@@ -41,14 +54,14 @@ def test_rows_that_may_be_wrong_reach_nobody(kind):
 @pytest.mark.parametrize(
     ("kind", "blocked"),
     [
-        (Kind.NO_LEADER, "READINESS"),
-        (Kind.BEHIND, "READINESS"),
-        (Kind.SUSPECT, "SNAPSHOTS ARCHIVE"),
-        (Kind.YIELDS, "READINESS READS WRITES ARCHIVE"),
+        (ProblemKind.NO_LEADER, "READINESS"),
+        (ProblemKind.BEHIND, "READINESS"),
+        (ProblemKind.SUSPECT, "SNAPSHOTS ARCHIVE"),
+        (ProblemKind.YIELDS, "READINESS READS WRITES ARCHIVE"),
         # All nodes may have these at once, and the site then still has to serve pages.
-        (Kind.DISK_FULL, "READINESS SERVICE APPLYING FEEDING"),
-        (Kind.STOPPED_APPLYING, "READINESS SERVICE APPLYING FEEDING"),
-        (Kind.DISK_LOW, ""),
+        (ProblemKind.DISK_FULL, "READINESS SERVICE APPLYING FEEDING"),
+        (ProblemKind.STOPPED_APPLYING, "READINESS SERVICE APPLYING FEEDING"),
+        (ProblemKind.DISK_LOW, ""),
     ],
 )
 def test_a_problem_blocks_no_more_than_it_must(kind, blocked):
@@ -56,21 +69,31 @@ def test_a_problem_blocks_no_more_than_it_must(kind, blocked):
 
 
 def test_warnings_are_the_problems_that_block_nothing():
-    problems = having(Kind.UNREACHED, Kind.BEHIND, Kind.SUSPECT, Kind.DISK_LOW)
-    assert [each.kind for each in problems.warnings()] == [Kind.DISK_LOW, Kind.UNREACHED]
+    problems = having(
+        ProblemKind.UNREACHED, ProblemKind.BEHIND, ProblemKind.SUSPECT, ProblemKind.DISK_LOW
+    )
+    assert [each.kind for each in problems.warnings()] == [
+        ProblemKind.DISK_LOW,
+        ProblemKind.UNREACHED,
+    ]
 
 
 def test_watch_is_evaluated_each_time_and_ranked_by_kind():
-    problems, texts = having(Kind.BEHIND), ["no leader"]
-    problems.watch(Kind.NO_LEADER, lambda: texts[-1])
-    assert problems[Kind.NO_LEADER] == problems.blocking(Blocks.READINESS) == "no leader"
+    problems, texts = having(ProblemKind.BEHIND), ["no leader"]
+    problems.watch(ProblemKind.NO_LEADER, lambda: texts[-1])
+    assert problems[ProblemKind.NO_LEADER] == problems.blocking(Blocks.READINESS) == "no leader"
     texts.append("")
-    assert (problems[Kind.NO_LEADER], problems.blocking(Blocks.READINESS)) == ("", "BEHIND")
+    assert (problems[ProblemKind.NO_LEADER], problems.blocking(Blocks.READINESS)) == ("", "BEHIND")
 
 
 def test_snapshot_and_archive_checks_run_no_write_path_watch():
     problems = Problems("n1", "default")
-    for kind in (Kind.NO_LEADER, Kind.BEHIND, Kind.DISK_HANGS, Kind.STUCK_ENTRY):
+    for kind in (
+        ProblemKind.NO_LEADER,
+        ProblemKind.BEHIND,
+        ProblemKind.DISK_HANGS,
+        ProblemKind.STUCK_ENTRY,
+    ):
         problems.watch(kind, lambda: pytest.fail("only the event loop may ask this"))
     assert problems.blocking(Blocks.SNAPSHOTS | Blocks.ARCHIVE) == ""
 
@@ -80,10 +103,12 @@ def test_a_node_leaves_service_once_for_each_new_reason():
     problems.on_leaving_service = lambda problem: left.append(
         (problem, problems.blocking(Blocks.SERVICE))
     )
-    problems[Kind.BEHIND] = "behind"
+    problems[ProblemKind.BEHIND] = "behind"
     for text in ("", "checked", "checked", "damaged", "", ""):
-        problems[Kind.DAMAGED] = text
-    assert left == [(problems.record(Kind.DAMAGED, text), text) for text in ("checked", "damaged")]
+        problems[ProblemKind.DAMAGED] = text
+    assert left == [
+        (problems.record(ProblemKind.DAMAGED, text), text) for text in ("checked", "damaged")
+    ]
 
 
 def test_a_sentence_ends_with_one_full_stop():

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from raftdjango.node.problems import Blocks, Kind, Problem, Severity
+from raftdjango.node.problems import Blocks, Problem, ProblemKind, Severity
 from tests import ROOT
 
 
@@ -23,16 +23,16 @@ def test_a_new_row_appears_in_the_status_the_metrics_and_the_admin_page():
 
 
 def test_no_kind_is_an_alias_of_another():
-    assert [kind.name for kind in Kind] == list(Kind.__members__)
+    assert [kind.name for kind in ProblemKind] == list(ProblemKind.__members__)
 
 
 def test_every_row_is_well_formed():
-    for kind in Kind:
+    for kind in ProblemKind:
         problem = Problem.create(kind, "It is {broken}", machine="n1", database="default")
         assert problem.kind is kind
         assert problem.text.endswith(".")
         if kind.row.superseded_by:
-            assert Blocks.READINESS in Kind.from_code(kind.row.superseded_by).row.blocks
+            assert Blocks.READINESS in ProblemKind.from_code(kind.row.superseded_by).row.blocks
         if kind.row.severity in {Severity.NOT_READY, Severity.DIVERGED}:
             assert Blocks.READINESS in kind.row.blocks
 
@@ -52,13 +52,13 @@ def test_the_most_urgent_kinds_are_ranked_first():
         "electing",
         "disk_full",
     ]
-    ranked = [kind.code for kind in sorted(Kind, key=lambda kind: kind.rank)]
+    ranked = [kind.code for kind in sorted(ProblemKind, key=lambda kind: kind.rank)]
     assert ranked[: len(expected)] == expected
 
 
 @pytest.mark.parametrize("detail", ["100 {units} are free", "100 {units} are free."])
 def test_the_wording_of_a_detail_does_not_change_the_form_of_the_sentence(detail):
-    problem = Problem.create(Kind.DISK_LOW, detail, machine="n1")
+    problem = Problem.create(ProblemKind.DISK_LOW, detail, machine="n1")
     assert problem.text == "n1: 100 {units} are free."
 
 
@@ -71,5 +71,5 @@ def test_a_problem_from_a_newer_release_keeps_its_code_and_wording():
         "manual": "docs/troubleshooting.md#overheated",
     }
     problem = Problem.from_health_json(data)
-    assert problem.kind is Kind.UNKNOWN
+    assert problem.kind is ProblemKind.UNKNOWN
     assert problem.to_health_json() == data

@@ -13,7 +13,7 @@ import pytest
 from raftcore.status import MemberStatus
 from raftdjango.entries import ApplyResultKind, MemberRole
 from raftdjango.node.database import installing
-from raftdjango.node.limits import ABSENCE_MS
+from raftdjango.node.limits import ABSENCE_TIMEOUT_MS
 from raftdjango.node.link.peers import Peers
 from raftdjango.node.members import info_exchange
 from raftdjango.node.raft import compaction
@@ -100,7 +100,7 @@ def test_long_absent_member_downloads_a_snapshot(cluster):
     notes = Notes(cluster, "n1")
     cluster.kill("n3")
     notes.write(2 * ENOUGH)
-    cluster.pass_time(ABSENCE_MS / 1000 + 3)
+    cluster.pass_time(ABSENCE_TIMEOUT_MS / 1000 + 3)
     await_held_up(cluster, ["n3"])
     assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
     shown = {note.code: note.text for note in collect_notes(cluster.status("n1"), "default")}
@@ -130,7 +130,7 @@ def test_joining_large_busy_database_needs_only_one_snapshot(cluster, monkeypatc
         return installing.install(context)
 
     notes, notes_are_written = Notes(cluster, "n1"), Event()
-    monkeypatch.setattr(compaction, "ABSENCE_MS", 2000)
+    monkeypatch.setattr(compaction, "ABSENCE_TIMEOUT_MS", 2000)
     cluster.pass_time(3)
     monkeypatch.setattr(compaction, "ABSENCE_DATABASE_BYTES", 1)
     monkeypatch.setattr("raftdjango.node.members.plans.install", install)
@@ -197,8 +197,8 @@ def test_compaction_waits_for_format_version_with_snapshots(monkeypatch):
 def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
     match_index, silent_ms, led_ms, known_s, database_mib, needed
 ):
-    """The entries are sized so that 128 of them fill `LOG_KEPT_BYTES`."""
-    size = compaction.LOG_KEPT_BYTES // 128
+    """The entries are sized so that 128 of them fill `LOG_RETAINED_BYTES_MAX`."""
+    size = compaction.LOG_RETAINED_BYTES_MAX // 128
     store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
     state: Any = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=database_mib << 20))
@@ -225,7 +225,7 @@ def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
     ],
 )
 def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_at, needed):
-    size = compaction.LOG_KEPT_BYTES // 128
+    size = compaction.LOG_RETAINED_BYTES_MAX // 128
     store = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
     state = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=0))

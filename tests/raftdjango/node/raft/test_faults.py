@@ -15,7 +15,7 @@ from raftdjango.entries import ApplyResultKind
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.database import local
 from raftdjango.node.errors import StartupError
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, insert, make_table, write
 from tests.support.simulated_nodes.clockwork import Event
@@ -49,7 +49,7 @@ def test_database_fault_stops_the_applier_until_restart(cluster):
     assert cluster.rows("n1") == [(1, "note 1")]
 
 
-@carries_out(Kind.SQLITE_LOCKED)
+@carries_out(ProblemKind.SQLITE_LOCKED)
 def test_sqlite_lock_holder_is_reported_and_applying_resumes_on_release(node, monkeypatch, caplog):
     monkeypatch.setattr(local, "BLOCKED_THRESHOLD_S", 0.1)
     client = node.client()
@@ -62,7 +62,7 @@ def test_sqlite_lock_holder_is_reported_and_applying_resumes_on_release(node, mo
         status = node.status()
         assert not status["ready"]
         assert f"write lock is held by process {os.getpid()}" in status["not_ready_reason"]
-        assert "check the raftnode's log" in await_problem(Kind.SQLITE_LOCKED, node.status)
+        assert "check the raftnode's log" in await_problem(ProblemKind.SQLITE_LOCKED, node.status)
         wait_until(lambda: f"held by process {os.getpid()}" in caplog.text, "the log to name it")
         holder.execute("ROLLBACK")
     assert uncertain.value.resolve(NODE_TIMEOUT_S) is True

@@ -147,7 +147,7 @@ def test_proposals_do_not_wait_for_a_commit_that_is_late(leader, writers):
 
 def test_large_proposal_flushes_the_batch_immediately(busy):
     busy.propose()
-    busy.propose(size=group_commit.BYTES_MAX)
+    busy.propose(size=group_commit.BATCH_BYTES_MAX)
     busy.propose()
     assert busy.batches == [2]
 

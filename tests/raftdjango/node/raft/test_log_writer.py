@@ -11,7 +11,11 @@ import pytest
 from raftcore.effects import Persist
 from raftcore.storage import LogFailed, MemoryLog
 from raftcore.types import Entry, EntryKind, HardState
-from raftdjango.node.limits import LOG_INLINE_BYTES_MAX, LOG_INLINE_ENTRIES_MAX, LOG_INLINE_S
+from raftdjango.node.limits import (
+    LOG_INLINE_AVERAGE_S_MAX,
+    LOG_INLINE_BYTES_MAX,
+    LOG_INLINE_ENTRIES_MAX,
+)
 from raftdjango.node.raft import log_writer
 from raftdjango.node.raft.log_writer import LogWriter
 from tests.support.node.loops import Clock, Loop
@@ -206,7 +210,7 @@ def test_a_slow_disk_goes_to_the_thread_and_comes_back_when_it_is_fast(logged):
 
 def test_consistently_slow_disk_is_mostly_written_on_the_thread(logged):
     logged.store.gate.set()
-    logged.store.took_s = LOG_INLINE_S * 2
+    logged.store.took_s = LOG_INLINE_AVERAGE_S_MAX * 2
     for ticket in range(1, 101):
         logged.put(ticket)
         logged.hear(ticket)
@@ -252,7 +256,7 @@ def test_ticket_persisted_during_reporting_is_reported(logged):
         logged.tickets.append(ticket)
         if ticket == 1:
             logged.put(2)
-            wait_until(lambda: logged.writer._persisted == 2, "the second write")
+            wait_until(lambda: logged.writer._persisted_ticket == 2, "the second write")
             wait_until(lambda: logged.loop.posted, "the second post")
 
     logged.writer._on_persisted = more

@@ -88,7 +88,7 @@ class Driver:
 
     async def turn(self, *effects) -> None:
         self.core.effects += effects
-        self.raft_loop.touch()
+        self.raft_loop.schedule_step()
         await asyncio.sleep(0)
 
 
@@ -148,7 +148,7 @@ async def test_waiting_proposals_are_appended_in_the_step_that_follows_a_commit(
     def append():
         core.last_index += 1
         core.effects.append(Persist(None, (entry(core.last_index),), core.last_index))
-        raft_loop.touch()
+        raft_loop.schedule_step()
 
     propose = partial(raft_loop.group_commit.add, append, 100)
     with mock.patch.multiple(group_commit, WAIT_PER_WRITER_S=600, WAIT_S_MAX=600):

@@ -11,7 +11,7 @@ from raftcore.types import Entry, EntryKind
 from raftdjango.entries import Barrier, Command, Reject, encode_command
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.node.archiving.applied import FeedGap
-from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.node.replica.applied import RECENT_ENTRIES_BYTES_MAX, LogEntries, RecentEntries
 from tests.support.node.states import member_state
 
@@ -40,7 +40,7 @@ def test_tail_grows_for_lagging_replica_up_to_a_limit() -> None:
     add(20, needed_after=2)
     assert tail.first_index == 3
     assert asyncio.run(tail.begin_after(2)).cluster_ms == 2
-    add(LOG_KEPT_BYTES >> 20, needed_after=2)
+    add(LOG_RETAINED_BYTES_MAX >> 20, needed_after=2)
     with pytest.raises(FeedGap):
         tail.read(2)
     add(1, needed_after=tail.last_index)

@@ -74,7 +74,7 @@ def on_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 @pytest.fixture
 def replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
     monkeypatch.setattr(relay_module, "GRANT_TIMEOUT_S", 0.001)
-    monkeypatch.setattr(relay_module, "PROGRESS_NOTICE_S", 0.001)
+    monkeypatch.setattr(relay_module, "PROGRESS_NOTICE_INTERVAL_S", 0.001)
     return Replica()
 
 
@@ -147,9 +147,9 @@ async def test_source_loss_disconnects_only_clients_with_pending_requests(replic
 
 @on_loop
 async def test_without_a_source_writes_wait_until_it_is_an_outage(replica: Replica) -> None:
-    replica.state.link, replica.state.outage_s = None, float("inf")
+    replica.state.link, replica.state.outage_threshold_s = None, float("inf")
     replica.ask(propose={"proposal_id": b"id"})
-    replica.state.outage_s = 0
+    replica.state.outage_threshold_s = 0
     replica.ask(propose={"proposal_id": b"id"})
     replica.ask(keep_lock={"proposal_id": b"token"})
     busy, unavailable, lost = replica.answers

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftdjango.node.status.activity import last_hour, meter
-from raftdjango.node.status.activity.exchange import STALE_S, ActivityExchange
+from raftdjango.node.status.activity.exchange import REPORT_AGE_S_MAX, ActivityExchange
 from raftdjango.ops.health.activity import Activity, parse_activity
 from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from tests.support.node.states import member_state
@@ -131,7 +131,7 @@ def test_silent_machines_lock_holder_expires_but_its_history_remains(machines: M
     machines.answer("holder", granted=True)
     machines.run(1)
     machines.is_connected = False
-    machines.run(STALE_S)
+    machines.run(REPORT_AGE_S_MAX)
     assert machines.seen().holder is None
     assert list(machines.seen().callers) == ["earlier"]
 
@@ -159,8 +159,8 @@ def test_memory_is_bounded_and_the_worst_caller_stays(machines: Machines) -> Non
     assert len(seen.points) == last_hour.HOUR_S // last_hour.STEP_S
     assert next(iter(seen.callers)) == "worst"
     assert len(seen.callers) <= 3 * last_hour.CALLERS_SHOWN
-    assert max(map(len, seen.callers)) == meter.NAME_MAX
-    assert (len(seen.waiters), seen.unnamed_waiters) == (meter.LOCKING_MAX, 80)
+    assert max(map(len, seen.callers)) == meter.NAME_LENGTH_MAX
+    assert (len(seen.waiters), seen.unnamed_waiters) == (meter.LISTED_TRANSACTIONS_MAX, 80)
 
 
 def test_everything_is_forgotten_after_an_hour(machines: Machines) -> None:

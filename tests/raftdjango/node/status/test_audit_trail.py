@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftdjango.node.status.audit_trail.files import KIND_EVENTS_MAX, merge_events, new_event
+from raftdjango.node.status.audit_trail.files import EVENTS_PER_KIND_MAX, merge_events, new_event
 
 
 def event(kind, key, time, node="n1"):
@@ -33,4 +33,4 @@ def test_two_members_agree_after_one_exchange(first, second):
 def test_elections_evict_no_restore_and_earliest_duplicate_is_kept():
     elections = [event("election", term, 10 + term) for term in range(1000)]
     kept = merge_events([event("restore", 1, 5), *elections, event("restore", 1, 3)])
-    assert kept == [*reversed(elections[-KIND_EVENTS_MAX:]), event("restore", 1, 3)]
+    assert kept == [*reversed(elections[-EVENTS_PER_KIND_MAX:]), event("restore", 1, 3)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.admin.actions import available_offers
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.status.condition import LATENESS_THRESHOLD_S, ApplyDelay
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.health.overview import Overview
@@ -15,10 +15,10 @@ from tests.support.fake_status import not_ready, own_facts
 LATE = {"late": True}
 DOWN = {"state": "down"}
 OBSERVER = {"voter": False, "wanted": "observer"}
-NO_LEADER = not_ready(Kind.NO_LEADER, "no leader is known") | {"role": "candidate"}
-DIFFERS = not_ready(Kind.DIFFERS, "its database differs in shop_item")
-FULL = not_ready(Kind.DISK_FULL, "the disk is full; it goes on by itself")
-HUNG = not_ready(Kind.DISK_HANGS, "the disk has not answered for 6 s")
+NO_LEADER = not_ready(ProblemKind.NO_LEADER, "no leader is known") | {"role": "candidate"}
+DIFFERS = not_ready(ProblemKind.DIFFERS, "its database differs in shop_item")
+FULL = not_ready(ProblemKind.DISK_FULL, "the disk is full; it goes on by itself")
+HUNG = not_ready(ProblemKind.DISK_HANGS, "the disk has not answered for 6 s")
 STUCK = {"stuck_warning": "No member has applied entry 9 yet, and later writes wait for it."}
 ENTRY = {"index": 9, "tables": ["shop_item"], "members": dict.fromkeys(("n1", "n2"), "applying")}
 

@@ -15,7 +15,7 @@ from functools import partial
 import pytest
 
 from raftcore.messages import AppendEntries, Heartbeat, PreVote
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.status import summary
 from raftdjango.wire.peer_pb2 import MemberReport
 from tests.raftdjango.node.guards.test_lost_writes import lose_writes, take_kept_rows
@@ -56,14 +56,14 @@ def lose(cluster, *kinds, to=None, sender=None):
     )
 
 
-@case(Kind.DOWN)
+@case(ProblemKind.DOWN)
 def a_member_is_down_and_is_started(cluster):
     cluster.kill("n3")
     yield "n1", "replace n3"
     cluster.start("n3")
 
 
-@case(Kind.DOWN, Kind.AWAITED)
+@case(ProblemKind.DOWN, ProblemKind.AWAITED)
 def a_member_is_gone_and_is_replaced(cluster):
     wipe(cluster, "n3")
     (yield "n1", "replace n3")()
@@ -73,27 +73,27 @@ def a_member_is_gone_and_is_replaced(cluster):
     await_voters(cluster, "n1", "n2", "n3")
 
 
-@case(Kind.DOWN)
+@case(ProblemKind.DOWN)
 def an_observer_is_gone_and_is_removed(cluster):
     join(cluster, "n4", observer=True)
     wipe(cluster, "n4")
     (yield "n1", "remove n4")()
 
 
-@case(Kind.AWAITED)
+@case(ProblemKind.AWAITED)
 def an_awaited_machine_is_not_to_come(cluster):
     raftctl(cluster, "n1", "add", node="n4", url="http://n4:7001")
     (yield "n2", "remove n4")()
 
 
-@case(Kind.NO_MAJORITY)
+@case(ProblemKind.NO_MAJORITY)
 def the_majority_is_down_and_is_started(cluster):
     cluster.kill("n2", "n3")
     yield "n1", "recover"
     cluster.start("n2", "n3")
 
 
-@case(Kind.NO_MAJORITY)
+@case(ProblemKind.NO_MAJORITY)
 def the_majority_is_gone_and_the_last_member_recovers(cluster):
     write(cluster, cluster.client("n1"), 1)
     wipe(cluster, "n2", "n3")
@@ -106,7 +106,7 @@ def the_majority_is_gone_and_the_last_member_recovers(cluster):
     assert [key for key, _ in cluster.rows("n3")] == [1]
 
 
-@case(Kind.DISKS_HANG)
+@case(ProblemKind.DISKS_HANG)
 def the_disks_of_the_majority_hang(cluster):
     answer = Event()
     for name in ("n2", "n3"):
@@ -121,7 +121,7 @@ def the_disks_of_the_majority_hang(cluster):
     writing.result()
 
 
-@case(Kind.ELECTING, Kind.NOT_ELECTED)
+@case(ProblemKind.ELECTING, ProblemKind.NOT_ELECTED)
 def an_election_does_not_end(cluster):
     lose(cluster, Heartbeat, AppendEntries, PreVote)
     for name in cluster.names:
@@ -132,7 +132,7 @@ def an_election_does_not_end(cluster):
     cluster.network.mend()
 
 
-@case(Kind.NO_LEADER)
+@case(ProblemKind.NO_LEADER)
 def a_member_does_not_hear_the_leader(cluster):
     lose(cluster, Heartbeat, AppendEntries, to="n3")
     await_member(cluster, "n3", reason_code="no_leader")
@@ -140,7 +140,7 @@ def a_member_does_not_hear_the_leader(cluster):
     cluster.network.mend()
 
 
-@case(Kind.UNHEARD)
+@case(ProblemKind.UNHEARD)
 def a_member_has_not_been_heard_yet(cluster):
     cluster.stop("n2")
     lose(cluster, MemberReport, to="n2", sender="n3")
@@ -150,7 +150,7 @@ def a_member_has_not_been_heard_yet(cluster):
     cluster.network.mend()
 
 
-@case(Kind.BEHIND)
+@case(ProblemKind.BEHIND)
 def a_member_is_behind(cluster):
     with not_applying(cluster, "n3"):
         write(cluster, cluster.client("n1"), 1)
@@ -158,7 +158,7 @@ def a_member_is_behind(cluster):
         yield "n1", ""
 
 
-@case(Kind.AWAITS_VOTE)
+@case(ProblemKind.AWAITS_VOTE)
 def an_observer_gets_its_vote_when_it_has_caught_up(cluster):
     join(cluster, "n4", observer=True)
     lose(cluster, AppendEntries, to="n4")
@@ -169,7 +169,7 @@ def an_observer_gets_its_vote_when_it_has_caught_up(cluster):
     await_member(cluster, "n4", voter=True)
 
 
-@case(Kind.LEAVING)
+@case(ProblemKind.LEAVING)
 def a_member_is_being_removed(cluster):
     join(cluster, "n4")
     await_voters(cluster, "n1", "n2", "n3", "n4")
@@ -181,7 +181,7 @@ def a_member_is_being_removed(cluster):
     cluster.await_end("n4")
 
 
-@case(Kind.OTHER_HISTORY)
+@case(ProblemKind.OTHER_HISTORY)
 def a_member_with_other_writes_is_down(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
@@ -195,7 +195,7 @@ def a_member_with_other_writes_is_down(cluster):
     take_kept_rows(cluster)
 
 
-@case(Kind.NO_STATUS)
+@case(ProblemKind.NO_STATUS)
 def only_one_of_the_first_machines_runs(cluster):
     wipe(cluster, *cluster.names)
     cluster.pass_time(1)  # A message still in transit would reveal the former cluster.
@@ -243,6 +243,6 @@ def test_the_advice_ends_in_a_healthy_cluster(monkeypatch, name):
 
 def test_each_problem_of_the_summary_has_a_case():
     covered = {cause for _, causes in CASES.values() for cause in causes}
-    detected = re.findall(r"create\(\s*Kind\.(\w+)", inspect.getsource(summary))
+    detected = re.findall(r"create_problem\(\s*ProblemKind\.(\w+)", inspect.getsource(summary))
     assert detected
-    assert {Kind[name] for name in detected} - covered == set()
+    assert {ProblemKind[name] for name in detected} - covered == set()

@@ -15,7 +15,7 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.admin.activity import context_from_activity
-from raftdjango.node.problems import Kind, Problems
+from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import overview
@@ -33,7 +33,7 @@ ALIASES = ["default", "files", *(f"shard_{number}" for number in range(32))]
 DOWN = member("n3", state="down")
 
 
-def failing(name: str, kind: Kind, text: str) -> dict[str, Any]:
+def failing(name: str, kind: ProblemKind, text: str) -> dict[str, Any]:
     return member(name, **own_facts({"node": name, **not_ready(kind, text)}))
 
 
@@ -41,8 +41,8 @@ def low(name: str, free: int) -> dict[str, Any]:
     return member(name, **own_facts({"node": name, "disk_low": f"{free} MiB are free"}))
 
 
-DIFFERS = failing("n2", Kind.DIFFERS, "its database differs in shop_item")
-LOST = failing("n2", Kind.LOST_WRITES, "it has writes that the cluster has lost")
+DIFFERS = failing("n2", ProblemKind.DIFFERS, "its database differs in shop_item")
+LOST = failing("n2", ProblemKind.LOST_WRITES, "it has writes that the cluster has lost")
 
 
 def site(*rows: dict[str, Any], **own: dict[str, Any]) -> dict[str, Any]:
@@ -138,7 +138,7 @@ def test_problems_without_a_code_are_combined_by_their_text() -> None:
 
 
 def test_next_step_names_the_database() -> None:
-    problem = Problems("n2", "shard_5").record(Kind.STOPPED_APPLYING, "stopped applying")
+    problem = Problems("n2", "shard_5").record(ProblemKind.STOPPED_APPLYING, "stopped applying")
     assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2'.")
 
 

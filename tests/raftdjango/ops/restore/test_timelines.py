@@ -14,7 +14,7 @@ from django.core.management import CommandError
 
 from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.entries import Barrier, MigrationLock, WriteSet
-from raftdjango.node.archiving.other_timelines import ACTIVE_MS, OtherTimelines
+from raftdjango.node.archiving.other_timelines import ACTIVITY_WINDOW_MS, OtherTimelines
 from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.subcommands.backup_text import format_preview
@@ -207,7 +207,7 @@ def test_another_writer_is_a_problem_until_it_has_been_quiet_for_a_day(shop, oth
     staging = other("ee", "11:00")
     other_timelines.refresh(shop.timeline.name, at("12:00"))
     assert f", under {staging.timeline.path}. " in other_timelines.shared_archive_problem
-    other_timelines.refresh(shop.timeline.name, at("12:00") + ACTIVE_MS)
+    other_timelines.refresh(shop.timeline.name, at("12:00") + ACTIVITY_WINDOW_MS)
     assert not other_timelines.shared_archive_problem
 
 

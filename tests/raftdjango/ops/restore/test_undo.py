@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.fileio.progress import no_progress
-from raftdjango.node.limits import LOG_KEPT_BYTES
+from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import plan, undo
 from raftdjango.ops.restore.preview import preview
@@ -48,7 +48,7 @@ def test_undo_backup_is_rejected_if_the_restore_needs_the_space(
     tmp_path: Path, monkeypatch
 ) -> None:
     (directory := tmp_path / "raft" / "default").mkdir(parents=True)
-    disk = SimpleNamespace(free=2_000_000 - 1 + LOG_KEPT_BYTES, total=1 << 40)
+    disk = SimpleNamespace(free=2_000_000 - 1 + LOG_RETAINED_BYTES_MAX, total=1 << 40)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     with pytest.raises(OperationAborted, match="not enough space for a backup"):
         create_undo_point(1_000_000)

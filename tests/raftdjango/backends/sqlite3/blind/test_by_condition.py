@@ -37,7 +37,7 @@ from hypothesis import strategies as st
 from raftdjango.applier import Gate
 from raftdjango.backends.sqlite3.planner import DELETED_ROWS_MIN
 from raftdjango.exceptions import TransactionConflict
-from raftdjango.node.raft.stuck.rejection import BY_OPERATOR
+from raftdjango.node.raft.stuck.rejection import OPERATOR_REJECTION_REASON
 from raftdjango.testing.cluster import InProcessCluster
 from tests.support.backend.blind_models import Everything, NamedKey, Place, Visit
 from tests.support.backend.blind_support import both_ways, committed, never_blind, overtake
@@ -452,7 +452,9 @@ def test_a_change_that_the_nodes_have_rejected_is_not_sent_again(model_of, monke
     odd = model_of("id integer PRIMARY KEY, other integer", IntegerField(primary_key=True)).objects
     odd.create(id=1, other=1)
     applier = InProcessCluster.of(str(connection.settings_dict["NAME"])).applier
-    monkeypatch.setattr(applier, "gate", Gate({applier.state.applied_index + 1: BY_OPERATOR}))
+    monkeypatch.setattr(
+        applier, "gate", Gate({applier.state.applied_index + 1: OPERATOR_REJECTION_REASON})
+    )
     with pytest.raises(OperationalError, match="an operator rejected it"):
         odd.filter(other__gt=0).update(other=2)
     assert odd.get().other == 1

@@ -44,7 +44,7 @@ def test_applied_proposal_is_appended_again_if_repeated(core):
     """A node that applied the first entry before the request needs a new entry for the outcome."""
     intake = intake_of(core)
     intake.append(b"a", b"1")
-    intake.applied(b"a")
+    intake.on_applied(b"a")
     assert intake.append(b"a", b"1") == (2, 1)
 
 
@@ -52,7 +52,7 @@ def test_new_term_forgets_log_positions(core):
     intake = intake_of(core)
     intake.append(b"a", b"1")
     core.term = 2
-    intake.forget()
+    intake.forget_all()
     assert intake.append(b"a", b"1") == (2, 2)
 
 

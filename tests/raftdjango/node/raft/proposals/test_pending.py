@@ -148,7 +148,7 @@ def test_rejected_forward_is_still_uncertain_at_deadline(view):
     """An earlier attempt with the same id may still be on its way to a leader."""
     view.lead("other", 1)
     view.submit(b"a", timeout_s=5)
-    view.proposals.on_rejected(b"a")
+    view.proposals.on_attempt_failed(b"a")
     view.lead(None, 1)
     view.pass_time(5.1)
     assert view.ends[b"a"].reason is FailureReason.UNCERTAIN
@@ -175,7 +175,7 @@ def test_proposal_is_unavailable_if_leader_stays_busy(view):
 def test_rejected_forward_is_sent_again(view):
     view.lead("other", 1)
     view.submit(b"a")
-    view.proposals.on_rejected(b"a")
+    view.proposals.on_attempt_failed(b"a")
     view.pass_time(0.3)
     assert view.forwarded == [("other", b"a")] * 2
 
@@ -193,7 +193,7 @@ def test_unanswered_forward_is_sent_again_after_disconnect(view):
     view.submit(b"a")
     view.submit(b"b")
     view.proposals.on_accepted(b"a", 1, 5)
-    view.proposals.on_cut_off()
+    view.proposals.on_leader_unreachable()
     view.pass_time(0.3)
     assert view.forwarded == [("other", b"a"), ("other", b"b"), ("other", b"b")]
 
@@ -218,7 +218,7 @@ def test_accepted_proposal_is_not_sent_again_to_same_leader(view):
 def test_forward_rejected_as_too_large_is_not_retried(view):
     view.lead("other", 1)
     view.submit(b"a")
-    view.proposals.on_rejected(b"a", too_large=True)
+    view.proposals.on_attempt_failed(b"a", too_large=True)
     assert view.ends[b"a"].reason is FailureReason.TOO_LARGE
 
 
@@ -240,7 +240,7 @@ def test_too_large_for_the_next_leader_is_uncertain(view, before, leader):
     view.pass_time(3)
     if leader != "me":
         assert view.forwarded[-1] == (leader, b"a")
-        view.proposals.on_rejected(b"a", too_large=True)
+        view.proposals.on_attempt_failed(b"a", too_large=True)
     assert view.ends[b"a"].reason is FailureReason.UNCERTAIN
     assert "TRANSACTION_BYTES_MAX" in view.ends[b"a"].message
 

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-WINDOW = 8
+WINDOW_SIZE = 8
 """The moving average covers roughly this many measurements."""
-OUTLIER = 2 * WINDOW
+OUTLIER_FACTOR = 2 * WINDOW_SIZE
 """Each measurement is capped at this multiple of the limit. A single outlier of that size raises
 the average above the limit, and about six fast measurements bring the average back below it.
 """
 
 
-class Pace:
+class DurationAverage:
     """The moving average of a duration. Updates may come from any thread but must not overlap."""
 
     def __init__(self, limit_s: float) -> None:
@@ -22,7 +22,7 @@ class Pace:
         """Whether the average is within the limit."""
         return self._average_s <= self._limit_s
 
-    def record(self, seconds: float) -> None:
+    def record(self, duration_s: float) -> None:
         """Add a measured duration to the average."""
-        capped_s = min(seconds, OUTLIER * self._limit_s)
-        self._average_s += (capped_s - self._average_s) / WINDOW
+        capped_s = min(duration_s, OUTLIER_FACTOR * self._limit_s)
+        self._average_s += (capped_s - self._average_s) / WINDOW_SIZE

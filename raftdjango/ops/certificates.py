@@ -179,17 +179,17 @@ def _check_issuer(path: Path, authority: Authority | None) -> None:
     """Raise `OperationAborted` if `path` contains a certificate that a different CA has signed."""
     if not path.exists():
         return
-    wrong_issuer = OperationAborted(
+    wrong_issuer_error = OperationAborted(
         f"The certificate {path} cannot be replaced, because it was not signed by the "
         f"{CA_NAME}.crt in this directory. Move the certificate elsewhere, or specify a different "
         "directory."
     )
     if authority is None:
-        raise wrong_issuer
+        raise wrong_issuer_error
     try:
         _read_certificate(path).verify_directly_issued_by(authority.certificate)
     except (ValueError, TypeError, InvalidSignature):
-        raise wrong_issuer from None
+        raise wrong_issuer_error from None
 
 
 def _read_certificate(path: Path) -> x509.Certificate:

@@ -202,7 +202,7 @@ def copy_cloned_database(
         if cloned_database == database_path(alias).resolve():
             # Applying a restore entry would consume its uploaded file, so point the applier to a
             # directory that contains no uploads.
-            apply_whole_log(group_dir, destination, uploads_in=destination.parent)
+            apply_whole_log(group_dir, destination, uploads_parent_dir=destination.parent)
     except (OperationAborted, IndexError, StorageError, EnvironmentFault) as error:
         return sentence(error.__cause__ or error)
     return None
@@ -231,8 +231,8 @@ def make_database(
         with open_for_editing(prepared) as connection:
             tables = [table for table in PENDING_WORK_TABLES if has_table(connection, table)]
             connection.executescript("".join(f"DELETE FROM {table};" for table in tables))
-    with closing(sqlite3.connect(":memory:")) as pages:
-        make_cluster_database(new_database, prepared, pages, group_of(alias))
+    with closing(sqlite3.connect(":memory:")) as page_size_reference:
+        make_cluster_database(new_database, prepared, page_size_reference, group_of(alias))
     remove_database(prepared)
     return new_database
 

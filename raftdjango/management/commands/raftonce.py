@@ -15,7 +15,7 @@ from django.db import connections
 from raftdjango.locks import lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
-from raftdjango.ops.cron.jobs import NOT_RUN, Job, JobNotRun
+from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, Job, JobNotRun
 
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser
@@ -65,7 +65,7 @@ class Command(BaseCommand):
         try:
             status = job.run_once(started_at, lambda: self._run(command))
         except JobNotRun as error:
-            raise CommandError(str(error), returncode=NOT_RUN) from None
+            raise CommandError(str(error), returncode=NOT_RUN_EXIT_STATUS) from None
         if status is None and options["verbosity"] > 1:
             self.stdout.write(f"The job {name!r} has already been started for this scheduled time.")
         if status:
@@ -96,11 +96,11 @@ def _check_database() -> None:
         raise CommandError(
             "raftonce requires a replicated database. If 'default' is not replicated, add "
             "'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS.",
-            returncode=NOT_RUN,
+            returncode=NOT_RUN_EXIT_STATUS,
         ) from None
     if JobRun._meta.db_table not in connections[alias].introspection.table_names():
         raise CommandError(
             f"The database {alias!r} is missing the table that records job runs. To create it, "
             f"run: manage.py migrate raftdjango --database {alias}",
-            returncode=NOT_RUN,
+            returncode=NOT_RUN_EXIT_STATUS,
         )

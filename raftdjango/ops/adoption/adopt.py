@@ -66,9 +66,9 @@ def prepare_file(
     Set `is_open` if this process has a connection to `source`. If the database cannot be
     replicated, raise `OperationAborted` with a list of all the problems.
     """
-    find_shortage = partial(describe_restore_shortage, path.parent, database_path(alias))
+    describe_space_shortage = partial(describe_restore_shortage, path.parent, database_path(alias))
     with _abort_on_file_error(source):
-        _copy(source, path, find_shortage, progress, is_open=is_open)
+        _copy(source, path, describe_space_shortage, progress, is_open=is_open)
         check_source_database(alias, path)
         with open_for_editing(path) as copy:
             unmark(copy)
@@ -81,24 +81,24 @@ def copy_file(source: Path, path: Path, progress: ProgressCallback) -> None:
     Raise `OperationAborted` if the database is corrupt or unreadable.
     """
 
-    def find_shortage(size: int, remaining: int) -> str | None:
+    def describe_space_shortage(size: int, remaining: int) -> str | None:
         # This copy never replaces the node's database, so only the copy itself needs space.
-        return describe_shortage([path.parent], remaining, 1)
+        return describe_shortage([path.parent], remaining, fraction=1)
 
     with _abort_on_file_error(source):
-        _copy(source, path, find_shortage, progress)
+        _copy(source, path, describe_space_shortage, progress)
 
 
 def _copy(
     source: Path,
     path: Path,
-    find_shortage: SpaceCheck,
+    describe_space_shortage: SpaceCheck,
     progress: ProgressCallback,
     *,
     is_open: bool = False,
 ) -> None:
     def check_space(size: int, remaining: int) -> None:
-        if reason := find_shortage(size, remaining):
+        if reason := describe_space_shortage(size, remaining):
             raise OperationAborted(
                 gettext("There is not enough free space to prepare the file. %(reason)s")
                 % {"reason": reason}
@@ -153,10 +153,10 @@ def _abort_on_file_error(source: Path) -> Iterator[None]:
         ) from error
 
 
-def _reindex_advice(finding: str) -> str | None:
+def _reindex_advice(corruption: str) -> str | None:
     """Return repair instructions if an index is inconsistent with its table, otherwise None."""
-    index = index_named_in(finding)
-    if not index or finding.startswith("non-unique"):
+    index = index_named_in(corruption)
+    if not index or corruption.startswith("non-unique"):
         return None
     program = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute(sys.argv[2])"
     command = f'python -c "{program}" FILE {shlex.quote(f"REINDEX {quote(index)}")}'
@@ -211,8 +211,8 @@ def _find_problems(copy: sqlite3.Connection, app_connection: LockedConnection) -
             "The name %(name)s begins with %(prefix)s, which is a reserved prefix. Rename the "
             "object."
         ) % {"name": name, "prefix": PREFIX}
-    virtual = virtual_tables(copy)
-    shadows = shadow_tables(virtual)
+    virtual_table_names = virtual_tables(copy)
+    shadow_table_names = shadow_tables(virtual_table_names)
     schema_objects = sorted(
         (item for item in objects(copy, "table", "index", "view") if not item.is_internal),
         key=lambda item: item.name,
@@ -225,24 +225,24 @@ def _find_problems(copy: sqlite3.Connection, app_connection: LockedConnection) -
             }
     for item in schema_objects:
         if item.type == "table":
-            yield from _table_problems(copy, item, virtual, shadows)
-    yield from _adapt_triggers(copy, app_connection, virtual)
+            yield from _table_problems(copy, item, virtual_table_names, shadow_table_names)
+    yield from _adapt_triggers(copy, app_connection, virtual_table_names)
 
 
 def _table_problems(
     copy: sqlite3.Connection,
     table: SchemaObject,
-    virtual: Collection[str],
-    shadows: Collection[str],
+    virtual_table_names: Collection[str],
+    shadow_table_names: Collection[str],
 ) -> Iterator[str]:
-    if table.name in virtual:
+    if table.name in virtual_table_names:
         module = table.sql.upper().partition("USING")[2].split("(")[0].strip().lower()
         if module not in DETERMINISTIC_MODULES:
             yield gettext(
                 "The virtual table %(name)s uses the module %(module)s, which is not supported. "
                 "Drop the table."
             ) % {"name": table.name, "module": module}
-    elif table.name not in shadows:
+    elif table.name not in shadow_table_names:
         yield from _primary_key_problems(copy, table.name)
 
 
@@ -271,14 +271,14 @@ def _primary_key_problems(copy: sqlite3.Connection, name: str) -> Iterator[str]:
 
 
 def _adapt_triggers(
-    copy: sqlite3.Connection, app_connection: LockedConnection, virtual: frozenset[str]
+    copy: sqlite3.Connection, app_connection: LockedConnection, virtual_table_names: frozenset[str]
 ) -> Iterator[str]:
     """Rewrite the project's triggers for replication, and yield a message for each failure."""
     problems: list[str] = []
 
     def rewrite(sql: str) -> str:
         try:
-            return make_replicable(app_connection, sql, virtual)
+            return make_replicable(app_connection, sql, virtual_table_names)
         except NotReplicable as error:
             problems.append(str(error))
             return sql

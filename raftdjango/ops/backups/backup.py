@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from raftdjango.fileio.progress import ProgressCallback
 
-SPARE_BYTES = 16 * 1024 * 1024
+FREE_SPACE_MARGIN_BYTES = 16 * 1024 * 1024
 """The free space that a backup needs in addition to the size of the database."""
 
 
@@ -44,12 +44,12 @@ def back_up(database: Path, target: Path, progress: ProgressCallback) -> int:
 
 
 def write_backup(
-    database: Path, target: Path, progress: ProgressCallback, *, is_checked: bool = False
+    database: Path, target: Path, progress: ProgressCallback, *, skip_integrity_check: bool = False
 ) -> int:
     """Back up the local database to `target`, and return the last log index in the backup.
 
     The backup is checked for corruption and synced to disk before it replaces any existing file at
-    `target`. Pass `is_checked=True` to skip the check if the database itself has just been checked.
+    `target`. Pass `skip_integrity_check=True` if the database itself has just been checked.
     """
     if not database.exists():
         raise OperationAborted(
@@ -59,12 +59,12 @@ def write_backup(
             )
             % {"path": database}
         )
-    copying = progress
-    checking: ProgressCallback | None = None
-    if not is_checked:
-        copying, checking = split_copy_and_check_progress(progress)
+    copy_progress = progress
+    check_progress: ProgressCallback | None = None
+    if not skip_integrity_check:
+        copy_progress, check_progress = split_copy_and_check_progress(progress)
     with (
-        writing_backup(target, database.stat().st_size, checking) as partial_path,
+        writing_backup(target, database.stat().st_size, check_progress) as partial_path,
         closing(open_snapshot(database)) as source,
     ):
         state = read_state(source)
@@ -76,23 +76,23 @@ def write_backup(
                 )
                 % {"path": database}
             )
-        copy_database(source, partial_path, progress=copying)
+        copy_database(source, partial_path, progress=copy_progress)
     return state.applied_index
 
 
 @contextmanager
 def writing_backup(
-    target: Path, size: int, checking: ProgressCallback | None = no_progress
+    target: Path, size: int, check_progress: ProgressCallback | None = no_progress
 ) -> Iterator[Path]:
     """Yield a temporary path for a copy of a node's database, and then make the copy a backup.
 
     On exit, the copy is checked, converted to an ordinary SQLite file and renamed to `target`.
-    `size` is the expected size in bytes. Pass `checking=None` to skip the integrity check.
+    `size` is the expected size in bytes. Pass `check_progress=None` to skip the integrity check.
 
     Raise `CorruptCopy` if the copy is corrupt, or `OperationAborted` if it cannot be written.
     """
     _check_target(target)
-    if reason := describe_shortage([target.parent], size + SPARE_BYTES, 1):
+    if reason := describe_shortage([target.parent], size + FREE_SPACE_MARGIN_BYTES, fraction=1):
         raise OperationAborted(
             gettext(
                 "There is not enough free space for a backup. %(reason)s Choose another directory."
@@ -107,8 +107,8 @@ def writing_backup(
         with replacing(target, partial_path):
             partial_path.touch(PRIVATE_MODE, exist_ok=False)
             yield partial_path
-            if checking is not None:
-                check_and_make_ordinary(partial_path, checking)
+            if check_progress is not None:
+                check_and_make_ordinary(partial_path, check_progress)
             else:
                 with open_for_editing(partial_path) as copy:
                     make_ordinary(copy)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from raftdjango.fileio.progress import ProgressCallback
 
-HEADER = b"SQLite format 3\0"
+SQLITE_HEADER = b"SQLite format 3\0"
 SAMPLE_BYTES = 4096
 DECOMPRESSORS: dict[bytes, Callable[[IO[bytes]], Any]] = {
     b"\x1f\x8b": gzip.open,
@@ -63,7 +63,7 @@ def check_file_type(source: Path) -> bool:
     """Check that `source` contains a SQLite database, and return whether the file is compressed."""
     with _open_content(source) as (content, file):
         sample = content.read(SAMPLE_BYTES)
-    if sample.startswith(HEADER):
+    if sample.startswith(SQLITE_HEADER):
         return content is not file
     for pattern, message in UNSUPPORTED_TYPE_MESSAGES.items():
         if re.match(pattern, sample, re.DOTALL):

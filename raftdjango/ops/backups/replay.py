@@ -86,15 +86,15 @@ class Replay:
                 ]
             )
         except EnvironmentFault as fault:
-            self._compare(entries, [result.recorded for result in fault.applied])
+            self._check_results(entries, [result.recorded for result in fault.applied])
             failed_entry = entries[min(len(fault.applied), len(entries) - 1)]
             message = gettext(
                 "Archive entry %(index)s (%(time)s) cannot be applied on this machine: %(error)s"
             )
             raise _replay_error(failed_entry, message, error=fault) from fault
-        self._compare(entries, [result.recorded for result in results])
+        self._check_results(entries, [result.recorded for result in results])
 
-    def _compare(self, entries: Sequence[FeedEntry], results: Sequence[bytes]) -> None:
+    def _check_results(self, entries: Sequence[FeedEntry], results: Sequence[bytes]) -> None:
         """Raise `ReplayFailed` if an apply result differs from the result in the archive."""
         for entry, result in zip(entries, results, strict=False):
             if not entry.has_same_effect(result):
@@ -134,7 +134,7 @@ def back_up_as_of(
 ) -> int:
     """Replay like `replay_to()`, but produce an ordinary SQLite file that is checked and synced."""
     try:
-        with writing_backup(target, 0) as partial_path:
+        with writing_backup(target, size=0) as partial_path:
             return replay_to(timeline, index, partial_path, on_fetched, on_applied)
     except CorruptCopy as error:
         raise ReplayFailed(
@@ -153,8 +153,8 @@ def describe_skipped_files(timeline: Timeline) -> list[str]:
     return [str(error) for file, error in unusable if timeline.location.exists(file.name)]
 
 
-def batches(entries: Iterable[FeedEntry], length: int) -> Iterator[list[FeedEntry]]:
-    """Yield the entries in batches of at most `length`.
+def batches(entries: Iterable[FeedEntry], entries_max: int) -> Iterator[list[FeedEntry]]:
+    """Yield the entries in batches of at most `entries_max`.
 
     If reading the archive fails, yield the entries read so far before re-raising the error.
     """
@@ -164,7 +164,7 @@ def batches(entries: Iterable[FeedEntry], length: int) -> Iterator[list[FeedEntr
         for entry in entries:
             batch.append(entry)
             size += len(entry.command or b"")
-            if len(batch) == length or size >= BATCH_BYTES:
+            if len(batch) == entries_max or size >= BATCH_BYTES:
                 yield batch
                 batch = []
                 size = 0

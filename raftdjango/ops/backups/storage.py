@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from raftdjango.fileio.locations import StorageLocation
     from raftdjango.fileio.progress import ProgressCallback
 
-SEAL = slice(24, 28)
+SEAL_FIELD = slice(24, 28)
 """The header bytes that hold the seal. SQLite uses these bytes for the file change counter.
 
-The counter may have any value, provided that the bytes at `SEAL_COPY` have the same value.
+The counter may have any value, provided that the bytes at `SEAL_COPY_FIELD` have the same value.
 """
-SEAL_COPY = slice(92, 96)
-READS_MAX = 3
+SEAL_COPY_FIELD = slice(92, 96)
+READ_ATTEMPTS_MAX = 3
 """Maximum number of attempts to read a stored backup.
 
 If another machine replaces the file during a download, the download can fail or return a mixture
@@ -47,7 +47,7 @@ of both files.
 """
 
 
-class NameTaken(OperationAborted):
+class NameAlreadyExists(OperationAborted):
     """Raised when the storage already contains a different file with the requested name."""
 
     def __init__(self, name: str) -> None:
@@ -63,7 +63,7 @@ class NameTaken(OperationAborted):
 def find_storage(alias: str) -> StorageLocation:
     """Return the storage for `alias`. Raise `OperationAborted` for an unknown or public storage."""
     usable_aliases = sorted(set(settings.STORAGES) - set(PUBLIC_STORAGES))
-    usable = ", ".join(usable_aliases) if usable_aliases else gettext("none")
+    formatted_aliases = ", ".join(usable_aliases) if usable_aliases else gettext("none")
     if alias in PUBLIC_STORAGES:
         raise OperationAborted(
             gettext(
@@ -71,14 +71,14 @@ def find_storage(alias: str) -> StorageLocation:
                 "backup contains passwords and sessions. Add a separate alias for backups to "
                 "STORAGES. Aliases available for backups: %(usable)s."
             )
-            % {"alias": alias, "usable": usable}
+            % {"alias": alias, "usable": formatted_aliases}
         )
     try:
         return open_storage(alias)
     except LocationError as error:
         raise OperationAborted(
             gettext("%(error)s Aliases in STORAGES that are available for backups: %(usable)s.")
-            % {"error": f"{error.__cause__}".rstrip(".") + ".", "usable": usable}
+            % {"error": f"{error.__cause__}".rstrip(".") + ".", "usable": formatted_aliases}
         ) from error
 
 
@@ -127,13 +127,13 @@ def check_private_path(path: Path) -> None:
 
 
 def check_name_unused(location: StorageLocation, name: str) -> None:
-    """Raise `NameTaken` if the storage already contains a file called `name`.
+    """Raise `NameAlreadyExists` if the storage already contains a file called `name`.
 
     Depending on the storage, saving would otherwise overwrite that file or pick a different name.
     """
     with _translate_storage_errors(name):
         if location.exists(name):
-            raise NameTaken(name)
+            raise NameAlreadyExists(name)
 
 
 def seal(path: Path, subject: str) -> None:
@@ -143,24 +143,24 @@ def seal(path: Path, subject: str) -> None:
     """
     checksum = _compute_seal(path, subject)
     with path.open("r+b") as file:
-        for field in (SEAL, SEAL_COPY):
+        for field in (SEAL_FIELD, SEAL_COPY_FIELD):
             file.seek(field.start)
             file.write(checksum)
 
 
 def _compute_seal(path: Path, subject: str) -> bytes:
     with path.open("rb") as file:
-        header = bytearray(file.read(SEAL_COPY.stop))
-        del header[SEAL_COPY], header[SEAL]
+        header = bytearray(file.read(SEAL_COPY_FIELD.stop))
+        del header[SEAL_COPY_FIELD], header[SEAL_FIELD]
         digest = hashlib.sha256(subject.encode() + header)
         while data := file.read(CHUNK_BYTES):
             digest.update(data)
-    return digest.digest()[: SEAL.stop - SEAL.start]
+    return digest.digest()[: SEAL_FIELD.stop - SEAL_FIELD.start]
 
 
 def _read_header(path: Path) -> bytes:
     with path.open("rb") as file:
-        return file.read(SEAL.stop)
+        return file.read(SEAL_FIELD.stop)
 
 
 def upload(
@@ -172,22 +172,23 @@ def upload(
 ) -> str:
     """Upload a file, verify it by reading it back, and return its name in the storage.
 
-    Raise `NameTaken` if a different file has that name. Delete an incomplete or corrupt upload.
+    Raise `NameAlreadyExists` if a different file has that name. Delete an incomplete or corrupt
+    upload.
     """
     check_name_unused(location, name)
     with _translate_storage_errors(name):
         try:
             with location.temporary_name(name) as upload_name:
                 saved_name = _send(location, upload_name, path, on_sent)
-                if not _read_back(
-                    location, saved_name, path, on_checked, is_shared=saved_name == name
+                if not _verify_upload(
+                    location, saved_name, path, on_checked, is_name_shared=saved_name == name
                 ):
-                    raise NameTaken(name)
+                    raise NameAlreadyExists(name)
         except (LocationError, FileExistsError):
             with suppress(LocationError):
                 # Some storages raise an error instead of overwriting an existing file.
                 if location.exists(name):
-                    raise NameTaken(name) from None
+                    raise NameAlreadyExists(name) from None
             raise
     return saved_name if upload_name == name else name
 
@@ -200,18 +201,23 @@ def _send(location: StorageLocation, name: str, path: Path, progress: ProgressCa
     except BaseException:
         with suppress(Exception):
             if location.size(name) < path.stat().st_size:
-                _read_back(location, name, path, no_progress, is_shared=True)
+                _verify_upload(location, name, path, no_progress, is_name_shared=True)
         raise
     if saved_name != name and location.exists(name):
         # The storage picked a different name because another machine uploaded its file first.
         with suppress(LocationError):
             location.delete(saved_name)
-        raise NameTaken(name)
+        raise NameAlreadyExists(name)
     return saved_name
 
 
-def _read_back(
-    location: StorageLocation, name: str, path: Path, progress: ProgressCallback, *, is_shared: bool
+def _verify_upload(
+    location: StorageLocation,
+    name: str,
+    path: Path,
+    progress: ProgressCallback,
+    *,
+    is_name_shared: bool,
 ) -> bool:
     """Return whether the stored file is identical to the local file at `path`.
 
@@ -220,13 +226,13 @@ def _read_back(
     """
     expected_digest = digest_of(path, no_progress)
     size = path.stat().st_size
-    for attempt in range(1, READS_MAX + 1):
+    for attempt in range(1, READ_ATTEMPTS_MAX + 1):
         header = _HeaderBuffer()
         try:
             if location.read(name, header, progress, size) == expected_digest:
                 return True
         except LocationError as error:
-            if attempt == READS_MAX:
+            if attempt == READ_ATTEMPTS_MAX:
                 # Keep the file. It may be intact, and another machine may be relying on it.
                 raise OperationAborted(
                     gettext(
@@ -236,7 +242,7 @@ def _read_back(
                     % {"error": error}
                 ) from error
         else:
-            if is_shared and not _read_header(path).startswith(header.getvalue()):
+            if is_name_shared and not _read_header(path).startswith(header.getvalue()):
                 return False
     try:
         location.delete(name)
@@ -260,7 +266,7 @@ class _HeaderBuffer(io.BytesIO):
     """A buffer that keeps a file's header up to the end of the seal and discards the rest."""
 
     def write(self, data: bytes) -> int:  # type: ignore[override]
-        return super().write(data[: SEAL.stop - self.tell()])
+        return super().write(data[: SEAL_FIELD.stop - self.tell()])
 
 
 def check_sealed(
@@ -268,13 +274,13 @@ def check_sealed(
 ) -> int:
     """Verify the seal of a stored file, and return the file's size.
 
-    Raise `NameTaken` if the file is not an intact backup of `subject`.
+    Raise `NameAlreadyExists` if the file is not an intact backup of `subject`.
     """
-    for _ in range(READS_MAX):
+    for _ in range(READ_ATTEMPTS_MAX):
         with suppress(OperationAborted), downloaded(location, name, progress) as path:
-            if _read_header(path)[SEAL] == _compute_seal(path, subject):
+            if _read_header(path)[SEAL_FIELD] == _compute_seal(path, subject):
                 return path.stat().st_size
-    raise NameTaken(name)
+    raise NameAlreadyExists(name)
 
 
 @contextmanager

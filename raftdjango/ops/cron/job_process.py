@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
-WATCHDOG = "trap '' HUP INT TERM; echo; read line || kill -s KILL 0"
+WATCHDOG_SCRIPT = "trap '' HUP INT TERM; echo; read line || kill -s KILL 0"
 """A shell script that kills its process group if its input is closed before a line arrives.
 
 The input is closed early when the parent process dies.
@@ -27,8 +27,8 @@ def run_program(command: Sequence[str]) -> int:
     """
     # The program runs in a background process group, so reading from a terminal would suspend it.
     stdin = subprocess.DEVNULL if os.isatty(0) else None
-    with _watched_process_group() as group, _forwarding_signals(group):
-        status = subprocess.call(command, stdin=stdin, process_group=group)  # noqa: S603
+    with _watched_process_group() as process_group_id, _forwarding_signals(process_group_id):
+        status = subprocess.call(command, stdin=stdin, process_group=process_group_id)  # noqa: S603
     return status if status >= 0 else 128 - status
 
 
@@ -36,7 +36,7 @@ def run_program(command: Sequence[str]) -> int:
 def _watched_process_group() -> Iterator[int]:
     """Yield the id of a new process group, which is killed unless the block exits normally."""
     with subprocess.Popen(  # noqa: S603
-        ["/bin/sh", "-c", WATCHDOG],
+        ["/bin/sh", "-c", WATCHDOG_SCRIPT],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         bufsize=0,
@@ -51,10 +51,10 @@ def _watched_process_group() -> Iterator[int]:
 
 
 @contextmanager
-def _forwarding_signals(group: int) -> Iterator[None]:
+def _forwarding_signals(process_group_id: int) -> Iterator[None]:
     def forward(signal_number: int, frame: object) -> None:
         with suppress(ProcessLookupError):
-            os.killpg(group, signal_number)
+            os.killpg(process_group_id, signal_number)
 
     previous_handlers = {}
     for signal_number in FORWARDED_SIGNALS:

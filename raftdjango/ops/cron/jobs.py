@@ -33,11 +33,11 @@ if TYPE_CHECKING:
 
     from raftdjango.locks import HeldLock
 
-NOT_RUN = 75
+NOT_RUN_EXIT_STATUS = 75
 """The exit status for a job that could not be started (`EX_TEMPFAIL` in sysexits.h)."""
-LOCK_WAIT_S = LEASE_S + 5
+LOCK_TIMEOUT_S = LEASE_S + 5
 """Timeout for acquiring the job's lock, long enough for a crashed machine's lease to expire."""
-RUNS_KEPT = 100
+RETAINED_RUNS_MAX = 100
 """Number of claims to keep per job. A machine whose clock is far behind needs the older claims."""
 
 
@@ -55,7 +55,7 @@ class Job:
         self._name = name
         self._tolerance_ms = int(interval_s * 1000 / 2)
         self._warn = warn
-        self._using = lock_database_alias()
+        self._alias = lock_database_alias()
 
     def run_once(self, started_at: float, work: Callable[[], int]) -> int | None:
         """Call `work` and return its exit status, or return None if the run is already claimed."""
@@ -64,9 +64,11 @@ class Job:
             return None
         with ExitStack() as stack:
             try:
-                held_lock = stack.enter_context(lock(f"raftonce {self._name}", timeout=LOCK_WAIT_S))
+                held_lock = stack.enter_context(
+                    lock(f"raftonce {self._name}", timeout=LOCK_TIMEOUT_S)
+                )
             except LockNotAcquired:
-                self._record_exit_status(run, NOT_RUN)
+                self._record_exit_status(run, NOT_RUN_EXIT_STATUS)
                 raise JobNotRun(
                     f"The job {self._name!r} was skipped, because its previous run has not "
                     "finished. It will run at the first scheduled time after that run finishes."
@@ -90,7 +92,7 @@ class Job:
         )
         run: JobRun | None = None
 
-        @atomic_retry(using=self._using)
+        @atomic_retry(using=self._alias)
         def claim() -> None:
             nonlocal run
             run = None
@@ -99,7 +101,9 @@ class Job:
             run = self._runs().create(
                 job=self._name, started_ms=started_ms, machine=get_settings().node_id
             )
-            old_keys = list(self._runs().order_by("-pk").values_list("pk", flat=True)[RUNS_KEPT:])
+            old_keys = list(
+                self._runs().order_by("-pk").values_list("pk", flat=True)[RETAINED_RUNS_MAX:]
+            )
             self._runs().filter(pk__in=old_keys).delete()
 
         try:
@@ -124,7 +128,7 @@ class Job:
 
         The caller holds the job's lock, so the previous run has either crashed or lost the lock.
         """
-        earlier_runs = self._runs().filter(pk__lt=run.pk).exclude(exit_status=NOT_RUN)
+        earlier_runs = self._runs().filter(pk__lt=run.pk).exclude(exit_status=NOT_RUN_EXIT_STATUS)
         previous_run = earlier_runs.order_by("pk").last()
         if previous_run is not None and previous_run.exit_status is None:
             started_at = datetime.fromtimestamp(previous_run.started_ms / 1000, UTC)
@@ -152,4 +156,4 @@ class Job:
             self._warn(f"The exit status of the job {self._name!r} could not be recorded: {error}")
 
     def _runs(self) -> QuerySet[JobRun]:
-        return JobRun.objects.using(self._using).filter(job=self._name)
+        return JobRun.objects.using(self._alias).filter(job=self._name)

@@ -15,32 +15,32 @@ if TYPE_CHECKING:
 
     from raftdjango.node.status.activity.meter import Tally
 
-LONG_HOLD_S = 0.2
+LONG_HOLD_THRESHOLD_S = 0.2
 """Holding the write lock for this long causes a noticeable delay for other writers."""
 HEAVY_USE_FRACTION = 0.2
 """A caller that holds the write lock for this fraction of the time limits the throughput of all
 other writers, even if each of its transactions is short."""
-LONG_BY_DESIGN = frozenset({"command migrate", "command loaddata"})
+EXPECTED_LONG_HOLDERS = frozenset({"command migrate", "command loaddata"})
 """Callers that are expected to hold the write lock until they finish."""
 
-BY_DESIGN = _(
+EXPECTED_LONG_HOLD_ADVICE = _(
     "This command holds the write lock until it finishes, which blocks all other writes. Run it "
     "when traffic is low."
 )
-IDLE = _(
+IDLE_ADVICE = _(
     "This code does non-database work inside a transaction. Move calls to other services and long "
     "computations out of atomic(), or into transaction.on_commit()."
 )
-BUSY = _(
+BUSY_ADVICE = _(
     "This code executes SQL for a long time in a single transaction. Split the transaction, use "
     "bulk_create() and update() instead of loops, and check the queries for missing indexes."
 )
-FREQUENT = _(
+FREQUENT_ADVICE = _(
     "This code runs so many short transactions that it holds the write lock much of the time. "
     'Write several rows per transaction, and use transaction_mode("DEFERRED") for transactions '
     "that mostly read."
 )
-BY_EVENT = {
+ADVICE_BY_EVENT = {
     "lost_waiting": _(
         "A transaction released the write lock to wait for locked rows, another database or the "
         "local database file. Write to databases in the order in which they appear in DATABASES, "
@@ -70,7 +70,7 @@ BY_EVENT = {
         "held the lock for too long or because of an outage."
     ),
 }
-OUTAGE = _(
+OUTAGE_ADVICE = _(
     "A transaction lost the write lock because the leader changed, a raftnode restarted or the "
     "application process stalled. Use atomic_retry or RetryMiddleware to recover from the "
     "conflicts that this can cause."
@@ -80,28 +80,28 @@ OUTAGE = _(
 def advise(name: str, tally: Tally, period_s: float) -> list[_StrPromise]:
     """Return advice for a caller, based on its statistics for the last `period_s` seconds."""
     advice = []
-    if name not in LONG_BY_DESIGN:
+    if name not in EXPECTED_LONG_HOLDERS:
         advice.extend(_hold_time_advice(tally, period_s))
-    elif tally.longest_s >= LONG_HOLD_S:
-        advice.append(BY_DESIGN)
-    advice.extend(text for event, text in BY_EVENT.items() if tally.events[event])
+    elif tally.longest_s >= LONG_HOLD_THRESHOLD_S:
+        advice.append(EXPECTED_LONG_HOLD_ADVICE)
+    advice.extend(text for event, text in ADVICE_BY_EVENT.items() if tally.events[event])
     if tally.events["lost_outage"] or tally.events["conflict_outage"]:
-        advice.append(OUTAGE)
+        advice.append(OUTAGE_ADVICE)
     return advice
 
 
 def _hold_time_advice(tally: Tally, period_s: float) -> list[_StrPromise]:
     """Return advice for a caller that holds the write lock for too long or too often."""
-    has_long_hold = tally.longest_s >= LONG_HOLD_S
+    has_long_hold = tally.longest_s >= LONG_HOLD_THRESHOLD_S
     is_heavy_user = tally.held_s >= HEAVY_USE_FRACTION * max(period_s, 60)
     advice = []
     if _is_idle(tally, has_long_hold=has_long_hold, is_heavy_user=is_heavy_user):
-        advice.append(IDLE)
+        advice.append(IDLE_ADVICE)
     is_busy = tally.events["lost_busy"] or tally.events["conflict_too_long"]
     if is_busy or (has_long_hold and not advice):
-        advice.append(BUSY)
+        advice.append(BUSY_ADVICE)
     if is_heavy_user and not advice:
-        advice.append(FREQUENT)
+        advice.append(FREQUENT_ADVICE)
     return advice
 
 

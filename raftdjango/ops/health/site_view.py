@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
     SortKey = tuple[bool, int, tuple[int, int]]
 
-UNKNOWN: HealthStatus = {"state": "unknown", "survives": 0, "summary": "", "problems": []}
-HEALTH_WORST_FIRST: list[str] = [*reversed(Health), UNKNOWN["state"]]
+UNKNOWN_HEALTH: HealthStatus = {"state": "unknown", "survives": 0, "summary": "", "problems": []}
+HEALTH_WORST_FIRST: list[str] = [*reversed(Health), UNKNOWN_HEALTH["state"]]
 OTHER_ALIASES_MAX = 3
 """Maximum number of additional databases that `describe_scope()` lists by name."""
 
@@ -85,8 +85,8 @@ class Site(NamedTuple):
 def build_site_view(overviews: Sequence[Overview]) -> Site:
     """Return the combined view of one or more databases."""
     # If no raftnode responded for a database, the states of its members are only a guess.
-    reported = [overview for overview in overviews if overview.source]
-    if reported and not any(overview.is_local for overview in overviews):
+    reported_overviews = [overview for overview in overviews if overview.source]
+    if reported_overviews and not any(overview.is_local for overview in overviews):
         # The other members were queried for all databases at once, so some responses may simply
         # have been too slow. A missing response does not prove an outage.
         overviews = [_unknown_if_unreported(overview) for overview in overviews]
@@ -102,8 +102,8 @@ def build_site_view(overviews: Sequence[Overview]) -> Site:
         headline=headline,
         problems=problems,
         notes=notes,
-        machines=_machines(reported or overviews),
-        expected=_expected_machines(reported),
+        machines=_machines(reported_overviews or overviews),
+        expected=_expected_machines(reported_overviews),
         databases=databases,
     )
 
@@ -128,7 +128,7 @@ def describe_scope(aliases: Sequence[str]) -> str:
 def _unknown_if_unreported(overview: Overview) -> Overview:
     if overview.source:
         return overview
-    return overview._replace(status={"members": [], "health": UNKNOWN})
+    return overview._replace(status={"members": [], "health": UNKNOWN_HEALTH})
 
 
 def _site_problems(databases: Sequence[Overview]) -> list[Problem]:
@@ -158,9 +158,9 @@ def _database_rank(overview: Overview) -> tuple[int, tuple[int, int], int, int]:
     """Return a sort key that orders databases by how urgently they need attention."""
     health = overview.status["health"]
     problems = _database_problems(overview)
-    most_urgent = min((problem.kind.rank for problem in problems), default=(0, 0))
+    most_urgent_rank = min((problem.kind.rank for problem in problems), default=(0, 0))
     health_rank = HEALTH_WORST_FIRST.index(health["state"])
-    return health_rank, most_urgent, -len(problems), health["survives"]
+    return health_rank, most_urgent_rank, -len(problems), health["survives"]
 
 
 def _distinct_problems(overview: Overview) -> list[Problem]:

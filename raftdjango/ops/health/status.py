@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftdjango.client.interface import NodeClient
     from raftdjango.wire.status import Status
 
-POLL_S = 0.1
+POLL_INTERVAL_S = 0.1
 MEMBER_TIMEOUT_S = 2.0
 """Maximum time that a replica waits for a member's status."""
 START_COMMAND = "manage.py raftnode"
@@ -89,12 +89,12 @@ def _describe_unreachable(error: Exception) -> str:
     return text if has_remedy else f"{text} {start_advice}"
 
 
-def polling(seconds: float, pause_s: float = POLL_S) -> Iterator[None]:
-    """Yield immediately, and then every `pause_s` seconds until `seconds` have elapsed."""
+def polling(seconds: float, interval_s: float = POLL_INTERVAL_S) -> Iterator[None]:
+    """Yield immediately, and then every `interval_s` seconds until `seconds` have elapsed."""
     deadline = time.monotonic() + seconds
     yield
     while time.monotonic() < deadline:
-        time.sleep(pause_s)
+        time.sleep(interval_s)
         yield
 
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.entries import Statement
-from raftdjango.ops.history.terms import TERMS
+from raftdjango.ops.history.terms import TERMS_BY_TABLE
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, names, objects
 from raftdjango.sql.tokenizer import tokenize
@@ -61,8 +61,8 @@ class Counts(NamedTuple):
     """The changes made by one entry."""
 
     tables: dict[str, TableCount]
-    named: dict[tuple[str, str], TableCount]
-    """A breakdown of the counts for the tables in `TERMS`, keyed by table and row name."""
+    counts_by_row_name: dict[tuple[str, str], TableCount]
+    """A breakdown of the counts for the tables in `TERMS_BY_TABLE`, keyed by table and row name."""
 
 
 class RowCounter:
@@ -98,22 +98,22 @@ class RowCounter:
         for index, table_number, row_name, inserted, updated, deleted in rows:
             table = self._counted_tables[table_number]
             count = TableCount(inserted, updated, deleted)
-            tables, named = counts_by_index[index]
+            tables, counts_by_row_name = counts_by_index[index]
             tables[table] = tables[table].plus(count) if table in tables else count
             if row_name:
-                named[table, row_name] = count
+                counts_by_row_name[table, row_name] = count
         return counts_by_index
 
     def apply_statements(self, entry: FeedEntry, write_set: WriteSet) -> Counts:
         """Apply an entry that contains SQL statements, and return its counts."""
         # The triggers miss rows removed by REPLACE, and changes to tables that are virtual, new,
         # rebuilt or dropped. Comparing the table sizes before and after reveals the net effect.
-        mentioned_names = _possible_table_names(write_set)
+        possible_table_names = _possible_table_names(write_set)
         old_tables = self._tables
-        old_sizes = self._count_rows(mentioned_names)
+        old_sizes = self._count_rows(possible_table_names)
         counts = self.apply([entry])[entry.index]
         self._sync_triggers()
-        new_sizes = self._count_rows(mentioned_names)
+        new_sizes = self._count_rows(possible_table_names)
         for name in sorted({*old_sizes, *new_sizes}):
             count = counts.tables.get(name, TableCount())
             growth = new_sizes.get(name, 0) - old_sizes.get(name, 0)
@@ -127,7 +127,7 @@ class RowCounter:
         return {
             name: self._connection.execute(f"SELECT count(*) FROM main.{quote(name)}").fetchone()[0]
             for name, table in self._tables.items()
-            if fold_case(name) in folded_names and not _is_index_only(table)
+            if fold_case(name) in folded_names and not _is_fts_table_without_content(table)
         }
 
     def _sync_triggers(self) -> None:
@@ -151,7 +151,7 @@ class RowCounter:
             self._create_triggers(name, number)
 
     def _create_triggers(self, table: str, number: int) -> None:
-        term = TERMS.get(table)
+        term = TERMS_BY_TABLE.get(table)
         for event, column in _COLUMNS_BY_EVENT.items():
             name_sql = "''"
             if term and event in term.events:
@@ -191,7 +191,7 @@ def _possible_table_names(write_set: WriteSet) -> set[str]:
     return {fold_case(token.unquoted) for sql in statements for token in tokenize(sql)}
 
 
-def _is_index_only(table: SchemaObject) -> bool:
+def _is_fts_table_without_content(table: SchemaObject) -> bool:
     """Return whether this is a contentless or external-content full-text table.
 
     Counting the rows of such a table may fail.

@@ -24,7 +24,7 @@ from raftdjango.entries import (
 from raftdjango.entries.packed import has_operation
 from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_to
 from raftdjango.ops.history.counting import Counts, RowCounter, TableCount, count_from_growth
-from raftdjango.ops.history.terms import BOOKKEEPING
+from raftdjango.ops.history.terms import BOOKKEEPING_TABLES
 from raftdjango.ops.restore.preview import table_changes
 from raftdjango.sql.schema import fold_case, foreign_keys, names
 from raftdjango.system_tables.schema import MEMBER
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     DecodedEntry = tuple[FeedEntry, Command | None]
 
-BATCH_ENTRIES = 250
+BATCH_ENTRIES_MAX = 250
 """Number of entries to decode at a time.
 
 The batch is small enough that its commands are still in the cache of `decode_command()` when the
@@ -63,7 +63,7 @@ class Change:
     kind: str
     """One of "write", "migration" or "restore"."""
     tables: dict[str, TableCount]
-    named: dict[tuple[str, str], TableCount]
+    counts_by_row_name: dict[tuple[str, str], TableCount]
     """Counts for individual files, tasks and shard keys, keyed by table and name."""
     last_index: int
     last_time_ms: int
@@ -73,7 +73,7 @@ class Change:
     def total(self) -> TableCount:
         """The sum of the counts for all tables except the bookkeeping tables."""
         total = TableCount()
-        for name in self.tables.keys() - BOOKKEEPING:
+        for name in self.tables.keys() - BOOKKEEPING_TABLES:
             total = total.plus(self.tables[name])
         return total
 
@@ -84,8 +84,9 @@ class HistoryReader:
     def __init__(self, timeline: Timeline, directory: Path) -> None:
         self._timeline = timeline
         self._path = directory / "history.sqlite3"
-        self._machines = {machine_hash(name): name for name in get_settings().nodes}
-        self._position = 0
+        self._machine_names_by_mark = {machine_hash(name): name for name in get_settings().nodes}
+        """Machine names, keyed by the bytes that identify each machine in a proposal id."""
+        self._replayed_index = 0
         self.problems: list[str] = []
         """Error messages that explain why entries were skipped."""
         self.parents: dict[str, set[str]] = {}
@@ -97,21 +98,21 @@ class HistoryReader:
         If part of the archive cannot be replayed, record the error in `problems` and continue from
         the next base backup.
         """
-        self._position = after
-        while self._position < last:
+        self._replayed_index = after
+        while self._replayed_index < last:
             try:
                 remove_database(self._path)
-                replay_to(self._timeline, self._position, self._path)
-                while self._position < last:
+                replay_to(self._timeline, self._replayed_index, self._path)
+                while self._replayed_index < last:
                     for change in self._changes_through_next_restore(last):
                         yield change
-                        progress(self._position - after, last - after)
+                        progress(self._replayed_index - after, last - after)
             except (ArchiveError, MalformedCommand, ReplayFailed) as error:
                 self.problems.append(str(error))
                 later_base_indexes = [
-                    base.last for base in self._timeline.bases if base.last > self._position
+                    base.last for base in self._timeline.bases if base.last > self._replayed_index
                 ]
-                self._position = min(later_base_indexes, default=last)
+                self._replayed_index = min(later_base_indexes, default=last)
 
     def _changes_through_next_restore(self, last: int) -> Iterator[Change]:
         """Yield the changes up to log index `last`, but stop after the first restore."""
@@ -119,26 +120,28 @@ class HistoryReader:
         with closing(Replay(self._path)) as replay:
             self._record_members_and_tables(replay.connection)
             counter = RowCounter(replay)
-            for group in _group_entries(self._timeline.entries(self._position + 1, last)):
-                entry, command = group[0]
+            for batch in _split_into_batches(
+                self._timeline.entries(self._replayed_index + 1, last)
+            ):
+                entry, command = batch[0]
                 if command and isinstance(command.body, Restore):
                     restore = entry, command
                     break
-                counts_by_index = _apply_group(counter, group)
+                counts_by_index = _apply_batch(counter, batch)
                 if _must_apply_alone(command):
                     self._record_members_and_tables(replay.connection)
-                yield from self._changes_in(group, counts_by_index)
-                last_entry, _ = group[-1]
-                self._position = last_entry.index
+                yield from self._changes_in(batch, counts_by_index)
+                last_entry, _ = batch[-1]
+                self._replayed_index = last_entry.index
         if restore is not None:
             entry, command = restore
             tables = self._apply_restore(entry.index)
             yield self._make_change(entry, command, Counts(tables, {}))
 
     def _changes_in(
-        self, group: list[DecodedEntry], counts_by_index: dict[int, Counts]
+        self, batch: list[DecodedEntry], counts_by_index: dict[int, Counts]
     ) -> Iterator[Change]:
-        for entry, command in group:
+        for entry, command in batch:
             counts = counts_by_index.get(entry.index)
             if command and counts and counts.tables:
                 yield self._make_change(entry, command, counts)
@@ -154,7 +157,7 @@ class HistoryReader:
         }
         remove_database(self._path)
         restored.rename(self._path)
-        self._position = index
+        self._replayed_index = index
         return tables
 
     def _make_change(self, entry: FeedEntry, command: Command, counts: Counts) -> Change:
@@ -167,11 +170,11 @@ class HistoryReader:
         return Change(
             index=entry.index,
             time_ms=entry.time_ms,
-            machine=self._machines.get(command.proposal_id[MACHINE_HASH_SLICE], ""),
+            machine=self._machine_names_by_mark.get(command.proposal_id[MACHINE_HASH_SLICE], ""),
             process=command.proposal_id[PROCESS_ID_SLICE],
             kind=kind,
             tables=counts.tables,
-            named=counts.named,
+            counts_by_row_name=counts.counts_by_row_name,
             last_index=entry.index,
             last_time_ms=entry.time_ms,
         )
@@ -179,19 +182,19 @@ class HistoryReader:
     def _record_members_and_tables(self, connection: sqlite3.Connection) -> None:
         """Record the members, tables and foreign keys that the database currently contains."""
         for (member,) in connection.execute(f"SELECT node_id FROM main.{MEMBER}"):
-            self._machines[machine_hash(member_name(member))] = member_name(member)
+            self._machine_names_by_mark[machine_hash(member_name(member))] = member_name(member)
         for name in names(connection, "table"):
             self.parents.setdefault(fold_case(name), set())
         for key in foreign_keys(connection):
             self.parents[fold_case(key.child)].add(fold_case(key.parent))
 
 
-def _apply_group(counter: RowCounter, group: list[DecodedEntry]) -> dict[int, Counts]:
-    """Apply a group of entries, and return their counts by log index."""
-    first_entry, command = group[0]
+def _apply_batch(counter: RowCounter, batch: list[DecodedEntry]) -> dict[int, Counts]:
+    """Apply a batch of entries, and return their counts by log index."""
+    first_entry, command = batch[0]
     if command and isinstance(command.body, WriteSet) and _must_apply_alone(command):
         return {first_entry.index: counter.apply_statements(first_entry, command.body)}
-    return counter.apply([entry for entry, _ in group])
+    return counter.apply([entry for entry, _ in batch])
 
 
 def _count_from_restore(change: TableChange) -> TableCount:
@@ -200,20 +203,20 @@ def _count_from_restore(change: TableChange) -> TableCount:
         return TableCount(change.added, change.changed or 0, change.removed or 0)
     # The rows could not be matched by primary key, so only the table sizes are known.
     if change.before is None:
-        schema = "created"
+        schema_change = "created"
     elif change.after is None:
-        schema = "dropped"
+        schema_change = "dropped"
     else:
-        schema = "altered"
-    return count_from_growth((change.after or 0) - (change.before or 0), schema)
+        schema_change = "altered"
+    return count_from_growth((change.after or 0) - (change.before or 0), schema_change)
 
 
-def _group_entries(entries: Iterable[FeedEntry]) -> Iterator[list[DecodedEntry]]:
-    """Yield groups of consecutive entries that can be applied and counted together."""
-    for batch in batches(entries, BATCH_ENTRIES):
-        decoded = [(entry, _applied_command(entry)) for entry in batch]
-        for _, group in groupby(decoded, _group_key):
-            yield list(group)
+def _split_into_batches(entries: Iterable[FeedEntry]) -> Iterator[list[DecodedEntry]]:
+    """Yield batches of consecutive entries that can be applied and counted together."""
+    for raw_entries in batches(entries, BATCH_ENTRIES_MAX):
+        decoded = [(entry, _applied_command(entry)) for entry in raw_entries]
+        for _, batch in groupby(decoded, _batch_key):
+            yield list(batch)
 
 
 def _applied_command(entry: FeedEntry) -> Command | None:
@@ -223,7 +226,7 @@ def _applied_command(entry: FeedEntry) -> Command | None:
     return None
 
 
-def _group_key(decoded: DecodedEntry) -> int | None:
+def _batch_key(decoded: DecodedEntry) -> int | None:
     entry, command = decoded
     return entry.index if _must_apply_alone(command) else None
 

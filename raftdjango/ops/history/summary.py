@@ -12,7 +12,7 @@ import heapq
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.ops.history.counting import TableCount
-from raftdjango.ops.history.terms import BOOKKEEPING, TERMS
+from raftdjango.ops.history.terms import BOOKKEEPING_TABLES, TERMS_BY_TABLE
 from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from raftdjango.ops.history.reading import Change
     from raftdjango.ops.history.terms import Term
 
-SMALL_ROWS = 100
+SERIES_ROW_THRESHOLD = 100
 """Only transactions that change fewer than this many rows are merged into a series."""
-PAUSE_MS = 2000
+SERIES_GAP_MS_MAX = 2000
 """Maximum interval between two transactions in the same series."""
-NAMES_MAX = 10
+NAMES_SHOWN_MAX = 10
 """Maximum number of files, tasks or shard keys that are listed by name for one change."""
 
 
@@ -36,16 +36,16 @@ class Summary(NamedTuple):
     """The highest-ranking changes, in log order."""
     transactions: int
     """Total number of transactions, including those omitted from `changes`."""
-    bookkeeping: int
+    bookkeeping_transactions: int
     """Number of transactions that only changed bookkeeping data and are not displayed."""
     requested_tables: Collection[str]
     """The tables that the operator specified with `--table`."""
 
     @property
-    def suspect(self) -> Change | None:
+    def most_destructive_change(self) -> Change | None:
         """The change that deleted or overwrote the most rows, or None if no rows were lost."""
         worst = max(self.changes, key=_rank, default=None)
-        return worst if worst and _destroyed_rows(worst) else None
+        return worst if worst and _destroyed_row_count(worst) else None
 
 
 def describe_change(
@@ -67,32 +67,32 @@ def _describe_table(
     change: Change, table: str, requested_tables: Collection[str]
 ) -> list[tuple[str, TableCount]]:
     count = change.tables[table]
-    if table in BOOKKEEPING and table in requested_tables:
+    if table in BOOKKEEPING_TABLES and table in requested_tables:
         return [(table, count)]
     named_counts = sorted(
         (name, row_count)
-        for (row_table, name), row_count in change.named.items()
+        for (row_table, name), row_count in change.counts_by_row_name.items()
         if row_table == table
     )
     if named_counts:
-        return _describe_named_rows(TERMS[table], named_counts)
-    if table in BOOKKEEPING:
+        return _describe_named_rows(TERMS_BY_TABLE[table], named_counts)
+    if table in BOOKKEEPING_TABLES:
         return []
-    if table not in TERMS:
+    if table not in TERMS_BY_TABLE:
         return [(table, count)]
     if count.rows:
         # For a restore, only the totals are known, not the names of the individual rows.
-        return [(TERMS[table].plural, count._replace(schema=""))]
+        return [(TERMS_BY_TABLE[table].plural, count._replace(schema=""))]
     return []
 
 
 def _describe_named_rows(
     term: Term, named_counts: list[tuple[str, TableCount]]
 ) -> list[tuple[str, TableCount]]:
-    """Return a line for each of the first `NAMES_MAX` names, and one line for the remainder."""
-    lines = [(f"{term.noun} {name}", count) for name, count in named_counts[:NAMES_MAX]]
+    """Return a line for each of the first `NAMES_SHOWN_MAX` names, and one line for the rest."""
+    lines = [(f"{term.noun} {name}", count) for name, count in named_counts[:NAMES_SHOWN_MAX]]
     remainder = TableCount()
-    for _, count in named_counts[NAMES_MAX:]:
+    for _, count in named_counts[NAMES_SHOWN_MAX:]:
         remainder = remainder.plus(count)
     if any(remainder):
         lines.append((f"more {term.plural}", remainder))
@@ -104,24 +104,24 @@ def summarize(
 ) -> Summary:
     """Merge series of small transactions, and keep the `limit` most destructive changes."""
     transactions = 0
-    bookkeeping = 0
+    bookkeeping_transactions = 0
 
     def is_displayed(change: Change) -> bool:
         return bool(describe_change(change, requested_tables))
 
     def merge_and_count() -> Iterator[Change]:
-        nonlocal transactions, bookkeeping
+        nonlocal transactions, bookkeeping_transactions
         for change in _merge_series(changes):
             transactions += change.transactions
             if not is_displayed(change):
-                bookkeeping += change.transactions
+                bookkeeping_transactions += change.transactions
             yield change
 
     largest = heapq.nlargest(
         limit, merge_and_count(), key=lambda change: (is_displayed(change), _rank(change))
     )
     largest.sort(key=lambda change: change.index)
-    return Summary(largest, transactions, bookkeeping, requested_tables)
+    return Summary(largest, transactions, bookkeeping_transactions, requested_tables)
 
 
 def tables_to_restore(change: Change, parents: Mapping[str, set[str]]) -> list[str]:
@@ -133,7 +133,7 @@ def tables_to_restore(change: Change, parents: Mapping[str, set[str]]) -> list[s
     tables = {
         fold_case(name): name
         for name, count in sorted(change.tables.items())
-        if count.deleted and count.schema != "dropped" and name not in BOOKKEEPING
+        if count.deleted and count.schema != "dropped" and name not in BOOKKEEPING_TABLES
     }
     roots = [
         name
@@ -143,13 +143,13 @@ def tables_to_restore(change: Change, parents: Mapping[str, set[str]]) -> list[s
     return roots or list(tables.values())
 
 
-def _destroyed_rows(change: Change) -> int:
+def _destroyed_row_count(change: Change) -> int:
     # Updates are averaged over the series, because a busy site makes many small updates all day.
     total = change.total
     return total.deleted + total.updated // change.transactions
 
 
-def _changed_rows(change: Change) -> int:
+def _changed_row_count(change: Change) -> int:
     return sum(count.rows for count in change.tables.values())
 
 
@@ -157,10 +157,10 @@ def _rank(change: Change) -> tuple[int, bool, int, int, int]:
     total = change.total
     is_unusual = bool(total.schema) or change.kind == "restore"
     return (
-        _destroyed_rows(change),
+        _destroyed_row_count(change),
         is_unusual,
         total.inserted + total.updated,
-        _changed_rows(change),
+        _changed_row_count(change),
         change.index,
     )
 
@@ -174,7 +174,11 @@ def _merge_series(changes: Iterable[Change]) -> Iterator[Change]:
     for change in changes:
         yield from _pop_finished_series(open_series, change.time_ms)
         total = change.total
-        if change.kind != "write" or total.schema or _changed_rows(change) >= SMALL_ROWS:
+        if (
+            change.kind != "write"
+            or total.schema
+            or _changed_row_count(change) >= SERIES_ROW_THRESHOLD
+        ):
             yield change
             continue
         # All deletions by a process form one series, because the tables that a deletion affects
@@ -191,10 +195,10 @@ def _merge_series(changes: Iterable[Change]) -> Iterator[Change]:
 
 
 def _pop_finished_series(open_series: dict[Hashable, Change], now_ms: int) -> Iterator[Change]:
-    """Remove and yield every series that has been idle for longer than `PAUSE_MS`."""
+    """Remove and yield every series that has been idle for longer than `SERIES_GAP_MS_MAX`."""
     while open_series:
         oldest_key = next(iter(open_series))
-        if now_ms - open_series[oldest_key].last_time_ms <= PAUSE_MS:
+        if now_ms - open_series[oldest_key].last_time_ms <= SERIES_GAP_MS_MAX:
             return
         yield open_series.pop(oldest_key)
 
@@ -202,8 +206,10 @@ def _pop_finished_series(open_series: dict[Hashable, Change], now_ms: int) -> It
 def _extend_series(series: Change, change: Change) -> None:
     for table, count in change.tables.items():
         series.tables[table] = series.tables.get(table, TableCount()).plus(count)
-    for key, count in change.named.items():
-        series.named[key] = series.named.get(key, TableCount()).plus(count)
+    for key, count in change.counts_by_row_name.items():
+        series.counts_by_row_name[key] = series.counts_by_row_name.get(key, TableCount()).plus(
+            count
+        )
     series.last_index = change.index
     series.last_time_ms = change.time_ms
     series.transactions += 1

@@ -9,7 +9,7 @@ from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 OUTBOX = "raft_outbox"
 TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
-BOOKKEEPING = frozenset(
+BOOKKEEPING_TABLES = frozenset(
     {CHUNK_TABLE, UNUSED_TABLE, *TASK_TABLES, "raft_named_lock", "raft_lock_place", "raft_job_run"}
 )
 """Internal tables whose rows are constantly inserted and deleted in normal operation.
@@ -29,7 +29,7 @@ class Term(NamedTuple):
     """The operations that are reported by name."""
 
 
-TERMS = {
+TERMS_BY_TABLE = {
     FILE_TABLE: Term(
         "file",
         "files",

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from raftdjango.archive import Archive, PointInTime, Timeline
     from raftdjango.archive.time_index import LookupResult
 
-AROUND_MS = 5 * 60_000
+WINDOW_MARGIN_MS = 5 * 60_000
 """How far the window extends before and after a single requested time."""
-DEFAULT_LENGTH_MS = 60 * 60_000
+DEFAULT_WINDOW_DURATION_MS = 60 * 60_000
 """Length of the window if no start time is given."""
 
 
@@ -43,7 +43,7 @@ class _Bounds(NamedTuple):
 
     since_ms: int
     until_ms: int
-    points: dict[str | None, PointInTime]
+    points_by_argument: dict[str | None, PointInTime]
     """The entries that were specified by log index, keyed by the argument's text.
 
     These entries belong to the window regardless of their timestamps.
@@ -67,7 +67,7 @@ def find_window(
     clock = local_clock(alias)
     bounds = _parse_bounds(timelines.at_index, clock.now_ms, around, since, until)
     _check_order(bounds, since, until)
-    if end_point := bounds.points.get(until or around):
+    if end_point := bounds.points_by_argument.get(until or around):
         timeline = end_point.timeline
     elif bounds.is_open_ended:
         timeline = timelines.newest()
@@ -96,38 +96,40 @@ def _parse_bounds(
     since: str | None,
     until: str | None,
 ) -> _Bounds:
-    points: dict[str | None, PointInTime] = {}
+    points_by_argument: dict[str | None, PointInTime] = {}
 
     def parse(text: str) -> int:
         index = parse_index(text)
         if index is None:
             return parse_time(text, now_ms)
-        points[text] = point_at_index(index)
-        return points[text].time_ms
+        points_by_argument[text] = point_at_index(index)
+        return points_by_argument[text].time_ms
 
     middle_ms = None if around is None else parse(around)
     if until is not None:
         until_ms = parse(until)
     elif middle_ms is not None:
-        until_ms = min(max(now_ms, middle_ms), middle_ms + AROUND_MS)
+        until_ms = min(max(now_ms, middle_ms), middle_ms + WINDOW_MARGIN_MS)
     else:
         until_ms = now_ms
     if since is not None:
         since_ms = parse(since)
     elif middle_ms is not None:
-        since_ms = middle_ms - AROUND_MS
+        since_ms = middle_ms - WINDOW_MARGIN_MS
     else:
-        since_ms = until_ms - DEFAULT_LENGTH_MS
-    return _Bounds(since_ms, until_ms, points, is_open_ended=around is None and until is None)
+        since_ms = until_ms - DEFAULT_WINDOW_DURATION_MS
+    return _Bounds(
+        since_ms, until_ms, points_by_argument, is_open_ended=around is None and until is None
+    )
 
 
 def _check_order(bounds: _Bounds, since: str | None, until: str | None) -> None:
     """Raise `OperationAborted` if the window starts after it ends."""
-    points = bounds.points
-    if since in points and bounds.is_open_ended:
+    points_by_argument = bounds.points_by_argument
+    if since in points_by_argument and bounds.is_open_ended:
         return
-    if since in points and until in points:
-        is_reversed = points[since].index > points[until].index
+    if since in points_by_argument and until in points_by_argument:
+        is_reversed = points_by_argument[since].index > points_by_argument[until].index
     else:
         is_reversed = bounds.since_ms > bounds.until_ms
     if is_reversed:
@@ -147,7 +149,7 @@ def _index_range(
     after = start.indexes[0] if start.last else 0
     # If the archive has a gap before `next_index`, the missing entries may be in the window.
     last = timeline.end.last if bounds.is_open_ended else max([end.next_index - 1, *end.indexes])
-    for point in bounds.points.values():
+    for point in bounds.points_by_argument.values():
         if point.timeline is timeline:
             after = min(after, point.index - 1)
             last = max(last, point.index)
@@ -161,8 +163,8 @@ def _notes(
 ) -> Iterator[str]:
     """Yield warnings that the window may omit relevant entries or include unrelated entries."""
     timeline = window.timeline
-    others = other_timelines(archive, timeline)
-    yield from _concurrent_timeline_notes(window, others)
+    remaining_timelines = other_timelines(archive, timeline)
+    yield from _concurrent_timeline_notes(window, remaining_timelines)
     end_ms = timeline.end.latest_ms
     if is_behind:
         yield gettext(
@@ -181,15 +183,17 @@ def _notes(
         yield f"{ambiguity} {consequence}"
     spans = timeline.spans()
     if spans and window.since_ms < spans[0].first_ms:
-        if others:
+        if remaining_timelines:
             message = gettext("This cluster's timeline begins at %(time)s.")
         else:
             message = gettext("The archive begins at %(time)s.")
         yield message % {"time": format_time(spans[0].first_ms)}
 
 
-def _concurrent_timeline_notes(window: Window, others: Iterable[Timeline]) -> Iterator[str]:
-    for other in others:
+def _concurrent_timeline_notes(
+    window: Window, remaining_timelines: Iterable[Timeline]
+) -> Iterator[str]:
+    for other in remaining_timelines:
         if other.times()[0] <= window.until_ms and other.times()[1] >= window.since_ms:
             yield gettext(
                 "Another cluster also wrote to the archive during this period. To see its "

@@ -1,6 +1,7 @@
 """Implements `raftctl restore --missing-rows`, which restores deleted rows and keeps later writes.
 
-The rows come from the *earlier database*, which is a backup or a restore point in the archive.
+The rows come from the *earlier database*, which is a backup or a restore point in the archive. A
+row is *missing* if its primary key exists in the earlier database but not in the cluster's.
 
 1. `migrating.py` migrates the earlier database to the cluster's current schema.
    `migration_effects.py` aborts the restore if the migrations may have produced incorrect rows.
@@ -9,5 +10,5 @@ The rows come from the *earlier database*, which is a backup or a restore point 
    `files.py` reports the consequences for uploaded files.
 4. `writing.py` inserts the rows into the cluster's database, using ordinary transactions.
 
-`scratch.py` runs steps 1 to 3, and `deleted_rows.py` provides the scratch tables.
+`preparation.py` runs steps 1 to 3, and `scratch_tables.py` provides the scratch tables.
 """

@@ -16,7 +16,7 @@ from django.db import Error, models
 from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
-from raftdjango.ops.missing_rows.deleted_rows import TO_RESTORE
+from raftdjango.ops.missing_rows.scratch_tables import TO_RESTORE
 from raftdjango.ops.text.times import format_time
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, has_table
@@ -27,23 +27,23 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.ops.missing_rows.deleted_rows import MissingRows
     from raftdjango.ops.missing_rows.plan import Plan
+    from raftdjango.ops.missing_rows.scratch_tables import MissingRows
 
-NAMES_MAX = 20
+NAMES_SHOWN_MAX = 20
 """Maximum number of file names in a list. Warnings about reused names are never truncated."""
 
 
 def file_notes(plan: Plan, alias: str, restore_point_ms: int) -> Iterator[str]:
     """Yield messages about the restored files, and about the files that restored rows refer to."""
     missing = plan.missing
-    if FILE_TABLE in missing.compared:
+    if FILE_TABLE in missing.scratch_names_by_table:
         yield from _replicated_storage_notes(missing)
     fields = list(_file_fields(missing))
     restored_fields = [
         (table, field)
         for table, field in fields
-        if table in missing.compared and missing.count(table, TO_RESTORE)
+        if table in missing.scratch_names_by_table and missing.count(table, TO_RESTORE)
     ]
     for table, field in restored_fields:
         fields_in_storage = [
@@ -51,11 +51,13 @@ def file_notes(plan: Plan, alias: str, restore_point_ms: int) -> Iterator[str]:
             for other_table, other_field in fields
             if _storage_location(other_field.storage) == _storage_location(field.storage)
         ]
-        new_owners = _new_owners(missing, table, field.column, fields_in_storage)
-        yield from _field_notes(missing, alias, table, field, new_owners, restore_point_ms)
+        new_owners_by_file_name = _new_owners(missing, table, field.column, fields_in_storage)
+        yield from _field_notes(
+            missing, alias, table, field, new_owners_by_file_name, restore_point_ms
+        )
 
 
-def databases_of_files(alias: str, backup: Path) -> list[str]:
+def find_file_storage_aliases(alias: str, backup: Path) -> list[str]:
     """Return the aliases of the other databases that store files for the backup's `FileField`s."""
     with closing(open_database(backup, for_applier=False)) as connection:
         buckets = [
@@ -72,31 +74,31 @@ def _field_notes(
     alias: str,
     table: str,
     field: Any,
-    new_owners: dict[str, str],
+    new_owners_by_file_name: dict[str, str],
     restore_point_ms: int,
 ) -> Iterator[str]:
     """Yield warnings about the restored rows whose file has been replaced or deleted."""
     bucket = bucket_of(field.storage)
     deleted_files = []
     for row, name in _restored_file_names(missing, table, field.column):
-        saved_ms = _saved_ms(field.storage, name)
-        if saved_ms is None:
+        modified_ms = _modification_time_ms(field.storage, name)
+        if modified_ms is None:
             deleted_files.append(name)
         values = {"row": row, "name": name, "field": field.name}
-        if owner := new_owners.get(name):
+        if owner := new_owners_by_file_name.get(name):
             yield gettext(
                 "The restored row %(row)s will refer to the file %(name)s, which now belongs to "
                 "%(owner)s. If this is the wrong file, update the row's %(field)s field after the "
                 "restore."
             ) % {**values, "owner": owner}
-        elif saved_ms is not None and saved_ms > restore_point_ms:
+        elif modified_ms is not None and modified_ms > restore_point_ms:
             yield gettext(
                 "The restored row %(row)s will refer to the file %(name)s, which was replaced at "
                 "%(time)s. If this is the wrong file, update the row's %(field)s field after the "
                 "restore."
-            ) % {**values, "time": format_time(saved_ms)}
+            ) % {**values, "time": format_time(modified_ms)}
     database = bucket.database if bucket else None
-    restores_files = database == alias and FILE_TABLE in missing.compared
+    restores_files = database == alias and FILE_TABLE in missing.scratch_names_by_table
     if deleted_files and not restores_files:
         table_name = missing.current_tables[table].name
         yield _deleted_files_note(table_name, deleted_files, database, restore_point_ms)
@@ -143,9 +145,9 @@ def _replicated_storage_notes(missing: MissingRows) -> Iterator[str]:
 
 
 def _format_names(names: list[str]) -> str:
-    items = names[:NAMES_MAX]
-    if len(names) > NAMES_MAX:
-        items.append(gettext("and %(count)s more") % {"count": f"{len(names) - NAMES_MAX:,}"})
+    items = names[:NAMES_SHOWN_MAX]
+    if len(names) > NAMES_SHOWN_MAX:
+        items.append(gettext("and %(count)s more") % {"count": f"{len(names) - NAMES_SHOWN_MAX:,}"})
     return ", ".join(items)
 
 
@@ -222,17 +224,17 @@ def _file_references_sql(missing: MissingRows, table: str, column: str, names_sq
     if table in missing.old_tables and column in missing.common_columns(table):
         same_file = f"{missing.same_key_sql(table, 'n', 'o')} AND o.{name} = n.{name}"
         is_unchanged = f"EXISTS (SELECT 1 FROM old.{quote(table)} AS o WHERE {same_file})"
-    was_not_deleted = "1"
-    if table in missing.compared:
+    is_not_missing_sql = "1"
+    if table in missing.scratch_names_by_table:
         key = ", ".join(map(quote, missing.current_tables[table].key_names))
-        was_not_deleted = f"({key}) NOT IN (SELECT {key} FROM {missing.scratch_table(table)})"
+        is_not_missing_sql = f"({key}) NOT IN (SELECT {key} FROM {missing.scratch_table(table)})"
     return (
         f"SELECT {missing.key_text_sql(table, 'n')}, {name}, {is_unchanged}"
-        f" FROM main.{quote(table)} AS n WHERE {name} IN ({names_sql}) AND {was_not_deleted}"
+        f" FROM main.{quote(table)} AS n WHERE {name} IN ({names_sql}) AND {is_not_missing_sql}"
     )
 
 
-def _saved_ms(storage: Any, name: str) -> int | None:
+def _modification_time_ms(storage: Any, name: str) -> int | None:
     """Return a file's modification time, None for a missing file, or 0 if the time is unknown."""
     if not (bucket_of(storage) or isinstance(storage, FileSystemStorage)):
         return 0  # A remote storage would need a network request for every row.

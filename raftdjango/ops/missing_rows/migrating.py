@@ -41,14 +41,14 @@ def migrate_file(alias: str, path: Path, confirm: Callable[[list[str]], None]) -
     `confirm` is called with the names of the migrations before any of them runs. The callback can
     raise an exception to cancel the restore.
     """
-    on_cluster = _applied_times_ms(connections[alias])
+    cluster_times = _applied_times_ms(connections[alias])
     with _redirect_alias(alias, path) as connection:
-        in_file = _applied_times_ms(connection)
-        unapplied = _unapplied_migrations(in_file, on_cluster)
-        if not unapplied and in_file.keys() == on_cluster.keys():
+        file_times = _applied_times_ms(connection)
+        unapplied = _unapplied_migrations(file_times, cluster_times)
+        if not unapplied and file_times.keys() == cluster_times.keys():
             return []
         executor = MigrationExecutor(connection)
-        pending = on_cluster.keys() - in_file.keys()
+        pending = cluster_times.keys() - file_times.keys()
         unusable = unapplied | (pending - _known_migrations(executor))
         if unusable:
             raise _migration_error(
@@ -66,7 +66,7 @@ def migrate_file(alias: str, path: Path, confirm: Callable[[list[str]], None]) -
         ]
         if not plan:
             return []
-        _confirm_and_observe(connection, plan, on_cluster, confirm)
+        _confirm_and_observe(connection, plan, cluster_times, confirm)
         try:
             executor.migrate(targets, plan)
         except Exception as error:
@@ -84,13 +84,17 @@ def _applied_times_ms(connection: BaseDatabaseWrapper) -> MigrationTimes:
 
 
 def _unapplied_migrations(
-    in_file: MigrationTimes, on_cluster: MigrationTimes
+    file_times: MigrationTimes, cluster_times: MigrationTimes
 ) -> set[tuple[str, str]]:
     """Return the file's migrations that have since been unapplied on the cluster.
 
     If a migration has a later timestamp on the cluster, it was unapplied and then applied again.
     """
-    return {key for key in in_file if key not in on_cluster or on_cluster[key] > in_file[key]}
+    return {
+        key
+        for key in file_times
+        if key not in cluster_times or cluster_times[key] > file_times[key]
+    }
 
 
 def _known_migrations(executor: MigrationExecutor) -> set[tuple[str, str]]:
@@ -105,7 +109,7 @@ def _known_migrations(executor: MigrationExecutor) -> set[tuple[str, str]]:
 def _confirm_and_observe(
     connection: ObservedDatabase,
     plan: Sequence[tuple[Migration, bool]],
-    on_cluster: MigrationTimes,
+    cluster_times: MigrationTimes,
     confirm: Callable[[list[str]], None],
 ) -> None:
     """Ask for confirmation, and then instrument the migrations to record their effects."""
@@ -114,7 +118,7 @@ def _confirm_and_observe(
         # Squashing removes elidable operations, and a custom `apply()` can run arbitrary code.
         is_opaque = bool(migration.replaces) or type(migration).apply is not Migration.apply
         key = migration.app_label, migration.name
-        applied_ms = on_cluster.get(key, max(on_cluster.values()))
+        applied_ms = cluster_times.get(key, max(cluster_times.values()))
         connection.observe(migration, Effect(str(migration), applied_ms, is_opaque))
 
 
@@ -137,9 +141,9 @@ def _redirect_alias(alias: str, path: Path) -> Iterator[ObservedDatabase]:
     def block_query(*_: Any) -> None:
         raise RuntimeError(gettext("The migration tried to access another database."))
 
-    live = connections[alias]
+    cluster_connection = connections[alias]
     overrides = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": {}}
-    replacement = ObservedDatabase({**live.settings_dict, **overrides}, alias)
+    replacement = ObservedDatabase({**cluster_connection.settings_dict, **overrides}, alias)
     with using_shard(alias if is_shard(alias) else None), ExitStack() as stack:
         for other in connections.all():
             stack.enter_context(other.execute_wrapper(block_query))
@@ -147,7 +151,7 @@ def _redirect_alias(alias: str, path: Path) -> Iterator[ObservedDatabase]:
             content_type_model: Any = apps.get_model("contenttypes.ContentType")
             content_type_model.objects.clear_cache()
             stack.callback(content_type_model.objects.clear_cache)
-        stack.callback(connections.__setitem__, alias, live)
+        stack.callback(connections.__setitem__, alias, cluster_connection)
         stack.callback(replacement.close)
         connections[alias] = replacement
         yield replacement

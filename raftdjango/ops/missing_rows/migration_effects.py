@@ -24,7 +24,7 @@ from django.db.migrations.operations import fields, models
 from django.utils.translation import gettext
 
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.missing_rows.deleted_rows import ordinary_tables
+from raftdjango.ops.missing_rows.scratch_tables import ordinary_tables
 from raftdjango.ops.text.times import format_time
 from raftdjango.sql.schema import fold_case
 
@@ -100,11 +100,15 @@ class ObservedDatabase(DatabaseWrapper):
             wrapper.database_forwards = partial(self._run_operation, operation, effect)
         migration.operations = wrappers
 
-    def _authorize(self, action: int, first: str | None, second: str | None, *_: object) -> int:
+    def _authorize(
+        self, action: int, first_argument: str | None, second_argument: str | None, *_: object
+    ) -> int:
         if action == sqlite3.SQLITE_ALTER_TABLE:
-            self.accesses[action, fold_case(second or ""), ""] = None
+            self.accesses[action, fold_case(second_argument or ""), ""] = None
         elif action == sqlite3.SQLITE_READ or action in _WRITE_ACTIONS:
-            self.accesses[action, fold_case(first or ""), fold_case(second or "")] = None
+            self.accesses[
+                action, fold_case(first_argument or ""), fold_case(second_argument or "")
+            ] = None
         return sqlite3.SQLITE_OK
 
     def _key_columns(self) -> dict[str, set[str]]:
@@ -122,16 +126,19 @@ class ObservedDatabase(DatabaseWrapper):
         from_state: ProjectState,
         to_state: ProjectState,
     ) -> None:
-        before = self._key_columns()
+        keys_before = self._key_columns()
         self.is_in_schema_operation = type(operation).__module__ in _SCHEMA_OPERATION_MODULES
         self.accesses.clear()
         operation.database_forwards(app_label, editor, from_state, to_state)
-        after = self._key_columns()
-        self._record_accesses(effect, after | before)
+        keys_after = self._key_columns()
+        self._record_accesses(effect, keys_after | keys_before)
         if not isinstance(operation, fields.RenameField):
-            effect.rekeyed_tables.update(after.keys() & _tables_with_new_key(from_state, to_state))
+            effect.rekeyed_tables.update(
+                keys_after.keys() & _tables_with_new_key(from_state, to_state)
+            )
         self._follow_renames(
-            removed=before.keys() - after.keys(), added=after.keys() - before.keys()
+            removed=keys_before.keys() - keys_after.keys(),
+            added=keys_after.keys() - keys_before.keys(),
         )
 
     def _record_accesses(self, effect: Effect, key_columns: dict[str, set[str]]) -> None:

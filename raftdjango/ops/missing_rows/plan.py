@@ -8,7 +8,7 @@ Some selected rows may conflict with data that was written later. To find these 
 inserts the rows into the copy and lets SQLite check the constraints. Conflicting rows and their
 dependents are excluded, and the trial is repeated until it succeeds.
 
-See `deleted_rows.py` for the table aliases used in the queries.
+See `scratch_tables.py` for the table aliases used in the queries.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.missing_rows.deleted_rows import (
-    CHOSEN,
+from raftdjango.ops.missing_rows.links import Link, LinkKind, find_links
+from raftdjango.ops.missing_rows.scratch_tables import (
     EXCLUDED,
     ROW_NUMBER,
+    SELECTED,
     TO_RESTORE,
     MissingRows,
     Step,
     column_list,
 )
-from raftdjango.ops.missing_rows.links import Link, LinkKind, find_links
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, objects
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
@@ -87,18 +87,18 @@ class Plan:
         self.links = find_links(connection, matchable_tables)
         self.conflicts: list[str] = []
         """Messages about the rows that cannot be restored."""
-        self._unlinked_counts: dict[Link, int] = {}
-        self._relink_tables: dict[Link, str] = {}
+        self._unlinked_counts_by_link: dict[Link, int] = {}
+        self._relink_tables_by_link: dict[Link, str] = {}
         """Maps each link to a scratch table that contains the keys of the children to relink."""
-        self._failed_relink_counts: dict[Link, int] = {}
-        self._skipped_many_to_many: Counter[str] = Counter()
+        self._failed_relink_counts_by_link: dict[Link, int] = {}
+        self._skipped_link_counts_by_table: Counter[str] = Counter()
         triggers = objects(connection, "trigger")
         for trigger in triggers:
             self._execute(f"DROP TRIGGER main.{quote(trigger.name)}")
-        self._choose_rows()
+        self._select_rows()
         while not self._try_insert():
             pass
-        for link in self.links_to_restore():
+        for link in self.links_to_relink():
             self._relink(link)
         self.tables = list(self._table_plans())
         self.triggers = self._affected_triggers(triggers)
@@ -114,34 +114,36 @@ class Plan:
         same_key = self.missing.same_key_sql(link.child, "r", "n")
         return (
             f"{self._children_sql(link)} AND {where}"
-            f" AND EXISTS (SELECT 1 FROM {self._relink_tables[link]} AS r WHERE {same_key})"
+            f" AND EXISTS (SELECT 1 FROM {self._relink_tables_by_link[link]} AS r WHERE {same_key})"
         )
 
-    def links_to_restore(self) -> list[Link]:
+    def links_to_relink(self) -> list[Link]:
         """Return the `SET_NULL` links that may have been cleared when the rows were deleted."""
         return [
             link
             for link in self.links
-            if link.kind is LinkKind.SET_NULL and link.parent in self.missing.compared
+            if link.kind is LinkKind.SET_NULL and link.parent in self.missing.scratch_names_by_table
         ]
 
     def source_tables(self) -> set[str]:
         """Return the tables whose earlier contents determine the rows to restore or relink."""
-        chosen = self._chosen_tables()
-        return chosen | {link.child for link in self.links if link.parent in chosen}
+        selected_tables = self._selected_tables()
+        return selected_tables | {
+            link.child for link in self.links if link.parent in selected_tables
+        }
 
     def parent_tables(self) -> set[str]:
         """Return the tables that the restored rows may reference."""
-        chosen = self._chosen_tables()
-        return {link.parent for link in self.links if link.child in chosen}
+        selected_tables = self._selected_tables()
+        return {link.parent for link in self.links if link.child in selected_tables}
 
-    def _chosen_tables(self) -> set[str]:
-        chosen = {
+    def _selected_tables(self) -> set[str]:
+        selected_tables = {
             table
-            for table in self.missing.compared
-            if self.missing.count(table, f"{CHOSEN} IS NOT NULL")
+            for table in self.missing.scratch_names_by_table
+            if self.missing.count(table, f"{SELECTED} IS NOT NULL")
         }
-        return chosen.union(self._requested_tables)
+        return selected_tables.union(self._requested_tables)
 
     def _display_name(self, table: str) -> str:
         """Return the declared spelling of a case-folded table name."""
@@ -220,7 +222,7 @@ class Plan:
                 steps.append(Step(link, to_children=False))
         return steps
 
-    def _choose_rows(self) -> None:
+    def _select_rows(self) -> None:
         # MANY_TO_MANY and SET_NULL links are not followed to the parent. For example, a deleted tag
         # or coupon should not be restored just because a restored order used to reference it.
         steps = self._steps(
@@ -228,9 +230,9 @@ class Plan:
             to_parents={LinkKind.DEPENDENT, LinkKind.SUBCLASS, LinkKind.SET_OTHER},
         )
         for table in self._requested_tables:
-            self.missing.mark(table, CHOSEN, "1")
-        self.missing.propagate(CHOSEN, self._requested_tables, steps, among="1")
-        for table in self.missing.restored_tables():
+            self.missing.mark(table, SELECTED, "1")
+        self.missing.propagate(SELECTED, self._requested_tables, steps, eligible_sql="1")
+        for table in self.missing.tables_with_rows_to_restore():
             self._check_no_renamed_columns(table)
 
     def _changed_columns(self, table: str) -> tuple[list[str], list[str]]:
@@ -269,8 +271,8 @@ class Plan:
 
         If there were conflicts, exclude the affected rows and undo the insertion.
         """
-        tables = self.missing.restored_tables()
-        self._unlinked_counts.clear()
+        tables = self.missing.tables_with_rows_to_restore()
+        self._unlinked_counts_by_link.clear()
         for table in tables:
             self._execute(self._insert_sql(table, "IGNORE", TO_RESTORE))
         links = [link for link in self.links if link.child in tables]
@@ -282,12 +284,14 @@ class Plan:
             return True
         for table in tables:
             self._execute(
-                f"DELETE FROM main.{quote(table)} AS n WHERE {self._is_chosen_sql(table)}"
+                f"DELETE FROM main.{quote(table)} AS n WHERE {self._is_selected_sql(table)}"
             )
         steps = self._steps(
             to_children=set(LinkKind) - {LinkKind.SET_NULL}, to_parents={LinkKind.SUBCLASS}
         )
-        self.missing.propagate(EXCLUDED, failed_tables, steps, among=f"{CHOSEN} IS NOT NULL")
+        self.missing.propagate(
+            EXCLUDED, failed_tables, steps, eligible_sql=f"{SELECTED} IS NOT NULL"
+        )
         return False
 
     def _insert_sql(self, table: str, on_conflict: str, where: str) -> str:
@@ -298,11 +302,11 @@ class Plan:
             f" WHERE {where} ORDER BY {ROW_NUMBER}"
         )
 
-    def _is_chosen_sql(self, table: str) -> str:
+    def _is_selected_sql(self, table: str) -> str:
         key = self.missing.current_tables[table].key_names
         return (
             f"({column_list('n', key)}) IN (SELECT {column_list('g', key)}"
-            f" FROM {self.missing.scratch_table(table)} AS g WHERE {CHOSEN} IS NOT NULL)"
+            f" FROM {self.missing.scratch_table(table)} AS g WHERE {SELECTED} IS NOT NULL)"
         )
 
     def _is_orphan_sql(self, link: Link) -> str:
@@ -311,7 +315,7 @@ class Plan:
             f" (SELECT 1 FROM main.{quote(link.parent)} AS p WHERE {link.join_sql('n', 'p')})"
         )
 
-    def _in_copy_sql(self, table: str, where: str = "1") -> str:
+    def _exists_in_copy_sql(self, table: str, where: str = "1") -> str:
         """Return an SQL condition that is true if the copy has a row with the same key as `g`.
 
         The row in the copy must also match `where`, which can refer to it as `n`.
@@ -322,16 +326,16 @@ class Plan:
     def _unlink(self, link: Link) -> None:
         """Apply `SET_NULL` to the restored rows whose parent remains deleted."""
         assignments = ", ".join(f"{quote(name)} = NULL" for name in link.columns)
-        self._unlinked_counts[link] = self._execute(
+        self._unlinked_counts_by_link[link] = self._execute(
             f"UPDATE OR IGNORE main.{quote(link.child)} AS n SET {assignments}"
-            f" WHERE {self._is_chosen_sql(link.child)} AND {self._is_orphan_sql(link)}"
+            f" WHERE {self._is_selected_sql(link.child)} AND {self._is_orphan_sql(link)}"
         ).rowcount
 
     def _relink(self, link: Link) -> None:
         """Restore the foreign keys that `SET_NULL` cleared, unless that violates a constraint."""
         child = quote(link.child)
-        scratch = f"raftdjango_relinked_{len(self._relink_tables)}"
-        self._relink_tables[link] = scratch
+        scratch = f"raftdjango_relinked_{len(self._relink_tables_by_link)}"
+        self._relink_tables_by_link[link] = scratch
         key = self.missing.current_tables[link.child].key_names
         key_columns = ", ".join(map(quote, key))
         is_null = " AND ".join(f"n.{quote(name)} IS NULL" for name in link.columns)
@@ -346,8 +350,8 @@ class Plan:
             f" WHERE {self.missing.same_key_sql(link.child, 'o', 'n')})"
             f" WHERE ({key_columns}) IN (SELECT * FROM {scratch})"
         )
-        self._failed_relink_counts[link] = self._execute(
-            f"DELETE FROM {scratch} AS g WHERE {self._in_copy_sql(link.child, is_null)}"
+        self._failed_relink_counts_by_link[link] = self._execute(
+            f"DELETE FROM {scratch} AS g WHERE {self._exists_in_copy_sql(link.child, is_null)}"
         ).rowcount
 
     def _exclude_conflicts(self, tables: list[str], links: list[Link]) -> set[str]:
@@ -359,14 +363,14 @@ class Plan:
 
     def _exclude_violations(self, table: str) -> bool:
         """Exclude the rows that violate a constraint, and return whether there were any."""
-        where = f"NOT {self._in_copy_sql(table)}"
+        where = f"NOT {self._exists_in_copy_sql(table)}"
         if any(link.child == table and link.kind is LinkKind.MANY_TO_MANY for link in self.links):
             return self._exclude_many_to_many(table, where)
         messages = []
-        for number, row in self._example_rows(table, where):
+        for row_number, row in self._example_rows(table, where):
             # Repeat the insert without IGNORE to find out which constraint failed.
             try:
-                self._execute(self._insert_sql(table, "ABORT", f"{ROW_NUMBER} = {number}"))
+                self._execute(self._insert_sql(table, "ABORT", f"{ROW_NUMBER} = {row_number}"))
             except sqlite3.IntegrityError as error:
                 messages.append(f"{row}: {error}")
         return self._exclude(table, where, messages)
@@ -374,7 +378,7 @@ class Plan:
     def _exclude_orphans(self, link: Link) -> bool:
         """Exclude the rows whose parent no longer exists, and return whether there were any."""
         if link.is_enforced:
-            where = self._in_copy_sql(link.child, self._is_orphan_sql(link))
+            where = self._exists_in_copy_sql(link.child, self._is_orphan_sql(link))
             if link.kind is LinkKind.MANY_TO_MANY:
                 return self._exclude_many_to_many(link.child, where)
             message = gettext("%(row)s: The referenced row in %(parent)s does not exist.")
@@ -388,7 +392,7 @@ class Plan:
         where = (
             f"EXISTS (SELECT 1 FROM old.{quote(link.parent)} AS o"
             f" JOIN main.{quote(link.parent)} AS n ON {same_key}"
-            f" WHERE {link.join_sql('g', 'o')} AND {_differ_sql(columns)})"
+            f" WHERE {link.join_sql('g', 'o')} AND {_columns_differ_sql(columns)})"
         )
         message = gettext(
             "%(row)s: The referenced key in %(parent)s may now belong to a different row, because "
@@ -404,7 +408,7 @@ class Plan:
             f" FROM {self.missing.scratch_table(table)} AS g WHERE {TO_RESTORE} AND {where}"
             f" ORDER BY {ROW_NUMBER} LIMIT {EXAMPLES_MAX}"
         )
-        return [(number, f"{name} {key}") for number, key in rows]
+        return [(row_number, f"{name} {key}") for row_number, key in rows]
 
     def _exclude_children(self, link: Link, where: str, message: str) -> bool:
         parent = self._display_name(link.parent)
@@ -431,7 +435,7 @@ class Plan:
     def _exclude_many_to_many(self, table: str, where: str) -> bool:
         """Exclude rows of a through table, and count them for a note instead of as conflicts."""
         count = self.missing.mark(table, EXCLUDED, f"{TO_RESTORE} AND {where}")
-        self._skipped_many_to_many[table] += count
+        self._skipped_link_counts_by_table[table] += count
         return count > 0
 
     # Reporting
@@ -451,15 +455,15 @@ class Plan:
 
     def _table_plans(self) -> Iterator[TablePlan]:
         relinked: Counter[str] = Counter()
-        for link in self.links_to_restore():
+        for link in self.links_to_relink():
             relinked[link.child] += self._count(self.relinks_sql(link))
-        for table in dict.fromkeys([*self.missing.compared, *relinked]):
+        for table in dict.fromkeys([*self.missing.scratch_names_by_table, *relinked]):
             restored = 0
             conflicts = 0
-            if table in self.missing.compared:
+            if table in self.missing.scratch_names_by_table:
                 restored = self.missing.count(table, TO_RESTORE)
                 excluded = self.missing.count(table, f"{EXCLUDED} IS NOT NULL")
-                conflicts = excluded - self._skipped_many_to_many[table]
+                conflicts = excluded - self._skipped_link_counts_by_table[table]
             if restored or conflicts or relinked[table] or table in self._requested_tables:
                 yield TablePlan(self._display_name(table), restored, relinked[table], conflicts)
 
@@ -477,9 +481,9 @@ class Plan:
         return message % {"table": self._display_name(table), "count": f"{count:,}", **values}
 
     def _notes(self) -> Iterator[str]:
-        restored_tables = self.missing.restored_tables()
+        tables_with_rows_to_restore = self.missing.tables_with_rows_to_restore()
         # `file_notes()` reports on uploaded files by name, so omit the row counts for their tables.
-        for table in list(self.missing.compared):
+        for table in list(self.missing.scratch_names_by_table):
             if table != CHUNK_TABLE:
                 yield from self._unrestored_row_notes(table)
         for table in self._requested_tables:
@@ -487,9 +491,9 @@ class Plan:
                 yield from self._modified_row_notes(table)
         for link in self.links:
             yield from self._null_link_notes(link)
-            if link.parent in restored_tables:
+            if link.parent in tables_with_rows_to_restore:
                 yield from self._reassigned_child_notes(link)
-        for table in restored_tables:
+        for table in tables_with_rows_to_restore:
             yield from self._column_notes(table)
         if self.triggers:
             yield gettext(
@@ -497,7 +501,7 @@ class Plan:
             ) % {"names": ", ".join(self.triggers)}
 
     def _unrestored_row_notes(self, table: str) -> Iterator[str]:
-        if count := self.missing.count(table, f"{CHOSEN} IS NULL"):
+        if count := self.missing.count(table, f"{SELECTED} IS NULL"):
             message = ngettext(
                 "%(count)s other row is also missing from %(table)s. To restore that row, add this "
                 "table to --missing-rows.",
@@ -506,7 +510,7 @@ class Plan:
                 count,
             )
             yield self._format_count(message, table, count)
-        if count := self._skipped_many_to_many[table]:
+        if count := self._skipped_link_counts_by_table[table]:
             message = ngettext(
                 "%(count)s many-to-many link in %(table)s will be skipped, because the related "
                 "object has been deleted or the link already exists.",
@@ -520,8 +524,8 @@ class Plan:
         count = self._count(
             f"FROM old.{quote(table)} AS o JOIN main.{quote(table)} AS n"
             f" ON {self.missing.same_key_sql(table, 'n', 'o')}"
-            f" WHERE NOT {self._is_chosen_sql(table)}"
-            f" AND {_differ_sql(self.missing.common_columns(table))}"
+            f" WHERE NOT {self._is_selected_sql(table)}"
+            f" AND {_columns_differ_sql(self.missing.common_columns(table))}"
         )
         if count:
             message = ngettext(
@@ -535,7 +539,7 @@ class Plan:
 
     def _null_link_notes(self, link: Link) -> Iterator[str]:
         columns = ", ".join(link.columns)
-        if count := self._unlinked_counts.get(link, 0):
+        if count := self._unlinked_counts_by_link.get(link, 0):
             message = ngettext(
                 "%(count)s row in %(table)s will be restored with NULL in %(columns)s, because the "
                 "row that it referenced in %(parent)s is not being restored.",
@@ -545,7 +549,7 @@ class Plan:
             )
             parent = self._display_name(link.parent)
             yield self._format_count(message, link.child, count, columns=columns, parent=parent)
-        if count := self._failed_relink_counts.get(link, 0):
+        if count := self._failed_relink_counts_by_link.get(link, 0):
             message = ngettext(
                 "%(count)s row in %(table)s will keep NULL in %(columns)s, because restoring the "
                 "reference would violate a constraint.",
@@ -556,7 +560,7 @@ class Plan:
             yield self._format_count(message, link.child, count, columns=columns)
 
     def _reassigned_child_notes(self, link: Link) -> Iterator[str]:
-        from_clause = f"{self._children_sql(link)} AND {_differ_sql(link.columns)}"
+        from_clause = f"{self._children_sql(link)} AND {_columns_differ_sql(link.columns)}"
         if link.kind is LinkKind.SET_NULL:
             from_clause += f" AND {link.is_set_sql('n')}"
         if count := self._count(from_clause):
@@ -591,7 +595,7 @@ class Plan:
             yield message % {"table": self._display_name(table), "names": names}
 
 
-def _differ_sql(columns: Sequence[str]) -> str:
+def _columns_differ_sql(columns: Sequence[str]) -> str:
     """Return an SQL condition that is true if rows `n` and `o` differ in any of these columns."""
     terms = [f"n.{quote(name)} IS NOT o.{quote(name)} COLLATE BINARY" for name in columns]
     return f"({' OR '.join(terms)})"

@@ -16,15 +16,15 @@ from django.utils.translation import gettext
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.missing_rows.deleted_rows import (
+from raftdjango.ops.missing_rows.links import FILE_LINK, LinkKind
+from raftdjango.ops.missing_rows.scratch_tables import (
     ANCESTOR,
+    BATCHED,
     ROW_NUMBER,
     TO_RESTORE,
-    WRITTEN,
     Step,
     column_list,
 )
-from raftdjango.ops.missing_rows.links import FILE_LINK, LinkKind
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.raw_text import RawText, read_any_text
 from raftdjango.sql.schema import has_table
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
     Rows = Sequence[tuple[Any, ...]]
     TableRows = tuple[TableDefinition, Rows]
 
-VALUE_BYTES = 9
+VALUE_OVERHEAD_BYTES = 9
 """Estimated overhead for each value in a log entry."""
-ROW_BYTES = 48
+ROW_OVERHEAD_BYTES = 48
 """Estimated overhead for each row in a log entry."""
 BATCH_BYTES_MAX = 32 * 1024 * 1024
 """Maximum transaction size. Each transaction holds its rows in memory and blocks other writers."""
@@ -77,7 +77,7 @@ class RowWriter:
         self._plan = plan
         self._missing = plan.missing
         self._scratch: sqlite3.Connection = plan.missing.connection
-        tables = plan.missing.restored_tables()
+        tables = plan.missing.tables_with_rows_to_restore()
         # An incomplete file must never be visible. Writing a file's chunks may take several
         # transactions, so the file table is written last.
         self._tables = sorted(tables, key=lambda name: name == FILE_TABLE)
@@ -86,7 +86,7 @@ class RowWriter:
             for link in plan.links
             if {link.child, link.parent} <= set(tables) and link is not FILE_LINK
         ]
-        self._to_parents = [Step(link, to_children=False) for link in self._links]
+        self._steps_to_parents = [Step(link, to_children=False) for link in self._links]
         self._total_rows = sum(table.restored for table in plan.tables)
         queries = [_SCHEMA_SQL]
         if has_table(self._scratch, "django_migrations"):
@@ -99,8 +99,8 @@ class RowWriter:
         """Commit all rows. On failure, raise `OperationAborted` with the committed row count."""
         bytes_max = replication_of(connections[self._alias]).client.transaction_bytes_max
         try:
-            for batch in self._batches(min(bytes_max // 2, BATCH_BYTES_MAX)):
-                self._commit(batch)
+            for batch_sql in self._batches(min(bytes_max // 2, BATCH_BYTES_MAX)):
+                self._commit(batch_sql)
                 progress(self.committed.rows, self._total_rows)
         except (DatabaseError, KeyboardInterrupt) as error:
             raise OperationAborted(self._describe_failure(error)) from error
@@ -138,46 +138,46 @@ class RowWriter:
         if self._estimate_size("1") <= bytes_max:
             yield "1"
             return
-        to_relatives = self._to_parents + [
+        steps_to_relatives = self._steps_to_parents + [
             Step(link, to_children=True)
             for link in self._links
             if link.kind not in {LinkKind.SET_NULL, LinkKind.SET_OTHER}
         ]
         for table in self._tables:
-            yield from self._table_batches(table, to_relatives, bytes_max)
+            yield from self._table_batches(table, steps_to_relatives, bytes_max)
 
     def _table_batches(self, table: str, steps: list[Step], bytes_max: int) -> Iterator[str]:
         """Yield batches for the unwritten rows of a table, adjusting the row count to fit."""
         row_count = self._total_rows
-        while remaining := self._missing.count(table, f"{TO_RESTORE} AND {WRITTEN} IS NULL"):
+        while remaining := self._missing.count(table, f"{TO_RESTORE} AND {BATCHED} IS NULL"):
             row_count = min(2 * row_count, remaining)
             while True:
-                batch = self._mark_batch(table, row_count, steps)
-                size = self._estimate_size(batch)
+                batch_sql = self._mark_batch(table, row_count, steps)
+                size = self._estimate_size(batch_sql)
                 if size <= bytes_max:
                     break
-                if row_count == 1 and steps is self._to_parents:
+                if row_count == 1 and steps is self._steps_to_parents:
                     # The batch cannot be made smaller. Let the backend decide whether it fits.
                     break
-                self._unmark(WRITTEN, batch)
+                self._unmark(BATCHED, batch_sql)
                 if row_count == 1:
-                    steps = self._to_parents
+                    steps = self._steps_to_parents
                 # Aim for 90% of the limit.
                 row_count = max(1, row_count * bytes_max * 9 // (size * 10))
-            yield batch
+            yield batch_sql
 
     def _mark_batch(self, table: str, row_count: int, steps: list[Step]) -> str:
         """Mark the next rows of a table and their related rows, and return the SQL condition."""
         missing = self._missing
-        batch = f"{WRITTEN} >= {missing.round}"
+        batch_sql = f"{BATCHED} >= {missing.round}"
         missing.mark(
             table,
-            WRITTEN,
+            BATCHED,
             f"{ROW_NUMBER} IN (SELECT {ROW_NUMBER} FROM {missing.scratch_table(table)}"
-            f" WHERE +{TO_RESTORE} AND {WRITTEN} IS NULL ORDER BY {ROW_NUMBER} LIMIT {row_count})",
+            f" WHERE +{TO_RESTORE} AND {BATCHED} IS NULL ORDER BY {ROW_NUMBER} LIMIT {row_count})",
         )
-        missing.propagate(WRITTEN, [table], steps, among=f"+{TO_RESTORE}")
-        return batch
+        missing.propagate(BATCHED, [table], steps, eligible_sql=f"+{TO_RESTORE}")
+        return batch_sql
 
     def _unmark(self, mark: str, where: str) -> None:
         for table in self._tables:
@@ -185,29 +185,29 @@ class RowWriter:
                 f"UPDATE {self._missing.scratch_table(table)} SET {mark} = NULL WHERE {where}"
             )
 
-    def _rows_sql(self, table: str, batch: str) -> str:
+    def _rows_sql(self, table: str, batch_sql: str) -> str:
         return (
             f"FROM {self._missing.scratch_table(table)} AS g JOIN main.{quote(table)} AS n"
-            f" ON {self._missing.same_key_sql(table, 'n', 'g')} WHERE +{TO_RESTORE} AND {batch}"
+            f" ON {self._missing.same_key_sql(table, 'n', 'g')} WHERE +{TO_RESTORE} AND {batch_sql}"
         )
 
-    def _estimate_size(self, batch: str) -> int:
+    def _estimate_size(self, batch_sql: str) -> int:
         """Return the approximate size in bytes of the log entry for a batch."""
         definitions = self._missing.current_tables
         size = 0
         for table in self._tables:
             columns = definitions[table].column_names
-            size += self._estimate_rows_size(self._rows_sql(table, batch), "n", columns)
-        for link in self._plan.links_to_restore():
+            size += self._estimate_rows_size(self._rows_sql(table, batch_sql), "n", columns)
+        for link in self._plan.links_to_relink():
             columns = (*link.columns, *definitions[link.child].key_names)
-            size += self._estimate_rows_size(self._plan.relinks_sql(link, batch), "o", columns)
+            size += self._estimate_rows_size(self._plan.relinks_sql(link, batch_sql), "o", columns)
         return size
 
     def _estimate_rows_size(self, from_clause: str, alias: str, columns: Sequence[str]) -> int:
         lengths = [f"total(length(CAST({alias}.{quote(name)} AS BLOB)))" for name in columns]
         sql = f"SELECT count(*), {', '.join(lengths)} {from_clause}"
         count, *column_sizes = self._scratch.execute(sql).fetchone()
-        overhead: int = count * (ROW_BYTES + VALUE_BYTES * len(columns))
+        overhead: int = count * (ROW_OVERHEAD_BYTES + VALUE_OVERHEAD_BYTES * len(columns))
         return int(sum(column_sizes)) + overhead
 
     def _fetch(self, sql: str) -> Rows:
@@ -225,35 +225,37 @@ class RowWriter:
             table_rows.append((definition, rows))
         return table_rows
 
-    def _fetch_committed_ancestors(self, batch: str) -> list[TableRows]:
+    def _fetch_committed_ancestors(self, batch_sql: str) -> list[TableRows]:
         """Return the batch's ancestor rows that earlier transactions have already inserted."""
         self._unmark(ANCESTOR, f"{ANCESTOR} IS NOT NULL")
         for table in self._tables:
-            self._missing.mark(table, ANCESTOR, batch)
-        self._missing.propagate(ANCESTOR, self._tables, self._to_parents, among=f"+{TO_RESTORE}")
-        return self._fetch_rows(f"{ANCESTOR} IS NOT NULL AND NOT {batch}")
+            self._missing.mark(table, ANCESTOR, batch_sql)
+        self._missing.propagate(
+            ANCESTOR, self._tables, self._steps_to_parents, eligible_sql=f"+{TO_RESTORE}"
+        )
+        return self._fetch_rows(f"{ANCESTOR} IS NOT NULL AND NOT {batch_sql}")
 
-    def _relink_statements(self, batch: str) -> list[tuple[str, Rows]]:
+    def _relink_statements(self, batch_sql: str) -> list[tuple[str, Rows]]:
         """Return the UPDATE statements that restore cleared foreign keys, with their parameters."""
         statements = []
-        for link in self._plan.links_to_restore():
+        for link in self._plan.links_to_relink():
             child = self._missing.current_tables[link.child]
             rows = self._fetch(
                 f"SELECT {column_list('o', link.columns)}, {column_list('n', child.key_names)}"
-                f" {self._plan.relinks_sql(link, batch)}"
+                f" {self._plan.relinks_sql(link, batch_sql)}"
             )
-            is_null = " AND ".join(f"{_escape_name(name)} IS NULL" for name in link.columns)
+            is_null = " AND ".join(f"{_quote_for_template(name)} IS NULL" for name in link.columns)
             sql = f"{_update_template(child, link.columns)} AND {is_null}"
             statements.append((sql, rows))
         return statements
 
-    def _commit(self, batch: str) -> None:
+    def _commit(self, batch_sql: str) -> None:
         connection = connections[self._alias]
-        inserts = self._fetch_rows(batch)
+        inserts = self._fetch_rows(batch_sql)
         ancestors = []
         if self._plan.triggers and self.committed.rows:
-            ancestors = self._fetch_committed_ancestors(batch)
-        relinks = self._relink_statements(batch)
+            ancestors = self._fetch_committed_ancestors(batch_sql)
+        relinks = self._relink_statements(batch_sql)
         altered = 0
         with (
             transaction_mode("IMMEDIATE", self._alias),
@@ -275,7 +277,7 @@ class RowWriter:
                     _check_files_complete(cursor, table, rows)
             relinked = sum(_execute_many(cursor, sql, rows) for sql, rows in relinks)
             if self._plan.triggers:
-                altered = _undo_triggers(cursor, inserts + unmodified_ancestors)
+                altered = _undo_trigger_effects(cursor, inserts + unmodified_ancestors)
         self.committed = WriteResult(
             indexes=[*self.committed.indexes, replication_of(connection).last_index],
             rows=self.committed.rows + inserted,
@@ -291,21 +293,21 @@ class RowWriter:
                 )
 
 
-def _escape_name(name: str) -> str:
+def _quote_for_template(name: str) -> str:
     """Quote an identifier, and escape it for both `str.format()` and Django's `%s` parameters."""
     return quote(name).replace("%", "%%").replace("{", "{{").replace("}", "}}")
 
 
 def _column_terms(names: Sequence[str], operator: str, separator: str) -> str:
     """Return an SQL template such as `"a" = {} AND "b" = {}`."""
-    return separator.join(f"{_escape_name(name)} {operator} {{}}" for name in names)
+    return separator.join(f"{_quote_for_template(name)} {operator} {{}}" for name in names)
 
 
 def _update_template(table: TableDefinition, columns: Sequence[str]) -> str:
     """Return an SQL template that updates these columns of the row with a given primary key."""
     assignments = _column_terms(columns, "=", ", ")
     same_key = _column_terms(table.key_names, "=", " AND ")
-    return f"UPDATE {_escape_name(table.name)} SET {assignments} WHERE {same_key}"
+    return f"UPDATE {_quote_for_template(table.name)} SET {assignments} WHERE {same_key}"
 
 
 def _fill_placeholders(template: str, rows: Rows) -> Iterator[tuple[str, Rows]]:
@@ -330,9 +332,11 @@ def _insert(cursor: Any, table: TableDefinition, rows: Rows) -> int:
     # Override the table's conflict clause, because ON CONFLICT REPLACE could delete a row that was
     # written after the plan was made.
     command = "INSERT OR ABORT" if table.has_conflict_clause else "INSERT"
-    columns = ", ".join(map(_escape_name, table.column_names))
+    columns = ", ".join(map(_quote_for_template, table.column_names))
     placeholders = ", ".join(["{}"] * len(table.columns))
-    template = f"{command} INTO {_escape_name(table.name)} ({columns}) VALUES ({placeholders})"
+    template = (
+        f"{command} INTO {_quote_for_template(table.name)} ({columns}) VALUES ({placeholders})"
+    )
     if _execute_many(cursor, template, rows) != len(rows):
         raise DatabaseError(
             gettext("A trigger prevented some rows from being inserted into %(table)s.")
@@ -359,7 +363,7 @@ def _check_files_complete(cursor: Any, file_table: TableDefinition, rows: Rows) 
             )
 
 
-def _undo_triggers(cursor: Any, table_rows: Sequence[TableRows]) -> int:
+def _undo_trigger_effects(cursor: Any, table_rows: Sequence[TableRows]) -> int:
     """Revert changes made by triggers to the restored rows. Return how many rows still differ.
 
     For example, a trigger that adds each order line to the order's total would otherwise double
@@ -377,7 +381,7 @@ def _undo_triggers(cursor: Any, table_rows: Sequence[TableRows]) -> int:
 def _modified_rows(cursor: Any, table: TableDefinition, rows: Rows) -> Rows:
     """Return the rows that have no exact match in the table."""
     same_values = _column_terms(table.column_names, "IS", " AND ")
-    template = f"SELECT 1 FROM {_escape_name(table.name)} WHERE {same_values}"
+    template = f"SELECT 1 FROM {_quote_for_template(table.name)} WHERE {same_values}"
     return [
         row
         for sql, group in _fill_placeholders(template, rows)

@@ -69,7 +69,7 @@ class SurvivingState(NamedTuple):
     write that a machine with a lower term has, even if its log is shorter.
     """
     last_written: datetime
-    others: dict[str, str]
+    other_members: dict[str, str]
     """The addresses of the other members, by name. The new cluster does not include them."""
 
 
@@ -105,7 +105,7 @@ def read_surviving_state(alias: str, progress: ProgressCallback = no_progress) -
         last_index=last_index,
         last_term=last_term,
         last_written=_last_commit_time(database),
-        others=other_members,
+        other_members=other_members,
     )
 
 
@@ -123,7 +123,7 @@ def _last_commit_time(database: Path) -> datetime:
 
 def check_others_are_down(surviving: Sequence[SurvivingState]) -> None:
     """Raise `OperationAborted` if another member is still running, to prevent split brain."""
-    other_members = {member for state in surviving for member in state.others.items()}
+    other_members = {member for state in surviving for member in state.other_members.items()}
     for name, address in other_members:
         if _is_raftnode_running(name, address):
             raise OperationAborted(
@@ -287,7 +287,9 @@ def _open_log(directory: Path) -> WriteAheadLog:
         ) from error
 
 
-def apply_whole_log(group_dir: Path, database: Path, uploads_in: Path | None = None) -> None:
+def apply_whole_log(
+    group_dir: Path, database: Path, uploads_parent_dir: Path | None = None
+) -> None:
     """Apply all log entries to the database, including entries that may be uncommitted.
 
     Without a majority, this machine cannot determine which entries were committed, and any entry
@@ -302,7 +304,7 @@ def apply_whole_log(group_dir: Path, database: Path, uploads_in: Path | None = N
         applier = Applier(connection)
         applier.prepare()
         applier.rebuild_indexes()
-        applier.find_file = UploadedFiles(uploads_in or group_dir, database).find
+        applier.find_file = UploadedFiles(uploads_parent_dir or group_dir, database).find
         applier.gate = Gate(
             rejections_in(log, max(applier.state.applied_index, log.first_index - 1))
         )

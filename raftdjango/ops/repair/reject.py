@@ -36,12 +36,12 @@ _PROGRESS_MESSAGES = {
 
 
 def find_stuck_entry(
-    alias: str, index: int, lost: Sequence[str], *, timeout_s: float
+    alias: str, index: int, lost_members: Sequence[str], *, timeout_s: float
 ) -> StuckEntryStatus:
     """Return the status of the stuck entry, or raise `OperationAborted` if it cannot be rejected.
 
-    `index` is the log index that the operator specified, or 0 to accept any stuck entry. `lost`
-    lists the members that the operator has declared permanently lost.
+    `index` is the log index that the operator specified, or 0 to accept any stuck entry.
+    `lost_members` lists the members that the operator has declared permanently lost.
     """
     # A node needs a few seconds to detect a slow entry and to receive the other members' reports.
     for _ in polling(REPORT_AGE_S_MAX):
@@ -59,7 +59,7 @@ def find_stuck_entry(
             f"entry {index}."
         )
     _check_not_applied(alias, entry)
-    _check_lost_members(entry, lost)
+    _check_lost_members(entry, lost_members)
     return entry
 
 
@@ -74,11 +74,11 @@ def _check_not_applied(alias: str, entry: StuckEntryStatus) -> None:
         )
 
 
-def _check_lost_members(entry: StuckEntryStatus, lost: Sequence[str]) -> None:
-    """Raise `OperationAborted` unless `lost` lists exactly the members that are not responding."""
+def _check_lost_members(entry: StuckEntryStatus, lost_members: Sequence[str]) -> None:
+    """Raise `OperationAborted` unless `lost_members` lists exactly the unresponsive members."""
     index = entry["index"]
     members = entry["members"]
-    for name in lost:
+    for name in lost_members:
         if name not in members:
             raise OperationAborted(
                 f"Entry {index} cannot be rejected with --lost {name}, because {name} is not a "
@@ -90,7 +90,7 @@ def _check_lost_members(entry: StuckEntryStatus, lost: Sequence[str]) -> None:
                 "responding."
             )
     for name, progress in members.items():
-        if progress == "silent" and name not in lost:
+        if progress == "silent" and name not in lost_members:
             raise OperationAborted(
                 f"Entry {index} cannot be rejected, because {name} is not responding and may have "
                 "applied it. Start that machine's raftnode with this release of raftdjango. If "
@@ -98,7 +98,7 @@ def _check_lost_members(entry: StuckEntryStatus, lost: Sequence[str]) -> None:
             )
 
 
-def format_stuck_entry(entry: StuckEntryStatus, lost: Sequence[str]) -> str:
+def format_stuck_entry(entry: StuckEntryStatus, lost_members: Sequence[str]) -> str:
     """Return the summary that `raftctl reject` displays before it asks for confirmation."""
     tables = ", ".join(entry["tables"]) or "unknown"
     lines = [f"Entry {entry['index']} (tables: {tables}):"]
@@ -115,7 +115,7 @@ def format_stuck_entry(entry: StuckEntryStatus, lost: Sequence[str]) -> str:
     lines.extend(
         f"{name} will be removed from the cluster. If that member has applied the entry, an "
         "acknowledged write will be lost."
-        for name in lost
+        for name in lost_members
     )
     return "\n".join(lines)
 
@@ -123,7 +123,7 @@ def format_stuck_entry(entry: StuckEntryStatus, lost: Sequence[str]) -> str:
 def reject(
     alias: str,
     entry: StuckEntryStatus,
-    lost: Sequence[str],
+    lost_members: Sequence[str],
     *,
     timeout_s: float,
     asked_by: str = "",
@@ -134,7 +134,9 @@ def reject(
     try:
         with Caller.of_machine(settings, group_of(alias)).member(settings.node_id) as node:
             node.call_blocking(
-                RejectEntry(StuckEntry(index=index, lost=lost, restarted=entry["restarted"]))
+                RejectEntry(
+                    StuckEntry(index=index, lost=lost_members, restarted=entry["restarted"])
+                )
             )
     except OSError as error:
         raise OperationAborted(

@@ -23,7 +23,7 @@ from raftdjango.ops.health.status import Unreachable, get_status
 if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback
 
-POLL_S = 0.3
+POLL_INTERVAL_S = 0.3
 
 
 def begin_resync(alias: str, node: str = "", *, timeout_s: float, asked_by: str = "") -> None:
@@ -53,7 +53,7 @@ def resync(
     deadline = time.monotonic() + copy_timeout_s
     while time.monotonic() < deadline:
         # Sleep first, because the member may briefly still report an earlier resync as complete.
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
         try:
             if address:
                 status = get_member_status(alias, node, address, timeout_s=timeout_s)

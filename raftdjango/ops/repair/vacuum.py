@@ -90,7 +90,7 @@ def _rebuild(connection: sqlite3.Connection, directories: list[Path]) -> VacuumR
     free_bytes = _size_in_bytes(connection, "freelist_count")
     # SQLite writes the data twice: first to a temporary file, and then to its write-ahead log.
     required_bytes = 2 * (size_before - free_bytes)
-    if shortage := describe_shortage(directories, required_bytes, 1):
+    if shortage := describe_shortage(directories, required_bytes, fraction=1):
         raise OperationAborted(
             gettext(
                 "Nothing was changed, because the command needs %(size)d MiB of free disk space. "

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     import sqlite3
     from pathlib import Path
 
-PREFIX = 0x7AF
+MARK_PREFIX = 0x7AF
 """The high bits of a mark. No id in SQLite's registry (`magic.txt`) starts with these bits."""
 CHECKSUM_BITS = 20
 
@@ -41,7 +41,7 @@ def mark(backup: sqlite3.Connection, group: str) -> None:
 
 def unmark(backup: sqlite3.Connection) -> None:
     """Remove the mark from a backup that is being turned into a live database."""
-    if _application_id(backup) >> CHECKSUM_BITS == PREFIX:
+    if _application_id(backup) >> CHECKSUM_BITS == MARK_PREFIX:
         backup.execute("PRAGMA application_id = 0")
 
 
@@ -51,12 +51,12 @@ def check_source_database(alias: str, path: Path) -> None:
     with closing(connect_read_only(path)) as backup:
         application_id = _application_id(backup)
         tables = set(project_tables_and_views(backup))
-    origins = [name for name in aliases if _group_mark(group_of(name)) == application_id]
-    if not origins and len(aliases) > 1:
+    source_aliases = [name for name in aliases if _group_mark(group_of(name)) == application_id]
+    if not source_aliases and len(aliases) > 1:
         # Any database may contain this table, so it does not identify the source.
         tables.discard("django_migrations")
-        origins = [name for name in aliases if tables & _possible_tables(name)]
-    if origins and alias not in origins:
+        source_aliases = [name for name in aliases if tables & _possible_tables(name)]
+    if source_aliases and alias not in source_aliases:
         raise OperationAborted(
             gettext(
                 "Nothing was changed, because the file is not a backup of %(alias)s. It belongs to "
@@ -64,15 +64,15 @@ def check_source_database(alias: str, path: Path) -> None:
                 "using --all, rename the file to %(origin)s.sqlite3 instead."
             )
             % {
-                "origins": " or ".join(origins),
+                "origins": " or ".join(source_aliases),
                 "alias": alias,
-                "origin": "ALIAS" if len(origins) > 1 else origins[0],
+                "origin": "ALIAS" if len(source_aliases) > 1 else source_aliases[0],
             }
         )
 
 
 def _group_mark(group: str) -> int:
-    return PREFIX << CHECKSUM_BITS | zlib.crc32(group.encode()) % (1 << CHECKSUM_BITS)
+    return MARK_PREFIX << CHECKSUM_BITS | zlib.crc32(group.encode()) % (1 << CHECKSUM_BITS)
 
 
 def _application_id(backup: sqlite3.Connection) -> int:

@@ -36,7 +36,7 @@ def _database_has_data(alias: str) -> bool:
     return state is not None and bool(state.cluster_id)
 
 
-def check_no_cluster_runs() -> None:
+def check_no_running_cluster() -> None:
     """Raise `Unreachable` if the other machines have already formed a cluster."""
     try:
         clone.check_site_is_separate({}, is_first=True)

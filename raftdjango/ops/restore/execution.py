@@ -52,10 +52,10 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
     Each database has its own log, so the replacements cannot be one atomic step. A failed upload is
     the most likely error, and uploading first ensures that it leaves every database unchanged.
     """
-    restored: list[str] = []
+    restored_aliases: list[str] = []
 
     def error_context(alias: str) -> AbstractContextManager[None]:
-        return annotate_errors(alias, restored) if plan.all_databases else nullcontext()
+        return annotate_errors(alias, restored_aliases) if plan.all_databases else nullcontext()
 
     # Upload in reverse order so that the shard keys are sent last. `send()` checks the keys again,
     # and that check should run as close as possible to the time when the keys are replaced.
@@ -78,7 +78,7 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
                 undo_point = _create_undo_point(alias, replacement.pending, listener)
             listener.begin("Replacing the database")
             index = replacement.pending.commit(digest)
-            restored.append(alias)
+            restored_aliases.append(alias)
             listener.database_replaced(replacement.preview, index, failures)
             _report_undo(alias, undo_point, index, listener)
 
@@ -103,7 +103,7 @@ def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> Non
 
 def _start_new_cluster(plan: NewClusterPlan, listener: RestoreListener) -> None:
     # The other machines may have formed a cluster during planning or confirmation.
-    empty_machine.check_no_cluster_runs()
+    empty_machine.check_no_running_cluster()
     clone.replace_files(plan.databases)
     for alias, path in plan.databases.items():
         state = local_state(path)
@@ -126,10 +126,10 @@ def _await_cluster(plan: AwaitClusterPlan) -> None:
 
 def _create_undo_point(alias: str, pending: PendingRestore, listener: RestoreListener) -> UndoPoint:
     """Create the undo point. On failure, ask the operator whether to continue anyway."""
-    checking = listener.step("Checking the current database")
-    copying = listener.step("Backing up the current database")
+    check_progress = listener.step("Checking the current database")
+    copy_progress = listener.step("Backing up the current database")
     try:
-        return create_undo_point(alias, pending.size, pending.check, checking, copying)
+        return create_undo_point(alias, pending.size, pending.check, check_progress, copy_progress)
     except OperationAborted as error:
         pending.check.close()
         listener.confirm_without_undo(error)
@@ -139,6 +139,6 @@ def _create_undo_point(alias: str, pending: PendingRestore, listener: RestoreLis
 def _report_undo(alias: str, undo_point: UndoPoint, index: int, listener: RestoreListener) -> None:
     """Report how to undo the restore whose first log entry is at `index`."""
     if undo_point.timeline is not None:
-        listener.undo_is_in_archive(alias, find_archive_undo(alias, undo_point.timeline, index))
+        listener.undo_point_archived(alias, find_archive_undo(alias, undo_point.timeline, index))
     elif undo_point.file is not None:
-        listener.undo_is_in_file(alias, undo_point.file, undo_point.file_index)
+        listener.undo_backup_saved(alias, undo_point.file, undo_point.file_index)

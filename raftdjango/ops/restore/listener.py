@@ -73,8 +73,8 @@ class RestoreListener(SourceListener, Protocol):
     def rows_written(self, alias: str, written: WriteResult) -> None:
         """Report that the missing rows have been committed."""
 
-    def undo_is_in_archive(self, alias: str, undo: ArchiveUndo) -> None:
+    def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
         """Report the restore point in the archive that can be used to undo the restore."""
 
-    def undo_is_in_file(self, alias: str, file: Path, index: int) -> None:
+    def undo_backup_saved(self, alias: str, file: Path, index: int) -> None:
         """Report the path and log index of the backup that can be used to undo the restore."""

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 STATUS_TIMEOUT_S = 3.0
 CATCH_UP_TIMEOUT_S = 15.0
 """Maximum time to wait for the archive to receive the entries that this machine has applied."""
-POLL_S = 0.25
+POLL_INTERVAL_S = 0.25
 COMPARE_TIMEOUT_S = 15.0
 """Timeout for raftnode requests, and for waiting until the raftnode has checked the archive."""
 
@@ -109,11 +109,11 @@ def _choose_branch(alias: str, branches: list[Timeline], state: AppliedState) ->
             return branch
     index = state.applied_index
     cluster_ms = state.time_ms
-    if containing := _last_containing(branches, index, cluster_ms):
-        return containing
-    behind = [branch for branch in branches if _ends_before(branch, index, cluster_ms)]
-    if len(behind) == 1:
-        return behind[0]
+    if containing_timeline := _last_containing(branches, index, cluster_ms):
+        return containing_timeline
+    lagging_timelines = [branch for branch in branches if _ends_before(branch, index, cluster_ms)]
+    if len(lagging_timelines) == 1:
+        return lagging_timelines[0]
     raise OperationAborted(
         gettext(
             "This cluster's history has forked, and only the raftnode can identify the correct "
@@ -124,7 +124,7 @@ def _choose_branch(alias: str, branches: list[Timeline], state: AppliedState) ->
     )
 
 
-def with_ancestors(own: Timeline, timelines: list[Timeline]) -> list[Timeline]:
+def timeline_lineage(own: Timeline, timelines: list[Timeline]) -> list[Timeline]:
     """Return the ancestors of `own`, oldest first, and then `own` itself.
 
     A timeline has a parent if its cluster was created by `raftctl recover`.
@@ -146,16 +146,16 @@ def _parent(child: Timeline, timelines: list[Timeline]) -> Timeline | None:
         return None
     index = first_segment.first - 1
     _, cluster_ms = child.read_segment(first_segment)
-    if containing := _last_containing(earlier, index, cluster_ms):
-        return containing
+    if containing_timeline := _last_containing(earlier, index, cluster_ms):
+        return containing_timeline
     # The previous cluster may have been lost before it archived its last entries.
-    behind = [
+    lagging_timelines = [
         timeline
         for timeline in earlier
         if _ends_before(timeline, index, cluster_ms)
         and recovery_count(timeline.cluster_id) == generation - 1
     ]
-    return behind[0] if len(behind) == 1 else None
+    return lagging_timelines[0] if len(lagging_timelines) == 1 else None
 
 
 def _earlier_generations(child: Timeline, timelines: list[Timeline]) -> list[Timeline]:
@@ -171,8 +171,8 @@ def _earlier_generations(child: Timeline, timelines: list[Timeline]) -> list[Tim
 
 def _last_containing(timelines: list[Timeline], index: int, cluster_ms: int) -> Timeline | None:
     """Return the last timeline in the list that contains the given entry, or None."""
-    containing = [timeline for timeline in timelines if _contains(timeline, index, cluster_ms)]
-    return containing[-1] if containing else None
+    matches = [timeline for timeline in timelines if _contains(timeline, index, cluster_ms)]
+    return matches[-1] if matches else None
 
 
 def _contains(timeline: Timeline, index: int, cluster_ms: int) -> bool:
@@ -214,22 +214,22 @@ def wait_for_archive(alias: str, timeline: Timeline, index: int | None = None) -
     while not timeline.bases_for(index):
         if time.monotonic() > deadline or not archive_status(alias):
             return False
-        time.sleep(POLL_S)
+        time.sleep(POLL_INTERVAL_S)
         timeline.refresh()
     return True
 
 
 def wait_for_all_archives(archives: Mapping[str, Archive], main_alias: str) -> bool:
     """Wait until all locally applied entries are archived. Return False if the wait fails."""
-    awaited = _indexes_to_await(archives)
-    for _ in polling(CATCH_UP_TIMEOUT_S, POLL_S):
-        for alias, index in list(awaited.items()):
+    awaited_indexes_by_alias = _indexes_to_await(archives)
+    for _ in polling(CATCH_UP_TIMEOUT_S, POLL_INTERVAL_S):
+        for alias, index in list(awaited_indexes_by_alias.items()):
             own = own_timeline(alias, archives[alias])
             if own is not None and own.end.last >= index:
-                del awaited[alias]
-        if not awaited or not archive_status(main_alias):
+                del awaited_indexes_by_alias[alias]
+        if not awaited_indexes_by_alias or not archive_status(main_alias):
             break
-    return not awaited
+    return not awaited_indexes_by_alias
 
 
 def _indexes_to_await(archives: Mapping[str, Archive]) -> dict[str, int]:

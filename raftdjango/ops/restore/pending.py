@@ -37,8 +37,8 @@ from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
-from raftdjango.ops.restore.shard_files import check_keys, check_source_shard
-from raftdjango.ops.restore.undo import DatabaseCheck
+from raftdjango.ops.restore.shard_files import check_shard_keys_preserved, check_source_shard
+from raftdjango.ops.restore.undo import BackgroundIntegrityCheck
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class PendingRestore:
         self.size = 0
         """The size of the prepared file in bytes."""
         self._until_ms = sys.maxsize
-        self.check = DatabaseCheck(alias)
+        self.check = BackgroundIntegrityCheck(alias)
         """The integrity check that runs on the current database before the undo backup is made."""
 
     def prepare(self, source: Path, progress: ProgressCallback) -> None:
@@ -101,7 +101,7 @@ class PendingRestore:
         Raise `OperationAborted` unless a majority of the voters has the file.
         """
         if self._alias == KEYS_ALIAS:
-            check_keys(self.path)
+            check_shard_keys_preserved(self.path)
         sync_file(self.path)
         digest = digest_of(self.path, on_read)
         status = wait_until_open(self._alias, timeout_s=self._timeout_s)
@@ -112,8 +112,8 @@ class PendingRestore:
         ]
         until_ms = node_client(self._alias).cluster_time_ms() + UPLOAD_RETENTION_MS
         self._until_ms = until_ms
-        others = [member for member in members if member.name != status["node"]]
-        errors = FileUpload(self._alias, self.path, digest, until_ms).send(others, on_sent)
+        other_members = [member for member in members if member.name != status["node"]]
+        errors = FileUpload(self._alias, self.path, digest, until_ms).send(other_members, on_sent)
         failures = [f"{name}: {error}" for name, error in errors.items()]
         if not _majority_has_file(members, errors):
             raise OperationAborted(
@@ -142,7 +142,7 @@ class PendingRestore:
                     "uploaded file for only one day. Run the command again."
                 )
             )
-        expires_at_ms = min(now_ms + int(2000 * APPLY_TIMEOUT_S), self._until_ms)
+        expires_at_ms = min(now_ms + int(2 * 1000 * APPLY_TIMEOUT_S), self._until_ms)
         command = encode_command(Command(proposal_id, expires_at_ms, Restore(digest)))
         try:
             outcome = client.propose(
@@ -242,16 +242,16 @@ class FileUpload:
             return node.call_blocking(upload).offset
 
         received_bytes = 0
-        window = CHUNKS_IN_FLIGHT_MAX
+        window_size = CHUNKS_IN_FLIGHT_MAX
         with (
             self._caller.member(member.name, member.address) as node,
             self._path.open("rb") as file,
         ):
-            while offsets := range(received_bytes, self._size, CHUNK_BYTES)[:window]:
+            while offsets := range(received_bytes, self._size, CHUNK_BYTES)[:window_size]:
                 # Each response contains the number of bytes that the member has received. If the
                 # member has restarted, this can be less than the number of bytes sent.
                 received_bytes = max(map_in_threads(send_chunk, offsets))
                 self._bytes_by_member[member.name] = received_bytes
                 if received_bytes <= offsets[-1]:
-                    window = 1
+                    window_size = 1
                 progress(min(self._bytes_by_member.values()), self._size)

@@ -28,8 +28,8 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.ops import clone
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
-from raftdjango.ops.missing_rows.files import databases_of_files
-from raftdjango.ops.missing_rows.scratch import plan_missing_rows
+from raftdjango.ops.missing_rows.files import find_file_storage_aliases
+from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
 from raftdjango.ops.restore.pending import begin_restore
@@ -40,7 +40,10 @@ from raftdjango.ops.restore.preview import (
     translate_read_errors,
 )
 from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
-from raftdjango.ops.restore.shard_files import check_keys, has_all_keys_of
+from raftdjango.ops.restore.shard_files import (
+    check_shard_keys_preserved,
+    cluster_has_all_shard_keys,
+)
 from raftdjango.ops.restore.source import SourceReader, scratch_directory
 from raftdjango.ops.restore.tasks import prepare_tasks
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -55,7 +58,7 @@ if TYPE_CHECKING:
 
 CLUSTER_FORMATION_TIMEOUT_S = 30.0
 """Minimum timeout for the cluster to form. It applies only if this machine has no tables yet."""
-RAFTNODE_IS_STARTING = (
+RAFTNODE_STARTING_MESSAGE = (
     "Nothing was changed, because this machine's raftnode is starting. Run the command again."
 )
 NO_DATABASE = Path(":memory:")
@@ -84,7 +87,7 @@ class ReplacementPlan:
     all_databases: bool
     overwrites_rows: bool
     """Whether any affected table currently contains rows. If so, the operator must confirm."""
-    upload_aliases: tuple[str, ...] = ()
+    file_storage_aliases: tuple[str, ...] = ()
     """Other databases that store uploaded files for the restored rows. They are not restored."""
 
 
@@ -141,13 +144,13 @@ def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator
 
 
 @contextmanager
-def annotate_errors(alias: str, restored: Sequence[str] = ()) -> Iterator[None]:
+def annotate_errors(alias: str, restored_aliases: Sequence[str] = ()) -> Iterator[None]:
     """Extend errors from `restore --all` with `alias` and the databases already restored."""
     try:
         yield
     except (OperationAborted, ArchiveError, ReplicationError) as error:
-        if restored:
-            progress = f"Only the following databases were restored: {', '.join(restored)}."
+        if restored_aliases:
+            progress = f"Only the following databases were restored: {', '.join(restored_aliases)}."
         else:
             progress = "No other database was restored."
         raise OperationAborted(f"Database {alias}: {error}\n{progress}") from error
@@ -167,7 +170,7 @@ def _plan_one_database(
         replacements=(replacement,),
         all_databases=False,
         overwrites_rows=replacement.preview.overwrites_rows,
-        upload_aliases=tuple(databases_of_files(alias, pending.path)),
+        file_storage_aliases=tuple(find_file_storage_aliases(alias, pending.path)),
     )
 
 
@@ -190,10 +193,10 @@ def _plan_all_databases(
             replacement = _prepare_replacement(alias, pending, reader, request, listener)
             overwrites_rows |= replacement.preview.overwrites_rows
             if alias == KEYS_ALIAS:
-                if has_all_keys_of(pending.path):
+                if cluster_has_all_shard_keys(pending.path):
                     listener.shard_keys_planned(are_replaced=False)
                     continue
-                check_keys(pending.path)
+                check_shard_keys_preserved(pending.path)
                 listener.shard_keys_planned(are_replaced=True)
             replacements.append(replacement)
     return ReplacementPlan(
@@ -232,18 +235,20 @@ def _prepare_replacement(
     with reader.open(alias, listener) as file:
         pending.prepare(file.path, listener.step("Checking the file"))
     listener.begin("Comparing the file with the database")
-    changes = _compare(alias, file.name, database, pending.path, hold_tasks=request.hold_tasks)
+    changes = _prepare_tasks_and_preview(
+        alias, file.name, database, pending.path, hold_tasks=request.hold_tasks
+    )
     listener.replacement_previewed(changes)
     return Replacement(changes, pending)
 
 
-def _compare(
-    alias: str, source_name: str, database: Path, new: Path, *, hold_tasks: bool
+def _prepare_tasks_and_preview(
+    alias: str, source_name: str, database: Path, new_path: Path, *, hold_tasks: bool
 ) -> DatabasePreview:
-    """Adjust the Celery tasks in the file `new`, and then compare that file with `database`."""
+    """Adjust the Celery tasks in `new_path`, and then compare that file with `database`."""
     with translate_read_errors(database):
-        tasks = prepare_tasks(database, new, hold=hold_tasks)
-    return DatabasePreview(alias, source_name, preview(database, new), tasks)
+        tasks = prepare_tasks(database, new_path, hold=hold_tasks)
+    return DatabasePreview(alias, source_name, preview(database, new_path), tasks)
 
 
 def _plan_missing_rows(
@@ -294,9 +299,9 @@ def _plan_new_cluster(
     request: RestoreRequest, listener: RestoreListener, resources: ExitStack
 ) -> NewClusterPlan | AwaitClusterPlan:
     settings = get_settings()
-    resources.enter_context(node_stopped(RAFTNODE_IS_STARTING))
+    resources.enter_context(node_stopped(RAFTNODE_STARTING_MESSAGE))
     directory = resources.enter_context(clone.work_directory())
-    empty_machine.check_no_cluster_runs()
+    empty_machine.check_no_running_cluster()
     first_node_id = min(settings.nodes)
     if settings.node_id != first_node_id:
         return AwaitClusterPlan(node_id=settings.node_id, first_node_id=first_node_id)
@@ -308,10 +313,12 @@ def _plan_new_cluster(
         listener.database_started(alias)
         with annotate_errors(alias), reader.open(alias, listener) as file:
             progress = listener.step("Checking the file")
-            new = clone.make_database(alias, file.path, directory, progress, is_same_site=True)
-        contents = _compare(alias, file.name, NO_DATABASE, new, hold_tasks=request.hold_tasks)
+            new_path = clone.make_database(alias, file.path, directory, progress, is_same_site=True)
+        contents = _prepare_tasks_and_preview(
+            alias, file.name, NO_DATABASE, new_path, hold_tasks=request.hold_tasks
+        )
         listener.new_database_previewed(contents)
-        databases[alias] = new
+        databases[alias] = new_path
     return NewClusterPlan(
         node_id=settings.node_id, databases=databases, has_other_nodes=len(settings.nodes) > 1
     )

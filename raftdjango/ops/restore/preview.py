@@ -67,10 +67,10 @@ def describe_conflicts(rows: RowPlan) -> str:
     return "\n".join([heading, *lines])
 
 
-def preview(database: Path, new: Path) -> list[TableChange]:
-    """Compare `new` with the local database. Raise `OperationAborted` if reading fails."""
+def preview(database: Path, new_path: Path) -> list[TableChange]:
+    """Compare `new_path` with the local database. Raise `OperationAborted` if reading fails."""
     with translate_read_errors(database):
-        return table_changes(database, new)
+        return table_changes(database, new_path)
 
 
 @contextmanager
@@ -89,9 +89,9 @@ def translate_read_errors(database: Path) -> Iterator[None]:
         ) from error
 
 
-def table_changes(database: Path, new: Path) -> list[TableChange]:
-    """Return the tables in which the file `new` differs from `database`, matching rows by key."""
-    with closing(open_database(new, for_applier=False)) as connection:
+def table_changes(database: Path, new_path: Path) -> list[TableChange]:
+    """Return the tables in which `new_path` differs from `database`, matching rows by key."""
+    with closing(open_database(new_path, for_applier=False)) as connection:
         connection.execute("ATTACH ? AS old", (str(database),))
         connection.execute("BEGIN")  # Take all counts from the same snapshot.
         after = _columns_by_table(connection, "main")

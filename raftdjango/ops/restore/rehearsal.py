@@ -60,28 +60,28 @@ def rehearse(alias: str, archive: Archive) -> int:
     index = timeline.spans()[-1].last
     with TemporaryDirectory(prefix="raftctl-") as name:
         directory = Path(name)
-        base = back_up_as_of(timeline, index, directory / "latest")
+        base_index = back_up_as_of(timeline, index, directory / "latest")
         prepare_file(directory / "latest", directory / "prepared", alias, no_progress)
         remove_database(directory / "latest")
         remove_database(directory / "prepared")
-        _check_replay_matches_base(timeline, base, directory / "replayed")
+        _check_replay_matches_base(timeline, base_index, directory / "replayed")
     if errors := describe_skipped_files(timeline):
         raise OperationAborted(" ".join(errors))
     return index
 
 
-def _check_replay_matches_base(timeline: Timeline, base: int, path: Path) -> None:
-    """Check that replaying the log up to index `base` reproduces the base backup at that index."""
-    if base == timeline.bases[0].last:
+def _check_replay_matches_base(timeline: Timeline, base_index: int, path: Path) -> None:
+    """Check that replaying the log up to `base_index` reproduces the base backup at that index."""
+    if base_index == timeline.bases[0].last:
         return
-    replay_to(timeline, base - 1, path)
-    if all(usable.last == base for usable in timeline.bases_for(base)):
+    replay_to(timeline, base_index - 1, path)
+    if all(usable.last == base_index for usable in timeline.bases_for(base_index)):
         return  # This base backup was created by a restore, so a replay cannot reproduce it.
     with closing(Replay(path)) as replay:
-        replay.advance(timeline, base)
+        replay.advance(timeline, base_index)
     replayed_digests = _table_digests(path)
     remove_database(path)
-    timeline.fetch_base(base, path)
+    timeline.fetch_base(base_index, path)
     base_digests = _table_digests(path)
     if tables := sorted({name for name, _ in replayed_digests.items() ^ base_digests.items()}):
         raise OperationAborted(
@@ -91,7 +91,7 @@ def _check_replay_matches_base(timeline: Timeline, base: int, path: Path) -> Non
                 "written to a node's database. To compare the nodes, run: manage.py raftctl verify "
                 "--all"
             )
-            % {"index": base, "tables": ", ".join(tables)}
+            % {"index": base_index, "tables": ", ".join(tables)}
         )
 
 

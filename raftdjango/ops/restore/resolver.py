@@ -195,16 +195,16 @@ def _choose_site(catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | N
         return _newest(_named_sites(catalog.sites, name), time_ms)
 
     local = catalog.local
-    only_reads = scope is Scope.READ_SITE
+    is_read_only = scope is Scope.READ_SITE
     is_in_local_past = time_ms is not None and local.has_entries_after(time_ms)
-    trusts_local = only_reads or is_in_local_past
+    trusts_local = is_read_only or is_in_local_past
     if trusts_local and local.is_used:
         return local  # Row S4 would choose the local site, so skip reading the other sites.
-    return _choose_candidate(catalog, time_ms, trusts_local=trusts_local, only_reads=only_reads)
+    return _choose_candidate(catalog, time_ms, trusts_local=trusts_local, is_read_only=is_read_only)
 
 
 def _choose_candidate(
-    catalog: SiteCatalog, time_ms: int | None, *, trusts_local: bool, only_reads: bool
+    catalog: SiteCatalog, time_ms: int | None, *, trusts_local: bool, is_read_only: bool
 ) -> Site:
     """Choose among the candidate sites, following rows S2 to S5 in the module docstring."""
     local = catalog.local
@@ -230,7 +230,7 @@ def _choose_candidate(
         return local
 
     chosen = _newest(candidates, time_ms)  # S5
-    if not only_reads:
+    if not is_read_only:
         _check_continues_previous(chosen, candidates)
     return chosen
 
@@ -327,7 +327,7 @@ def _choose_for_database(
     own = local_cluster.own_timeline(alias, archive, timelines)
     has_data = site_has_data or local_cluster.has_tables(alias)
     if own is not None and (has_data or has_writes(own)):  # D3
-        return TimelineSelector(local_cluster.with_ancestors(own, timelines), is_single_site=True)
+        return TimelineSelector(local_cluster.timeline_lineage(own, timelines), is_single_site=True)
 
     if has_data and local_cluster.cluster_state(alias) and local_cluster.writes_to(archive):  # D4
         raise OperationAborted(

@@ -73,7 +73,7 @@ def find_restore_point(
     selector = resolver.timelines(alias, archive)
     newest = selector.timelines[-1]
     # `is_archive_behind()` waits for the archive to catch up, so call it before the search.
-    archive_lags = _needs_last_entries(target, newest) and local_cluster.is_archive_behind(
+    is_archive_lagging = _needs_last_entries(target, newest) and local_cluster.is_archive_behind(
         alias, newest
     )
     try:
@@ -87,7 +87,7 @@ def find_restore_point(
         ) from error
     resolver.check_entries(alias, position.timeline, position.index)
     is_latest = position.index >= position.timeline.end.last
-    if archive_lags and is_latest and target.time_ms and position.timeline is newest:
+    if is_archive_lagging and is_latest and target.time_ms and position.timeline is newest:
         raise OperationAborted(
             gettext(
                 "The archive ends with entry %(index)s (%(time)s), but this machine's database has "

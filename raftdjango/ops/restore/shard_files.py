@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-def check_source_shard(alias: str, new: Path) -> None:
+def check_source_shard(alias: str, new_path: Path) -> None:
     """Raise `OperationAborted` if the file belongs to a shard other than `alias`.
 
     Also raise the error if `alias` is a shard and the file is a backup of an unsharded database.
     """
     if not (shards := all_shards()):
         return
-    with closing(open_database(new, for_applier=False)) as connection:
+    with closing(open_database(new_path, for_applier=False)) as connection:
         if not has_table(connection, "sqlite_sequence"):
             return
         # Only Django inserts into `django_migrations`, so the table's AUTOINCREMENT counter is in
@@ -54,12 +54,14 @@ def check_source_shard(alias: str, new: Path) -> None:
         )
 
 
-def check_has_shards(new: Path) -> None:
+def check_has_shards(new_path: Path) -> None:
     """Raise `OperationAborted` if the file assigns shard keys to a shard that is not configured.
 
     If that shard were added later, it would not contain the rows for those keys.
     """
-    if missing_shards := sorted({alias for _, alias in _read_keys(new)}.difference(all_shards())):
+    if missing_shards := sorted(
+        {alias for _, alias in _read_keys(new_path)}.difference(all_shards())
+    ):
         raise OperationAborted(
             gettext(
                 "Nothing was changed, because the file assigns shard keys to shards that are not "
@@ -70,12 +72,12 @@ def check_has_shards(new: Path) -> None:
         )
 
 
-def check_keys(new: Path) -> None:
+def check_shard_keys_preserved(new_path: Path) -> None:
     """Reject a backup of the shard keys that would remove or change any current key."""
-    check_has_shards(new)
-    for change in table_changes(database_path(KEYS_ALIAS), new):
-        keeps_all = change.removed == change.changed == 0
-        if change.name == KEYS_TABLE and change.before and not keeps_all:
+    check_has_shards(new_path)
+    for change in table_changes(database_path(KEYS_ALIAS), new_path):
+        preserves_all_keys = change.removed == change.changed == 0
+        if change.name == KEYS_TABLE and change.before and not preserves_all_keys:
             raise OperationAborted(
                 gettext(
                     "Nothing was changed, because this restore would remove or reassign shard "
@@ -87,13 +89,13 @@ def check_keys(new: Path) -> None:
             )
 
 
-def has_all_keys_of(new: Path) -> bool:
+def cluster_has_all_shard_keys(new_path: Path) -> bool:
     """Return whether the cluster already maps all of the file's shard keys to the same shards.
 
     Return False if the cluster has no shard keys at all.
     """
     current_keys = _read_keys(database_path(KEYS_ALIAS))
-    return bool(current_keys) and current_keys >= _read_keys(new)
+    return bool(current_keys) and current_keys >= _read_keys(new_path)
 
 
 def _read_keys(path: Path) -> set[tuple[str, str]]:

@@ -42,13 +42,13 @@ class SourceReader:
         Pass `all_aliases` if the command covers all databases. `source.file` is then a directory.
         """
         self._source = source
-        self._covers_all = bool(all_aliases)
+        self._covers_all_databases = bool(all_aliases)
         self._started_ms = restore_points.now_ms()
         self._resolver = self._create_resolver(scope)
-        self._files: dict[str, str] = {}
+        self._files_by_alias: dict[str, str] = {}
         if source.file:
             for alias in all_aliases:
-                self._files[alias] = str(self._find_file(Path(source.file), alias))
+                self._files_by_alias[alias] = str(self._find_file(Path(source.file), alias))
 
     @contextmanager
     def open(self, alias: str, listener: SourceListener) -> Iterator[SourceFile]:
@@ -61,7 +61,7 @@ class SourceReader:
                 time_ms = point.requested_ms or point.position.time_ms
                 yield SourceFile(path, f"log index {point.position.index}", time_ms)
             return
-        name = self._files.get(alias, source.file)
+        name = self._files_by_alias.get(alias, source.file)
         assert name is not None
         if source.storage is None:
             yield SourceFile(Path(name), name)
@@ -79,14 +79,18 @@ class SourceReader:
         point = restore_points.find_restore_point(
             alias, archive, self._resolver, self._source.as_of, self._started_ms
         )
-        if self._covers_all and self._resolver.is_secondary(alias):
+        if self._covers_all_databases and self._resolver.is_secondary(alias):
             # `--timeline` selects a whole site, so list alternatives only for the main database.
             point = point._replace(other_timelines=[])
         listener.restore_point_found(alias, point)
         timeline = point.position.timeline
-        unpacking = listener.step("Unpacking the base backup")
+        unpack_progress = listener.step("Unpacking the base backup")
         back_up_as_of(
-            timeline, point.position.index, path, unpacking, listener.step("Replaying the log")
+            timeline,
+            point.position.index,
+            path,
+            unpack_progress,
+            listener.step("Replaying the log"),
         )
         listener.archive_replayed(alias, describe_skipped_files(timeline))
         return point

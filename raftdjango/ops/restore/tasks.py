@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     import sqlite3
     from pathlib import Path
 
-QUEUE = "raft_queued_task"
-OUTBOX = "raft_outbox"
-NOTICES = "raft_notice"
-LEASES = "raft_worker_lease"
+QUEUE_TABLE = "raft_queued_task"
+OUTBOX_TABLE = "raft_outbox"
+NOTICE_TABLE = "raft_notice"
+LEASE_TABLE = "raft_worker_lease"
 HELD_REASON = (
     "This task was held by restore --hold-tasks because it may already have run since the backup "
     "was made."
@@ -39,25 +39,25 @@ HELD_REASON = (
 # The state numbers are values of `QueuedTask.State`. Rows with an expiry time are excluded because
 # they are `rpc://` results rather than tasks.
 _TASKS_SQL = {
-    QUEUE: f"""
-        SELECT '{QUEUE}', id, task, iif(task_id = '', tag, task_id),
+    QUEUE_TABLE: f"""
+        SELECT '{QUEUE_TABLE}', id, task, iif(task_id = '', tag, task_id),
             CASE WHEN state = 5 THEN 'dead' WHEN state IN (3, 4) THEN 'running' ELSE 'waiting' END
-        FROM {{schema}}.{QUEUE} WHERE expires_ms IS NULL""",
-    OUTBOX: f"""
-        SELECT '{OUTBOX}', id, task, task_id, iif(error = '', 'waiting', 'dead')
-        FROM {{schema}}.{OUTBOX}""",
+        FROM {{schema}}.{QUEUE_TABLE} WHERE expires_ms IS NULL""",
+    OUTBOX_TABLE: f"""
+        SELECT '{OUTBOX_TABLE}', id, task, task_id, iif(error = '', 'waiting', 'dead')
+        FROM {{schema}}.{OUTBOX_TABLE}""",
 }
 _HOLD_SQL = {
-    QUEUE: f"UPDATE {QUEUE} SET state = 5, holder = '', error = ? WHERE id = ?",
-    OUTBOX: f"UPDATE {OUTBOX} SET error = ? WHERE id = ?",
+    QUEUE_TABLE: f"UPDATE {QUEUE_TABLE} SET state = 5, holder = '', error = ? WHERE id = ?",
+    OUTBOX_TABLE: f"UPDATE {OUTBOX_TABLE} SET error = ? WHERE id = ?",
 }
 _RELEASE_SQL = f"""
-    UPDATE {QUEUE} SET state = 1, holder = '', redelivered = 1
+    UPDATE {QUEUE_TABLE} SET state = 1, holder = '', redelivered = 1
     WHERE state IN (2, 3) AND holder NOT IN ({{workers}})"""
-_WAITING_NOW = "SELECT task_id FROM present WHERE status = 'waiting'"
-_REPEATED = f"backup WHERE status != 'dead' AND task_id NOT IN ({_WAITING_NOW})"
-_KEPT = f"backup WHERE status != 'dead' AND task_id IN ({_WAITING_NOW})"
-_LOST = """present WHERE
+_WAITING_TASK_IDS_SQL = "SELECT task_id FROM present WHERE status = 'waiting'"
+_REPEATED_TASKS_SQL = f"backup WHERE status != 'dead' AND task_id NOT IN ({_WAITING_TASK_IDS_SQL})"
+_KEPT_TASKS_SQL = f"backup WHERE status != 'dead' AND task_id IN ({_WAITING_TASK_IDS_SQL})"
+_LOST_TASKS_SQL = """present WHERE
     status = 'waiting' AND task_id NOT IN (SELECT task_id FROM backup WHERE status != 'dead')
     OR status = 'dead' AND task_id NOT IN (SELECT task_id FROM backup)"""
 
@@ -76,8 +76,8 @@ class RestoredTasks:
         return {group: dict(counts) for group, counts in vars(self).items()}
 
 
-def prepare_tasks(database: Path, new: Path, *, hold: bool) -> RestoredTasks:
-    """Compare the tasks in `database` with the tasks in the replacement file, and update `new`.
+def prepare_tasks(database: Path, new_path: Path, *, hold: bool) -> RestoredTasks:
+    """Compare the tasks in `database` with those in the replacement file, and update that file.
 
     If `hold` is true, move the repeated tasks to the dead-letter queue. In any case, clean up after
     the Celery workers that were running when the backup was made:
@@ -86,29 +86,31 @@ def prepare_tasks(database: Path, new: Path, *, hold: bool) -> RestoredTasks:
     * Delete broadcasts. Otherwise, a running worker could mistake them for new messages and execute
       an old command, such as a shutdown.
     """
-    with closing(open_database(new, for_applier=False)) as connection:
+    with closing(open_database(new_path, for_applier=False)) as connection:
         connection.execute("PRAGMA query_only = OFF")  # Only temporary tables are written.
         connection.execute("ATTACH ? AS old", (str(database),))
         connection.execute("BEGIN")  # Read the queues and the outbox from the same snapshot.
         _collect_tasks(connection, "main", into="backup")
         _collect_tasks(connection, "old", into="present")
-        repeated = _count_by_name(connection, _REPEATED)
-        lost = _count_by_name(connection, _LOST)
-        kept = _count_by_name(connection, _KEPT)
+        repeated = _count_by_name(connection, _REPEATED_TASKS_SQL)
+        lost = _count_by_name(connection, _LOST_TASKS_SQL)
+        kept = _count_by_name(connection, _KEPT_TASKS_SQL)
         tasks_to_hold = []
         if hold:
-            tasks_to_hold = connection.execute(f"SELECT source, id FROM {_REPEATED}").fetchall()
+            tasks_to_hold = connection.execute(
+                f"SELECT source, id FROM {_REPEATED_TASKS_SQL}"
+            ).fetchall()
         workers = _current_workers(connection)
         tables = names(connection, "table")
-    if QUEUE in tables or OUTBOX in tables:
-        with open_for_editing(new) as copy:
+    if QUEUE_TABLE in tables or OUTBOX_TABLE in tables:
+        with open_for_editing(new_path) as copy:
             copy.execute("BEGIN")
             for table, key in tasks_to_hold:
                 copy.execute(_HOLD_SQL[table], (HELD_REASON, key))
-            if QUEUE in tables:
+            if QUEUE_TABLE in tables:
                 copy.execute(_RELEASE_SQL.format(workers=", ".join("?" * len(workers))), workers)
-            if NOTICES in tables:
-                copy.execute(f"DELETE FROM {NOTICES}")
+            if NOTICE_TABLE in tables:
+                copy.execute(f"DELETE FROM {NOTICE_TABLE}")
             copy.execute("COMMIT")
     if hold:
         return RestoredTasks(held=repeated, lost=lost, kept=kept)
@@ -125,10 +127,10 @@ def _collect_tasks(connection: sqlite3.Connection, schema: str, *, into: str) ->
 
 
 def _current_workers(connection: sqlite3.Connection) -> list[str]:
-    if LEASES not in names(connection, "table", database="old"):
+    if LEASE_TABLE not in names(connection, "table", database="old"):
         return []
-    return [holder for (holder,) in connection.execute(f"SELECT holder FROM old.{LEASES}")]
+    return [holder for (holder,) in connection.execute(f"SELECT holder FROM old.{LEASE_TABLE}")]
 
 
-def _count_by_name(connection: sqlite3.Connection, rows: str) -> Counter[str]:
-    return Counter(dict(connection.execute(f"SELECT task, count(*) FROM {rows} GROUP BY task")))
+def _count_by_name(connection: sqlite3.Connection, from_sql: str) -> Counter[str]:
+    return Counter(dict(connection.execute(f"SELECT task, count(*) FROM {from_sql} GROUP BY task")))

@@ -64,7 +64,7 @@ class ArchiveUndo:
     """Whether the archive has reached `index` yet."""
 
 
-class DatabaseCheck:
+class BackgroundIntegrityCheck:
     """Runs SQLite's integrity check on the local database in a background thread."""
 
     def __init__(self, alias: str) -> None:
@@ -121,9 +121,9 @@ def _complete_timeline(alias: str) -> Timeline | None:
 def create_undo_point(
     alias: str,
     restored_bytes: int,
-    check: DatabaseCheck,
-    checking: ProgressCallback,
-    copying: ProgressCallback,
+    check: BackgroundIntegrityCheck,
+    check_progress: ProgressCallback,
+    copy_progress: ProgressCallback,
 ) -> UndoPoint:
     """Create an undo point, or raise `OperationAborted` if that is not possible.
 
@@ -144,9 +144,9 @@ def create_undo_point(
             % {"reason": reason}
         )
     try:
-        check.wait(checking)
+        check.wait(check_progress)
         file = directory / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
-        index = write_backup(database, file, copying, is_checked=True)
+        index = write_backup(database, file, copy_progress, skip_integrity_check=True)
     except CorruptCopy as error:
         # Do not report the corruption, because the raftnode would go out of service and would then
         # be unable to accept the restore.

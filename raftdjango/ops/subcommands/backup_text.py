@@ -77,7 +77,7 @@ def format_preview(changes: Sequence[TableChange]) -> str:
         return "The file has the same rows as the cluster."
     headings = ["table", "rows now", "rows after", "added", "removed", "changed"]
     rows = [[change.name, *map(format_number, change[1:])] for change in changes]
-    return format_table(headings, rows, right=set(headings[1:]))
+    return format_table(headings, rows, right_aligned=set(headings[1:]))
 
 
 def format_tasks(tasks: RestoredTasks) -> list[str]:
@@ -124,13 +124,13 @@ def _format_task_names(counts: Counter[str]) -> str:
     return "\n".join(lines)
 
 
-def format_plan(plan: Plan) -> str:
+def format_missing_rows_plan(plan: Plan) -> str:
     """Format the preview that `restore --missing-rows` shows before asking for confirmation."""
     headings = ["table", "rows to restore", "rows to relink", "conflicts"]
     rows = [[table.name, *map(format_number, table[1:])] for table in plan.tables]
     return "\n".join(
         [
-            format_table(headings, rows, right=set(headings[1:])),
+            format_table(headings, rows, right_aligned=set(headings[1:])),
             *map(escape_unprintable, plan.notes),
         ]
     )
@@ -149,7 +149,7 @@ def change_json(change: Change) -> dict[str, Any]:
         "tables": {name: count._asdict() for name, count in sorted(change.tables.items())},
         "named": [
             {"table": table, "name": name, **count._asdict()}
-            for (table, name), count in sorted(change.named.items())
+            for (table, name), count in sorted(change.counts_by_row_name.items())
         ],
     }
 
@@ -162,7 +162,7 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
         f"{summary.transactions:,} {noun}."
     ]
     spans_days = local_time(window.since_ms).date() != local_time(window.until_ms).date()
-    omitted_count = summary.transactions - summary.bookkeeping
+    omitted_count = summary.transactions - summary.bookkeeping_transactions
     rows = []
     for change in summary.changes:
         if items := describe_change(change, summary.requested_tables):
@@ -170,10 +170,10 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
             omitted_count -= change.transactions
     if rows:
         lines += ["", _format_history_table(summary, rows), ""]
-    if summary.bookkeeping:
+    if summary.bookkeeping_transactions:
         lines.append(
             "Transactions that only updated raftdjango's internal records of uploads, tasks or "
-            f"locks: {summary.bookkeeping:,}."
+            f"locks: {summary.bookkeeping_transactions:,}."
         )
     if omitted_count:
         lines.append(
@@ -187,9 +187,9 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
 
 def _format_history_table(summary: Summary, rows: Sequence[Sequence[str]]) -> str:
     # `Change.named` lists files, tasks or keys rather than tables.
-    subject = "object" if any(change.named for change in summary.changes) else "table"
+    subject = "object" if any(change.counts_by_row_name for change in summary.changes) else "table"
     headings = ["index", "time", "machine", subject, "inserted", "updated", "deleted", ""]
-    return format_table(headings, rows, right={"index", "inserted", "updated", "deleted"})
+    return format_table(headings, rows, right_aligned={"index", "inserted", "updated", "deleted"})
 
 
 def _change_rows(
@@ -229,7 +229,7 @@ def _count_cells(count: TableCount, remark: str) -> list[str]:
     return [*cells, "; ".join(remarks)]
 
 
-def format_advice(change: Change, parents: Mapping[str, set[str]], **options: object) -> str:
+def format_undo_commands(change: Change, parents: Mapping[str, set[str]], **options: object) -> str:
     """Format the `restore` commands that undo a change."""
     as_of = ("--as-of", change.index - 1)
     lines = [f"The change at index {change.index} deleted or overwrote the most rows."]

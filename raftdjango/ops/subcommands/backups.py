@@ -23,7 +23,7 @@ from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up, backup_order, check_not_diverged
 from raftdjango.ops.backups.storage import (
-    NameTaken,
+    NameAlreadyExists,
     check_name_unused,
     check_private_path,
     check_sealed,
@@ -106,7 +106,7 @@ _OPTION_DEPENDENCIES = {
 """Maps each dependent option to the option that it requires."""
 
 
-def _flag(option: str) -> str:
+def _format_flag(option: str) -> str:
     """Return the command-line spelling of an option, such as `--as-of` for `as_of`."""
     return f"--{option.replace('_', '-')}"
 
@@ -122,7 +122,7 @@ def _join_words(words: list[str]) -> str | None:
     return " ".join(words) if words else None
 
 
-def _is_time(words: list[str]) -> bool:
+def _is_valid_time(words: list[str]) -> bool:
     try:
         parse_target(" ".join(words))
     except OperationAborted:
@@ -137,7 +137,7 @@ def _ends_with_file(words: list[str]) -> bool:
     # In `--as-of 03:00 2026-12-26`, the date is the name of the backup file.
     if len(words) == 2 and re.fullmatch(r"[\d-]{8,}", words[1]):
         return True
-    return not _is_time(words)
+    return not _is_valid_time(words)
 
 
 class FileOperation(Operation):
@@ -162,8 +162,8 @@ class FileOperation(Operation):
         for option, required in _OPTION_DEPENDENCIES.items():
             if values.get(option) and not values.get(required):
                 if required == "file":
-                    raise UsageError(f"{_flag(option)} requires a file name.")
-                raise UsageError(f"{_flag(option)} requires {_flag(required)}.")
+                    raise UsageError(f"{_format_flag(option)} requires a file name.")
+                raise UsageError(f"{_format_flag(option)} requires {_format_flag(required)}.")
 
     def _has_single_database_option(self) -> bool:
         """Return whether any of the given options makes sense only for a single database."""
@@ -183,7 +183,7 @@ class FileOperation(Operation):
             # A log index applies to only one database, so show a placeholder instead.
             values["as_of"] = "TIME"
         return "".join(
-            f" {_flag(option)} {shell_quote(str(values[option]))}"
+            f" {_format_flag(option)} {shell_quote(str(values[option]))}"
             for option in ("as_of", "archive", "timeline", "storage")
             if values[option]
         )
@@ -288,16 +288,16 @@ class Backup(FileOperation):
         reader = self._archive_reader(Scope.READ_SITE, self.aliases)
         # Check all destinations before writing any backup. A file that appears after this check
         # must come from a concurrent run on another machine, so it is an up-to-date backup.
-        pending = {}
+        backups_by_alias = {}
         for alias in self.aliases:
             file = str(database_backup_path(directory, alias))
             backup = self.sub_operation(type(self), alias, database=alias, file=file)
             with record_failure(alias):
-                pending[alias] = (backup, backup._check_destination())
+                backups_by_alias[alias] = (backup, backup._check_destination())
         for alias in backup_order():
-            if alias not in pending:
+            if alias not in backups_by_alias:
                 continue
-            backup, location = pending[alias]
+            backup, location = backups_by_alias[alias]
             with record_failure(alias):
                 backup._back_up(location, reader)
                 self.result[alias] = backup.result
@@ -399,7 +399,7 @@ class Backup(FileOperation):
         seal(path, subject)
         try:
             return upload(location, file, path, step("Uploading"), step("Verifying"))
-        except NameTaken:
+        except NameAlreadyExists:
             progress = step("Verifying the other machine's backup")
             size = check_sealed(location, file, subject, progress)
         self.result.update(file=file, index=None, bytes=size, replaced=False)
@@ -526,10 +526,10 @@ class History(Operation):
             summary = self._summarize(reader, window, tables)
         self._check_tables_existed(tables, reader)
         self.dialog.say(backup_text.format_history(window, summary, reader.problems))
-        if summary.suspect is not None:
+        if summary.most_destructive_change is not None:
             has_several_timelines = len(archive.timeline_names()) > 1
-            advice = backup_text.format_advice(
-                summary.suspect,
+            advice = backup_text.format_undo_commands(
+                summary.most_destructive_change,
                 reader.parents,
                 database=options.database,
                 archive=options.archive,
@@ -554,7 +554,12 @@ class History(Operation):
         for words in (since, until):
             # In `history --since 13:00 14:02`, argparse assigns both times to `--since`, but the
             # last word is meant as the positional argument.
-            if len(words) > 1 and not around and _is_time(words[-1:]) and not _is_time(words):
+            if (
+                len(words) > 1
+                and not around
+                and _is_valid_time(words[-1:])
+                and not _is_valid_time(words)
+            ):
                 around.append(words.pop())
         return {
             "around": _join_words(around),

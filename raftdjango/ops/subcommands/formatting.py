@@ -33,7 +33,7 @@ def _escape_character(character: str) -> str:
 
 
 def format_table(
-    headings: Sequence[str], rows: Sequence[Sequence[str]], right: Collection[str] = ()
+    headings: Sequence[str], rows: Sequence[Sequence[str]], right_aligned: Collection[str] = ()
 ) -> str:
     """Format a table with aligned columns. Columns whose heading is in `right` align right."""
     rows = [[escape_unprintable(cell) for cell in row] for row in rows]
@@ -41,7 +41,7 @@ def format_table(
 
     def format_row(cells: Sequence[str]) -> str:
         aligned = (
-            cell.rjust(width) if heading in right else cell.ljust(width)
+            cell.rjust(width) if heading in right_aligned else cell.ljust(width)
             for heading, cell, width in zip(headings, cells, widths, strict=True)
         )
         return COLUMN_GAP.join(aligned).rstrip()

@@ -107,7 +107,7 @@ class ShowStatus(Operation):
                 notes=[note for note in site.notes if note.kind is not ProblemKind.LOCAL]
             )
         if any(overview.source for overview in site.databases):
-            self.dialog.say(format_site(site, self.dialog.style, lists_all=self.options.all))
+            self.dialog.say(format_site(site, self.dialog.style, show_all=self.options.all))
 
 
 def _check_healthy(site: Site) -> None:

@@ -119,13 +119,13 @@ class MemberChange(Operation):
         return changes
 
     def wait_for_status(
-        self, alias: str, condition: Callable[[Status], object], wait_s: float | None = None
+        self, alias: str, condition: Callable[[Status], object], timeout_s: float | None = None
     ) -> bool:
         """Poll the status until it satisfies `condition`.
 
         Return False if the wait times out or the raftnode becomes unreachable.
         """
-        for _poll in polling(wait_s or RESULT_TIMEOUT_S):
+        for _poll in polling(timeout_s or RESULT_TIMEOUT_S):
             try:
                 status = get_status(alias, timeout_s=self.options.timeout)
             except Unreachable:

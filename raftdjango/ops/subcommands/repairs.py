@@ -301,7 +301,9 @@ class Recover(Operation):
                 f"{state.last_term:,}. The last write was at "
                 f"{state.last_written:%Y-%m-%d %H:%M %Z}."
             )
-        other_members = ", ".join(sorted({name for state in states for name in state.others}))
+        other_members = ", ".join(
+            sorted({name for state in states for name in state.other_members})
+        )
         self.dialog.say(
             f"Unreachable members: {other_members or 'none'}. Writes that reached only those "
             "members will be lost. If the disk of such a member is still readable, run this "

@@ -115,7 +115,7 @@ class RestorePrinter(SourcePrinter):
             notes=rows.notes,
             conflicts=rows.conflicts,
         )
-        self._dialog.say(backup_text.format_plan(rows))
+        self._dialog.say(backup_text.format_missing_rows_plan(rows))
 
     def _record_preview(self, preview: DatabasePreview) -> None:
         self._results[preview.alias].update(
@@ -141,11 +141,11 @@ class RestorePrinter(SourcePrinter):
                 )
 
     def _confirm_replacement(self, plan: ReplacementPlan) -> None:
-        if plan.upload_aliases:
+        if plan.file_storage_aliases:
             self._dialog.say(
-                f"The uploaded files in {', '.join(plan.upload_aliases)} will not be restored, so "
-                "restored rows may refer to files that have since been deleted or replaced. Use "
-                "restore --all to restore the files too."
+                f"The uploaded files in {', '.join(plan.file_storage_aliases)} will not be "
+                "restored, so restored rows may refer to files that have since been deleted or "
+                "replaced. Use restore --all to restore the files too."
             )
         if not plan.overwrites_rows:
             return
@@ -197,7 +197,7 @@ class RestorePrinter(SourcePrinter):
         if written.altered:
             self._dialog.say(f"Triggers changed the values of {written.altered:,} of these rows.")
 
-    def undo_is_in_archive(self, alias: str, undo: ArchiveUndo) -> None:
+    def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
         if not undo.is_archived:
             self._dialog.say(
                 "The most recent entries have not been archived yet. For details, run 'manage.py "
@@ -205,7 +205,7 @@ class RestorePrinter(SourcePrinter):
             )
         self._print_undo_command(alias, "--as-of", undo.index, timeline=undo.timeline_name)
 
-    def undo_is_in_file(self, alias: str, file: Path, index: int) -> None:
+    def undo_backup_saved(self, alias: str, file: Path, index: int) -> None:
         self._dialog.say(
             f"The previous database, as of index {index:,}, was saved to {file}. Delete it once "
             f"you have verified the restore. Only the last {UNDO_BACKUPS_MAX} of these files are "

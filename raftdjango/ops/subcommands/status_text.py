@@ -47,13 +47,13 @@ def _format_problem(problem: Problem) -> str:
     return " ".join(filter(None, (problem.text, problem.next_step, problem.scope)))
 
 
-def format_site(site: Site, style: Style, *, lists_all: bool) -> str:
+def format_site(site: Site, style: Style, *, show_all: bool) -> str:
     """Format the output of `raftctl status`: the site's health, machines and databases."""
     lines = _format_health(site, style)
-    if len(site.databases) == 1 and not lists_all:
+    if len(site.databases) == 1 and not show_all:
         lines += _format_single_database(site)
     else:
-        lines += _format_several_databases(site, None if lists_all else DATABASES_SHOWN_MAX)
+        lines += _format_several_databases(site, None if show_all else DATABASES_SHOWN_MAX)
     return "\n".join(lines)
 
 
@@ -67,8 +67,10 @@ def _format_health(site: Site, style: Style) -> list[str]:
     headline, *other_problems = health_lines(site)
     lines = [headline_style(headline), *map(style.WARNING, other_problems)]
     lines += [style.WARNING(_format_problem(note)) for note in site.notes]
-    if references := dict.fromkeys(problem.manual for problem in (*site.problems, *site.notes)):
-        lines.append(f"Documentation: {', '.join(references)}")
+    if documentation_links := dict.fromkeys(
+        problem.manual for problem in (*site.problems, *site.notes)
+    ):
+        lines.append(f"Documentation: {', '.join(documentation_links)}")
     return lines
 
 
@@ -82,8 +84,8 @@ def _format_single_database(site: Site) -> list[str]:
     lines += _format_local_replica(status)
     if site.machines:
         lines += ["", format_members(status)]
-    if with_replicas := site.replica_tree_database:
-        lines += _format_replicas("replicas", with_replicas.status)
+    if tree_overview := site.replica_tree_database:
+        lines += _format_replicas("replicas", tree_overview.status)
     return lines
 
 
@@ -91,8 +93,8 @@ def _format_several_databases(site: Site, limit: int | None) -> list[str]:
     lines = _format_local_replica(site.databases[0].status)
     if site.machines:
         lines += ["", _format_machines(site)]
-    if with_replicas := site.replica_tree_database:
-        lines += _format_replicas(f"replicas of {with_replicas.alias}", with_replicas.status)
+    if tree_overview := site.replica_tree_database:
+        lines += _format_replicas(f"replicas of {tree_overview.alias}", tree_overview.status)
     return [*lines, "", *_format_databases(site, limit)]
 
 
@@ -146,7 +148,7 @@ def _format_machines(site: Site) -> str:
         ["", name, address, UNKNOWN, UNKNOWN, UNKNOWN, "expected"]
         for name, address in site.expected.items()
     ]
-    return format_table(headings, rows, right={"leads", "lag", "free space"})
+    return format_table(headings, rows, right_aligned={"leads", "lag", "free space"})
 
 
 def _format_databases(site: Site, limit: int | None) -> list[str]:
@@ -166,7 +168,7 @@ def _format_databases(site: Site, limit: int | None) -> list[str]:
         headings.append("archive")
         for row, archive in zip(rows, archives, strict=False):
             row.append(f"{archive['lag_s']:.0f} s behind" if archive else UNKNOWN)
-    lines = [format_table(headings, rows, right={"applied", "size"})]
+    lines = [format_table(headings, rows, right_aligned={"applied", "size"})]
     if omitted_count := len(site.databases) - len(rows):
         lines.append(
             f"{omitted_count} more not shown. The least healthy databases are listed first. To "
@@ -194,7 +196,7 @@ def format_members(status: Status) -> str:
         ["", name, address, "expected", UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN]
         for name, address in (status.get("expected") or {}).items()
     ]
-    return format_table(headings, rows, right={"match", "lag"})
+    return format_table(headings, rows, right_aligned={"match", "lag"})
 
 
 def _member_cells(member: MemberStatus, *, is_local: bool) -> list[str]:
@@ -225,7 +227,7 @@ def format_tree(status: Status) -> str:
         ]
         for row in status["replicas"]["tree"]
     ]
-    return format_table(headings, rows, right={"replicas", "lag"})
+    return format_table(headings, rows, right_aligned={"replicas", "lag"})
 
 
 def _state_label(member: MemberStatus) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import NODE_ID_VARIABLE
 from raftdjango.ops.errors import OperationAborted
@@ -56,13 +56,21 @@ APP_DEPENDENCIES = """\
 # Use Wants= instead of Requires=, so that this service keeps running while the raftnode restarts.
 Wants={name}-raftnode.service
 After={name}-raftnode.service"""
+
+
+class Service(NamedTuple):
+    """The values in a unit file that depend on the kind of service."""
+
+    description: str
+    stop_timeout_s: int
+
+
 SERVICES = {
-    "raftnode": ("raftnode", 30),
-    "web": ("Web server", 60),
-    "celery": ("Celery worker", 300),
-    "beat": ("Celery scheduler", 30),
+    "raftnode": Service("raftnode", stop_timeout_s=30),
+    "web": Service("Web server", stop_timeout_s=60),
+    "celery": Service("Celery worker", stop_timeout_s=300),
+    "beat": Service("Celery scheduler", stop_timeout_s=30),
 }
-"""The description of each service, and its stop timeout in seconds."""
 PROTECTED_DIRECTORIES = ("/usr/", "/boot/", "/efi/", "/etc/")
 """The directories that `ProtectSystem=full` makes read-only."""
 TEMPORARY_DIRECTORIES = ("/tmp/", "/var/tmp/")  # noqa: S108

@@ -14,7 +14,7 @@ from raftdjango.ops.errors import OperationAborted
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-SAFE_UNQUOTED = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
+SAFE_UNQUOTED_PATTERN = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
 """Matches text that does not need to be quoted for either systemd or a shell."""
 
 
@@ -31,7 +31,7 @@ def escape_line_value(text: str) -> str:
 def quote_word(text: str) -> str:
     """Quote one item of a setting that accepts a space-separated list."""
     escaped = re.sub(r'(["\\])', r"\\\1", _escape_specifiers(text))
-    return escaped if SAFE_UNQUOTED.fullmatch(text) else f'"{escaped}"'
+    return escaped if SAFE_UNQUOTED_PATTERN.fullmatch(text) else f'"{escaped}"'
 
 
 def format_command_line(command: Sequence[str]) -> str:
@@ -58,7 +58,7 @@ def format_assignment(name: str, value: str) -> str:
         raise OperationAborted(
             f"The value of {name} contains characters that systemd does not support."
         )
-    if SAFE_UNQUOTED.fullmatch(value):
+    if SAFE_UNQUOTED_PATTERN.fullmatch(value):
         return f"{name}={value}"
     escaped = re.sub(r'(["\\`$])', r"\\\1", value)
     return f'{name}="{escaped}"'

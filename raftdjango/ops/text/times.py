@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import tzinfo
 
-_UNITS_S = {
+_SECONDS_BY_UNIT = {
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
     **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
     **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
@@ -28,7 +28,7 @@ _UNITS_S = {
     **dict.fromkeys(("w", "week", "weeks"), 604_800),
 }
 _AMOUNT = r"(\d+(?:\.\d+)?|an?\b) ?([a-z]+) ?"
-_AGO = re.compile(rf"(?:{_AMOUNT})+ ago", re.ASCII)
+_RELATIVE_TIME = re.compile(rf"(?:{_AMOUNT})+ ago", re.ASCII)
 _UNIX_TIME = re.compile(r"@\d{1,12}(?:\.\d{1,9})?", re.ASCII)
 _OFFSET = re.compile(r"(?:utc|gmt)?([+-])(\d\d|\d(?!\d))(?::?([0-5]\d))?", re.ASCII | re.IGNORECASE)
 _SYSTEM_LOG_TIME = re.compile(
@@ -139,13 +139,13 @@ def _parse(text: str, now_ms: int) -> int:
 
 def _parse_seconds_ago(text: str) -> float | None:
     """Convert a relative time such as "1h 30m ago" to seconds. Return None for other input."""
-    if not _AGO.fullmatch(text):
+    if not _RELATIVE_TIME.fullmatch(text):
         return None
     amounts = re.findall(_AMOUNT, text.removesuffix(" ago"))
-    if not all(unit in _UNITS_S for _, unit in amounts):
+    if not all(unit in _SECONDS_BY_UNIT for _, unit in amounts):
         return None
     return sum(
-        (1.0 if amount.startswith("a") else float(amount)) * _UNITS_S[unit]
+        (1.0 if amount.startswith("a") else float(amount)) * _SECONDS_BY_UNIT[unit]
         for amount, unit in amounts
     )
 

@@ -29,12 +29,12 @@ def html(context: dict[str, Any]) -> str:
     ("name", "tally", "expected"),
     [
         ("view", Tally(1000, 5, 0.02, waited_s=90), []),
-        ("view", Tally(1000, 7, 2, idle_s=1.9), [advice.IDLE]),
-        ("view", Tally(1, 2, 2, idle_s=0.1), [advice.BUSY]),
-        ("view", Tally(90_000, 900, 0.02), [advice.FREQUENT]),
-        ("view", Tally(9000, 900, 0.1, idle_s=700), [advice.IDLE]),
-        ("command migrate", Tally(1, 20, 20, idle_s=15), [advice.BY_DESIGN]),
-        ("view", Tally(events=Counter(lost_outage=1, conflict_outage=1)), [advice.OUTAGE]),
+        ("view", Tally(1000, 7, 2, idle_s=1.9), [advice.IDLE_ADVICE]),
+        ("view", Tally(1, 2, 2, idle_s=0.1), [advice.BUSY_ADVICE]),
+        ("view", Tally(90_000, 900, 0.02), [advice.FREQUENT_ADVICE]),
+        ("view", Tally(9000, 900, 0.1, idle_s=700), [advice.IDLE_ADVICE]),
+        ("command migrate", Tally(1, 20, 20, idle_s=15), [advice.EXPECTED_LONG_HOLD_ADVICE]),
+        ("view", Tally(events=Counter(lost_outage=1, conflict_outage=1)), [advice.OUTAGE_ADVICE]),
     ],
 )
 def test_advice_matches_the_lock_statistics(name: str, tally: Tally, expected: list[str]) -> None:

@@ -87,7 +87,7 @@ def test_every_node_reports_the_lock_holder_and_the_waiter(site: Site, case: str
             and any(point.writes for point in each.points)
         ),
     )
-    assert lock_advice.IDLE in lock_advice.advise(program, seen.callers[program], 60)
+    assert lock_advice.IDLE_ADVICE in lock_advice.advise(program, seen.callers[program], 60)
     assert case not in json.dumps(activity_report(site, first))
     assert metric(site, second, commits) == before[0] + 1
     assert metric(site, second, waits) > before[1]

@@ -345,7 +345,9 @@ def test_shell_sees_exit_code_2(arguments: list[str], tmp_path: Path) -> None:
 
 
 def test_columns_line_up() -> None:
-    text = format_table(["node", "lag"], [["n1", "5"], ["a-long-name", "12,345"]], right={"lag"})
+    text = format_table(
+        ["node", "lag"], [["n1", "5"], ["a-long-name", "12,345"]], right_aligned={"lag"}
+    )
     assert text.splitlines() == [
         "node            lag",
         "n1                5",

@@ -60,7 +60,7 @@ def test_a_failed_run_is_not_repeated(start):
 
 
 def test_a_due_time_during_the_previous_run_is_skipped(start, warnings, monkeypatch):
-    monkeypatch.setattr(jobs, "LOCK_WAIT_S", 0.01)
+    monkeypatch.setattr(jobs, "LOCK_TIMEOUT_S", 0.01)
 
     def slow_work():
         with pytest.raises(JobNotRun, match="previous run has not finished"):
@@ -118,7 +118,7 @@ def test_a_lost_lock_is_reported(start, warnings):
 
 
 def test_old_runs_are_deleted(start, monkeypatch):
-    monkeypatch.setattr(jobs, "RUNS_KEPT", 2)
+    monkeypatch.setattr(jobs, "RETAINED_RUNS_MAX", 2)
     for minute in range(4):
         start(60 * minute)
     kept = JobRun.objects.order_by("pk").values_list("started_ms", flat=True)

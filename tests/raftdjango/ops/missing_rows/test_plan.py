@@ -18,7 +18,7 @@ from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.plan import Plan
-from raftdjango.ops.missing_rows.scratch import plan_missing_rows
+from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.missing_rows.writing import RowWriter, WriteResult
 from raftdjango.sql.schema import database_path
 

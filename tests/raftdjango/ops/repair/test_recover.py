@@ -112,6 +112,6 @@ def test_recover_keeps_entries_that_are_only_in_the_log(cluster, notes):
     with closing(WriteAheadLog.open(log_folder(cluster, "n1"))) as log:
         assert found.applied_index < found.last_index == log.last_index
     assert found.last_term > 0
-    assert set(found.others) == {"n2", "n3"}
+    assert set(found.other_members) == {"n2", "n3"}
     assert (recover(cluster, "n1") / "log").is_dir()
     assert_cluster_resumes(notes)

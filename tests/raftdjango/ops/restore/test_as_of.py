@@ -40,7 +40,7 @@ def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def create_undo_point(restored_bytes: int = 0) -> undo.UndoPoint:
-    check = undo.DatabaseCheck("default")
+    check = undo.BackgroundIntegrityCheck("default")
     return undo.create_undo_point("default", restored_bytes, check, no_progress, no_progress)
 
 

@@ -78,7 +78,7 @@ def test_cancelled_check_does_not_count_as_passed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(undo, "check_file", lambda path, progress: progress(1, 2))
-    (check := undo.DatabaseCheck("default")).close()
+    (check := undo.BackgroundIntegrityCheck("default")).close()
     with pytest.raises(
         OperationAborted, match="could not be checked: the restore is no longer running"
     ):

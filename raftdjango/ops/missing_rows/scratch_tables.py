@@ -29,19 +29,19 @@ if TYPE_CHECKING:
     from raftdjango.ops.missing_rows.links import Link
     from raftdjango.sql.schema import TableDefinition
 
-CHOSEN = "raftdjango_chosen"
+SELECTED = "raftdjango_chosen"
 """Marks the rows that have been selected for the restore."""
 EXCLUDED = "raftdjango_left"
 """Marks the selected rows that cannot be restored."""
-WRITTEN = "raftdjango_written"
+BATCHED = "raftdjango_written"
 """Marks the rows that have been assigned to a transaction."""
 ANCESTOR = "raftdjango_above"
 """Marks the rows in the current transaction and their ancestors."""
-MARKS = (CHOSEN, EXCLUDED, WRITTEN, ANCESTOR)
+MARKS = (SELECTED, EXCLUDED, BATCHED, ANCESTOR)
 """The mark columns of a scratch table. Each holds the round that marked the row, or NULL."""
 ROW_NUMBER = "raftdjango_number"
 """The primary key column of a scratch table."""
-TO_RESTORE = f"{CHOSEN} IS NOT NULL AND {EXCLUDED} IS NULL"
+TO_RESTORE = f"{SELECTED} IS NOT NULL AND {EXCLUDED} IS NULL"
 """SQL condition that matches the rows that will be restored."""
 
 
@@ -75,17 +75,17 @@ class MissingRows:
         self.connection = connection
         self.current_tables = ordinary_tables(connection, "main")
         self.old_tables = ordinary_tables(connection, "old")
-        self.compared: dict[str, str] = {}
+        self.scratch_names_by_table: dict[str, str] = {}
         """Maps each table that has been compared to the name of its scratch table."""
         self.round = 0
         """The number of the current propagation round, which `mark()` stores in marked rows."""
-        self._indexed: set[tuple[str, str]] = set()
+        self._indexed_columns: set[tuple[str, str]] = set()
 
     def scratch_table(self, table: str) -> str:
         """Return the name of the scratch table that contains a table's missing rows."""
-        if table not in self.compared:
-            self._compare(table, f"raftdjango_gone_{len(self.compared)}")
-        return self.compared[table]
+        if table not in self.scratch_names_by_table:
+            self._create_scratch_table(table, f"raftdjango_gone_{len(self.scratch_names_by_table)}")
+        return self.scratch_names_by_table[table]
 
     def same_key_sql(self, table: str, left: str, right: str) -> str:
         """Return an SQL condition that compares the primary keys of two table aliases.
@@ -100,9 +100,9 @@ class MissingRows:
         names = self.current_tables[table].key_names
         return " || ', ' || ".join(f"quote({alias}.{quote(name)})" for name in names)
 
-    def restored_tables(self) -> list[str]:
+    def tables_with_rows_to_restore(self) -> list[str]:
         """Return the tables that have at least one row to restore."""
-        return [table for table in self.compared if self.count(table, TO_RESTORE)]
+        return [table for table in self.scratch_names_by_table if self.count(table, TO_RESTORE)]
 
     def common_columns(self, table: str) -> list[str]:
         """Return the table's writable columns that also exist in the earlier database."""
@@ -129,7 +129,7 @@ class MissingRows:
         return self.connection.execute(sql, (self.round,)).rowcount
 
     def propagate(
-        self, mark: str, tables: Iterable[str], steps: Sequence[Step], among: str
+        self, mark: str, tables: Iterable[str], steps: Sequence[Step], eligible_sql: str
     ) -> None:
         """Propagate a mark along `steps` until no more rows can be reached.
 
@@ -157,11 +157,11 @@ class MissingRows:
                     f" CROSS JOIN {self.scratch_table(target)} AS t ON {join}"
                     f" WHERE s.{mark} = {self.round - 1})"
                 )
-                if self.mark(target, mark, f"{is_reached} AND {among}"):
+                if self.mark(target, mark, f"{is_reached} AND {eligible_sql}"):
                     marked_tables.add(target)
         self.round += 1
 
-    def _compare(self, table: str, scratch: str) -> None:
+    def _create_scratch_table(self, table: str, scratch: str) -> None:
         """Create the table `scratch` and fill it with the rows that are missing from `table`."""
         current = self.current_tables[table]
         old = self.old_tables[table]
@@ -187,12 +187,12 @@ class MissingRows:
         )
         for mark in MARKS:
             execute(f"CREATE INDEX {scratch}_{mark} ON {scratch} ({mark}) WHERE {mark} NOT NULL")
-        self.compared[table] = scratch
+        self.scratch_names_by_table[table] = scratch
 
     def _ensure_index(self, table: str, columns: str) -> None:
-        if (table, columns) not in self._indexed:
-            self._indexed.add((table, columns))
+        if (table, columns) not in self._indexed_columns:
+            self._indexed_columns.add((table, columns))
             self.connection.execute(
-                f"CREATE INDEX raftdjango_link_{len(self._indexed)}"
+                f"CREATE INDEX raftdjango_link_{len(self._indexed_columns)}"
                 f" ON {self.scratch_table(table)} ({columns})"
             )

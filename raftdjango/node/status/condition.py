@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 LAG_ENTRIES_MAX = 1000
 """A member that is catching up counts as behind while its lag exceeds this many entries."""
-LATENESS_THRESHOLD_S = 5.0
+APPLY_DELAY_THRESHOLD_S = 5.0
 """A member counts as behind if an entry is still unapplied this long after it was committed."""
 
 

@@ -16,7 +16,7 @@ __all__ = ["app"]
     ("setting", "value", "number", "name"),
     [
         ("broker_transport_options", {"priority_steps": [0, 9]}, "W083", "priority_steps"),
-        ("broker_transport_options", {"queue_order_strategy": "priority"}, "W083", "reversed"),
+        ("broker_transport_options", {"queue_order_strategy": "priority"}, "W083", "opposite"),
         ("broker_transport_options", {"visibility_timeout": 9}, "W084", "visibility_timeout"),
         ("broker_transport_options", {"global_keyprefix": "a"}, "W084", "global_keyprefix"),
         ("broker_use_ssl", {"ssl_cert_reqs": 2}, "W084", "broker_use_ssl"),

@@ -64,14 +64,14 @@ MISTAKES = (
     Mistake(
         "a silent member's name goes to whoever claims it",
         NODE + "members/join_requests.py",
-        "await offload(probe_address, member.url, request.process, state.settings.ca_file)",
-        "''",
+        "return Probe(member, failure=failure)",
+        "return Probe(member, failure=None)",
     ),
     Mistake(
         "a cluster of one serves before it has met the others",
         NODE + "guards/split_brain.py",
-        "is_alone = bool(state.cluster_id) and state.is_alone",
-        "is_alone = False",
+        "if state.cluster_id and state.is_alone:",
+        "if False:",
     ),
     Mistake(
         "the log does not go on from the copy",

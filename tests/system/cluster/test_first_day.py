@@ -115,7 +115,7 @@ def test_startup_error_names_a_path_left_by_root(directory: Path, left: str) -> 
     assert said.startswith(
         f"{files / left} is owned by root, but this process is running as nobody."
     )
-    assert f"nobody, who must own everything in {files / 'raft'}" in said
+    assert f"must own everything in {files / 'raft'}" in said
 
 
 @as_root

@@ -73,7 +73,7 @@ def test_consistent_read_on_a_removed_file_raises_cluster_unavailable(
 ) -> None:
     assert balance() == 0
     with monkeypatch.context() as patch:
-        patch.setattr(DatabaseFile, "_present_identity", lambda file: (0, 0))
+        patch.setattr(DatabaseFile, "_identity_on_disk", lambda file: (0, 0))
         patch.setattr(database_file, "local_state", lambda path: None)
         with linearizable(), pytest.raises(ClusterUnavailable, match="removed or replaced"):
             balance()
@@ -105,7 +105,7 @@ def test_a_lasting_connection_to_a_replaced_file_is_closed_between_requests(
     connection.close_if_unusable_or_obsolete()
     assert connection.connection is not None
     with monkeypatch.context() as patch:
-        patch.setattr(DatabaseFile, "_present_identity", lambda file: (0, 0))
+        patch.setattr(DatabaseFile, "_identity_on_disk", lambda file: (0, 0))
         connection.close_if_unusable_or_obsolete()
     assert connection.connection is None
 
@@ -129,7 +129,10 @@ def test_file_lost_while_connecting_raises_cluster_unavailable(
     with monkeypatch.context() as patch:
         patch.setattr(database_file, "has_lost_data", find_the_data_and_then_lose_it)
         file = DatabaseFile(str(path))
-    with closing(sqlite3.connect(path)) as new, pytest.raises(ClusterUnavailable, match="was lost"):
+    with (
+        closing(sqlite3.connect(path)) as new,
+        pytest.raises(ClusterUnavailable, match="is missing or corrupt"),
+    ):
         file.pin(new)
 
 

@@ -91,7 +91,7 @@ def test_single_statement_with_many_rows_is_sent_in_chunks(proposed):
 def test_long_rows_make_shorter_chunks(monkeypatch):
     monkeypatch.setattr(large_inserts, "CHUNK_BYTES", 100)
     rows = tuple(("x" * length,) for length in (200, 60, 60, 1, 1, 1, 1))
-    assert [chunk.length for chunk in large_inserts._make_chunks(rows, 0)] == [1, 2, 3, 1]
+    assert [chunk.row_count for chunk in large_inserts._make_chunks(rows, 0)] == [1, 2, 3, 1]
 
 
 def test_insert_that_ignores_conflicts_is_not_chunked(proposed):

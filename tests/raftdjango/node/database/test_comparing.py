@@ -196,7 +196,7 @@ def test_suspect_or_diverged_node_serves_no_snapshot(node: Any) -> None:
     n.write_externally()
     assert len(n.proposed) == 1
     with pytest.raises(Declined, match="being compared"):
-        finish(SnapshotServer(n.state, None).read(GetChunk(b"name", 0), None))
+        finish(SnapshotServer(n.state, None).serve_chunk(GetChunk(b"name", 0), None))
     # The node asks until a peer answers.
     n.compare(3, "are down")
     sleep(RETRY_DELAY_S + 1)
@@ -211,7 +211,7 @@ def test_suspect_or_diverged_node_serves_no_snapshot(node: Any) -> None:
     assert not n.snapshot_block()
     assert not n.left
     n.compare(6, "differ")
-    assert "diverged from the other nodes in shop_item. To replace" in n.snapshot_block()
+    assert "diverged from the other nodes in shop_item. To resync" in n.snapshot_block()
     assert n.left == [n.snapshot_block()]
     assert not n.needs_snapshot
 

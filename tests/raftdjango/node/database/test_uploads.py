@@ -82,7 +82,7 @@ def test_sender_can_replace_its_interrupted_upload_immediately(files: UploadedFi
 def test_upload_is_rejected_if_disk_space_is_short(
     files: UploadedFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(uploaded, "describe_shortage", lambda *asked: "9 MiB are free")
+    monkeypatch.setattr(uploaded, "describe_shortage", lambda *_, **__: "9 MiB are free")
     with pytest.raises(Declined, match=r"^9 MiB are free$"):
         files.receive(part(0, DATA))
 

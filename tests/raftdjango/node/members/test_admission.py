@@ -53,7 +53,7 @@ OBSERVER = replace(MEMBER, role=MemberRole.OBSERVER)
 ADMITTED_BEFORE = MemberRow(NEW_ID, "http://new", b"new!")
 STRANGER = MemberRow("n3@other", "http://n3", b"other")
 PASSED = Probe(MEMBER, failure=None)
-FAILED = Probe(MEMBER, failure="not reachable")
+FAILED = Probe(MEMBER, failure="Connection refused.")
 
 REJOINING = replace(APPLICANT, former_incarnation=b"old!")
 SELF_JOINING = replace(APPLICANT, is_self_joining=True)
@@ -138,7 +138,11 @@ REJECTED = [
     (case(SELF_JOINING, existing_member=LEAVING), "self_join_after_removal", "add n3 http://new"),
     (case(probe=PASSED, existing_member=STRANGER), "namesake_changed", "n3 changed"),
     (case(REJOINING, FAILED, existing_member=MEMBER), "rejoin_by_clone", "running at http://n3"),
-    (case(probe=FAILED, existing_member=MEMBER), "not_at_address", "http://n3: not reachable"),
+    (
+        case(probe=FAILED, existing_member=MEMBER),
+        "not_at_address",
+        "http://n3. Connection refused.",
+    ),
 ]
 
 OTHER_OUTCOMES = [

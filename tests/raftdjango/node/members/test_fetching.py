@@ -223,7 +223,7 @@ def ask(cluster, **request) -> CallEnvelope:
         else GetSnapshot(request.get("index_min", 0))
     )
     with Caller.of_machine(cluster.settings("n2"), GROUP).member("n1") as node:
-        return run_command(cluster["n2"], node.ask, call)
+        return run_command(cluster["n2"], node.call_blocking, call)
 
 
 def await_snapshot(cluster, index_min: int) -> CallEnvelope:

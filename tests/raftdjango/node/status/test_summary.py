@@ -6,7 +6,7 @@ import pytest
 
 from raftdjango.admin.actions import available_offers
 from raftdjango.node.problems import ProblemKind
-from raftdjango.node.status.condition import LATENESS_THRESHOLD_S, ApplyDelay
+from raftdjango.node.status.condition import APPLY_DELAY_THRESHOLD_S, ApplyDelay
 from raftdjango.node.status.summary import summarize
 from raftdjango.ops.health.overview import Overview
 from raftdjango.wire.status import MemberState
@@ -87,7 +87,7 @@ def test_no_replacement_is_advised_that_could_not_be_committed():
 
 
 @pytest.mark.parametrize(
-    ("delay_s", "is_late"), [(0, False), (2, False), (2 * LATENESS_THRESHOLD_S, True)]
+    ("delay_s", "is_late"), [(0, False), (2, False), (2 * APPLY_DELAY_THRESHOLD_S, True)]
 )
 @pytest.mark.parametrize("writes_a_second", [1, 10_000])
 def test_a_steady_delay_gives_a_steady_state_at_any_load(writes_a_second, delay_s, is_late):

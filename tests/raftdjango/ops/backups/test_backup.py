@@ -142,7 +142,7 @@ def test_backup_errors_explain_the_cause(database: Path, tmp_path: Path) -> None
 def test_backup_fails_early_without_enough_free_space(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup, "describe_shortage", lambda *asked: "9 MiB are free in /backup")
+    monkeypatch.setattr(backup, "describe_shortage", lambda *_, **__: "9 MiB are free in /backup")
     with pytest.raises(OperationAborted, match=r"9 MiB are free.*another directory"):
         back_up(database, tmp_path / "copy", quiet)
 

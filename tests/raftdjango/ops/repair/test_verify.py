@@ -28,7 +28,7 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
     status["members"] += former
     with mock.patch.multiple(
         verify,
-        POLL_S=0,
+        POLL_INTERVAL_S=0,
         begin_verify=mock.Mock(return_value=9),
         wait_until_open=mock.Mock(return_value=status),
         group_of=str,

@@ -54,17 +54,21 @@ DISK_STALL_THRESHOLD_S = 5.0
 LOG_COMPACT_BYTES = 32 * 1024 * 1024
 """Minimum number of reclaimable bytes that triggers a log compaction."""
 LOG_LAG_WARNING_BYTES = 64 * 1024 * 1024
-"""Amount of log retained for a lagging member at which the status reports that member."""
+"""The status warns about a lagging member once this many log bytes are retained for it."""
 LOG_RETAINED_BYTES_MAX = 128 * 1024 * 1024
-"""Maximum amount of log that is kept for an absent member. A member that is further behind
-downloads a snapshot, which takes no longer than catching up from the log would.
+"""Maximum number of log bytes retained for an absent member.
+
+A member that is further behind downloads a snapshot, which is at least as fast as catching up from
+the log.
 """
 FEED_RETAINED_BYTES_MAX = 1024 * 1024 * 1024
-"""Maximum amount of log that is kept for a consumer of the feed, such as an unreachable archive."""
+"""Maximum number of log bytes retained for a feed consumer, for example while the archive is
+unreachable.
+"""
 ABSENCE_TIMEOUT_MS = 60_000
 """A member counts as absent if the leader has had no contact with it for this long."""
 ABSENCE_DATABASE_BYTES = 256 * 1024 * 1024
-"""The absence timeout grows by `ABSENCE_TIMEOUT_MS` whenever the database grows by this many bytes.
+"""The database size at which the absence timeout doubles. The timeout grows linearly with size.
 
 A member sends no messages while it joins or installs a snapshot. If the log were compacted during
 that time, the member would immediately need another snapshot.
@@ -83,9 +87,10 @@ LOG_INLINE_AVERAGE_S_MAX = 0.002
 APPLY_INLINE_ENTRIES_MAX = 64
 """Maximum number of entries in a batch that the event loop applies itself."""
 APPLY_INLINE_BYTES_MAX = 32 * 1024
-"""Maximum size of a batch that the event loop applies itself. Batches with long rows or with more
-than a few dozen rows also go to the applier thread, so the event loop is blocked for a few
-milliseconds at most.
+"""Maximum size of a batch that the event loop applies itself.
+
+Even below this limit, a batch goes to the applier thread if it contains long rows or more than a
+few dozen rows. The event loop is therefore blocked for a few milliseconds at most.
 """
 APPLY_INLINE_AVERAGE_S_MAX = 0.005
 """The event loop applies batches itself only while the average apply time is below this limit. The

@@ -111,7 +111,7 @@ class RaftNode(Node["Member"]):
 
 @dataclass(frozen=True, slots=True)
 class _ClosedStatus:
-    """The information that the status adds to `closed_reason` while the database is closed."""
+    """The details that are reported along with `closed_reason` while the database is closed."""
 
     remedy: str = ""
     is_disk_full: bool = False
@@ -164,7 +164,8 @@ class Member(LifeCycle[FetchedSnapshot]):
             return self.group.status()
         context = self.context
         reason = join_sentences(self.closed_reason, self._closed_status.remedy, context.wait_reason)
-        # Check for a lost log separately, because a full disk can prevent the plan's creation.
+        # The log may be lost even if there is no plan, because creating a plan can fail on a full
+        # disk.
         is_log_lost = isinstance(context.snapshot_needed, LogLost)
         is_corrupt = is_log_lost or bool(self._plan and self._plan.corruption)
         return {

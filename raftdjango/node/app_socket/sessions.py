@@ -66,7 +66,8 @@ class ServedGroup(HasStatus, Protocol):
 class AppSession:
     """Handles the requests of one connection. Use this class only on the event loop.
 
-    Pass `has_valid_hello` if the connection is relayed by a replica that has checked the hello.
+    Set `has_valid_hello` if a replica relays the connection and has already validated the client's
+    hello message.
     """
 
     def __init__(
@@ -376,7 +377,7 @@ class ClosedSession:
         """Do nothing, because a client cannot hold locks while the database is closed."""
 
     def _set_not_ready_error(self, response: application_pb2.Response) -> None:
-        """Set an error that makes the client retry, unless an operator has to free disk space."""
+        """Set the error in `response`. The error is retryable unless the disk is full."""
         message = describe_not_ready(
             f"Node {self._context.machine}", self._member.status()["not_ready_reason"]
         )
@@ -446,7 +447,7 @@ def _describe_mismatch(
 
 
 def _is_same_file(first: Path, second: Path) -> bool:
-    # Use only stat(), because opening and closing the file would release SQLite's locks on it.
+    # Use only stat(). Opening and closing the file would release this process's SQLite locks.
     try:
         return first.samefile(second)
     except OSError:

@@ -67,7 +67,10 @@ TAKEOVER_DELAY_S = 4.0
 Each subsequent node waits an additional `WRITE_INTERVAL_S`.
 """
 GAP_DELAY_S = 30.0
-"""Extra takeover delay for a node that would leave a gap, in case another node has the entries."""
+"""Additional takeover delay for a node that is missing some of the unarchived entries.
+
+The delay lets a node that has those entries take over first, which avoids a gap in the archive.
+"""
 MAINTENANCE_INTERVAL_S = 300.0
 """Maximum interval between maintenance runs."""
 IDLE_POLL_INTERVAL_S = 30.0
@@ -252,7 +255,11 @@ class Archiver(Component):
 
     @property
     def _needs_base(self) -> bool:
-        """False only if this node's latest entries are known to be reachable from a base backup."""
+        """Whether a base backup may be needed.
+
+        This is False only if this node's latest entries are known to be restorable from an existing
+        base backup.
+        """
         if self._maintenance is None or self._writer is None:
             return True
         has_gap = self._writer.would_leave_gap and not self._is_blocked()

@@ -64,7 +64,10 @@ class BaseBackupStaging:
                     self._snapshots.put((index, open_snapshot(self._database), is_equal))
 
     def on_restore(self, index: int, path: Path) -> None:
-        """Hard-link the file installed by a `Restore` entry before the original is deleted."""
+        """Create a hard link to the file that a `Restore` entry installed.
+
+        The link keeps the file available for archiving after the original is deleted.
+        """
         try:
             self.directory.mkdir(mode=0o700, exist_ok=True)
             self.delete_restore(index)

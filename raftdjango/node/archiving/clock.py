@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 CONFIRMED_JUMP_WAIT_MS = 5000
 """How long to wait before accepting a clock jump that a majority has confirmed.
 
-The wait is necessary because clock readings that were queued while this node was stalled look like
-such a jump.
+If this node stalls, the clock readings that it receives are queued and become outdated. Without the
+wait, those readings would be mistaken for a confirmed jump.
 """
 
 
@@ -40,7 +40,7 @@ class _PendingJump(NamedTuple):
 
     since_uptime_ms: int
     boot_ms: int
-    """The Unix time of the system boot, according to the clocks that jumped."""
+    """The system's boot time as a Unix time, calculated from the clock readings after the jump."""
 
 
 class SteadyClock:

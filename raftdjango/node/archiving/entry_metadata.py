@@ -62,7 +62,7 @@ class EntryMetadataStore:
         self._execute("DELETE FROM notes WHERE last < ?", index)
 
     def delete_after(self, index: int) -> None:
-        """Delete the batches that end after `index`, including any earlier entries they contain."""
+        """Delete every batch that ends after `index`, even if it starts at or before `index`."""
         self._execute("DELETE FROM notes WHERE last > ?", index)
 
     def remove(self) -> None:

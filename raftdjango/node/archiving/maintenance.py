@@ -32,7 +32,10 @@ logger = logging.getLogger("raftdjango.node")
 HOUR_MS = 3_600_000
 BASE_INTERVAL_MS = 24 * HOUR_MS
 EARLY_BASE_ENTRIES = 1_000_000
-"""To keep restores fast, take a new base backup after this many entries, but at most hourly."""
+"""Number of entries that triggers an early base backup, which keeps restores fast.
+
+Early base backups are taken at most once an hour.
+"""
 MERGE_COUNT = 150
 """Number of recent segments that triggers a merge. A busy site writes this many in five minutes."""
 POLL_INTERVAL_S = 0.5
@@ -98,7 +101,7 @@ class TimelineMaintenance:
         if not is_trusted:
             return
         tasks: list[Callable[[], None]] = []
-        # Readers must be able to list a merged segment before its source segments are deleted.
+        # A merged segment must appear in storage listings before its source segments are deleted.
         if is_writer and not has_unlisted_files:
             tasks.append(partial(retention.delete_merged, self.timeline, self._check_stop))
         tasks.append(partial(self._upload_restored_files, is_writer=is_writer))
@@ -112,7 +115,7 @@ class TimelineMaintenance:
     def _run_tasks(self, tasks: list[Callable[[], None]]) -> None:
         """Run all tasks even if some fail, and then raise the first `ArchiveError`.
 
-        For example, a storage that denies deletions must still receive base backups.
+        For example, base backups must still be uploaded if the storage backend denies deletions.
         """
         errors = []
         for task in tasks:
@@ -132,7 +135,7 @@ class TimelineMaintenance:
             del timeline.unusable[file]
 
     def _add_unlisted_files(self) -> bool:
-        """Add newly written files that are missing from the listing. Return True if any were."""
+        """Add newly written files that the storage listing omits. Return True if any were added."""
         timeline = self.timeline
         known_files = {*timeline.bases, *timeline.segments, *timeline.unusable}
         candidates = self._unlisted_files

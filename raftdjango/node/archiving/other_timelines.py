@@ -101,7 +101,7 @@ class OtherTimelines:
             return not has_tables
         if not has_data(own):
             return True
-        # Cache the result, unless `has_data()` found every segment to be unreadable.
+        # Cache the result, unless there are no readable segments.
         self._has_data = bool(own.segments)
         return False
 

@@ -32,9 +32,12 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 READ_BYTES_MAX = 2 * 1024 * 1024
-"""Maximum number of log bytes to read at once, since encoding a segment stalls the event loop."""
+"""Maximum number of log bytes to read at a time.
+
+The limit is low because encoding a segment stalls the event loop.
+"""
 UNKNOWN_CLUSTER_MS = -1
-"""Stored in place of the preceding entry's cluster time if that entry is unavailable."""
+"""A placeholder for the cluster time of the preceding entry, used if that entry is unavailable."""
 CLAMP_MS_MAX = 24 * 3_600_000
 """Maximum amount by which a timestamp is increased to keep timestamps from going backward.
 
@@ -92,7 +95,7 @@ class SegmentWriter:
 
     @property
     def is_timeline_uncertain(self) -> bool:
-        """Whether the selected timeline is an unverified choice among several for this cluster."""
+        """Whether this cluster has several timelines and the selected timeline is unverified."""
         return self.end is not None and not self.verified_index and len(self._timeline_numbers) > 1
 
     @property
@@ -187,7 +190,7 @@ class SegmentWriter:
     def _write_range(
         self, after: int, last: int, before_segment: Callable[[], None], previous_time_ms: int = 0
     ) -> Iterator[ArchiveFile]:
-        """Archive the entries from `after + 1` to `last`, and yield each segment once written."""
+        """Archive the entries from `after + 1` to `last`. Yield each segment after writing it."""
         after_ms = self._feed.cluster_ms(after)
         if after_ms is None:
             after_ms = UNKNOWN_CLUSTER_MS
@@ -209,10 +212,11 @@ class SegmentWriter:
         return self._feed.cluster_ms(segment.last) not in {None, segment.cluster_ms}
 
     def _compare_with_log(self, segments: list[ArchiveFile]) -> ArchiveFile | None:
-        """Advance `verified_index` over matching segments. Return the first foreign one, if any.
+        """Compare segments with the log, and advance `verified_index` past those that match.
 
-        Checking only the last segment is not enough, because two diverged clusters may have
-        written to the timeline concurrently.
+        Return the first segment from a different history, or None if there is none. Checking only
+        the last segment is not enough, because two diverged clusters may have written to the
+        timeline concurrently.
         """
         self._compared_segments.intersection_update(segments)
         for segment in segments:
@@ -282,7 +286,10 @@ class SegmentWriter:
         return segment not in self.timeline.unusable and self.timeline.location.exists(segment.name)
 
     def _fork(self, common_index_max: int) -> None:
-        """Start a new timeline. The histories share no entries after `common_index_max`."""
+        """Start a new timeline because this node's history differs from the archived history.
+
+        `common_index_max` is the highest index at which the two histories may still agree.
+        """
         previous = self.timeline
         self._abandoned_numbers.add(previous.number)
         self._switch_to(self._get_timeline(max(self._abandoned_numbers) + 1))

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 CLOCK_DRIFT_MAX = 1e-4
 """Maximum assumed drift of this machine's clock relative to the leader's, as a fraction."""
 PROPOSAL_TIMESTAMP_BYTES = 8
-"""Length of the Unix time, in nanoseconds, at the start of a proposal id."""
+"""The length of the timestamp at the start of a proposal id (a Unix time in nanoseconds)."""
 
 
 class CommitTimes:
@@ -26,7 +26,10 @@ class CommitTimes:
         self._monotonic_ms = monotonic_ms
         self._wall_ms = wall_ms
         self._min_delay_by_term: dict[int, tuple[int, int]] = {}
-        """For each term, the smallest delay (monotonic minus cluster time) and when it was seen."""
+        """For each term, the smallest observed delay and the time of that observation.
+
+        The delay is the monotonic time minus the cluster time.
+        """
         self._offset_by_term: dict[int, int] = {}
         """For each term, the difference between Unix time and cluster time."""
         self._last_offset: int | None = None

@@ -48,7 +48,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 CONSECUTIVE_THREAD_BATCHES = 2
-"""Number of consecutive batches, per `APPLY_INLINE_CONSECUTIVE_MAX`, that must use the thread.
+"""Number of consecutive batches that the applier thread must apply after the event loop has applied
+`APPLY_INLINE_CONSECUTIVE_MAX` batches.
 
 This keeps two slow operations off the event loop. The first batch runs SQLite's checkpoint, and the
 second batch includes the fsync that SQLite performs when it restarts its write-ahead log.

@@ -52,8 +52,11 @@ which prevents SQLite from resetting its write-ahead log."""
 POLL_INTERVAL_S = 0.5
 PEER_TIMEOUT_S = 600.0
 PEER_READ_BYTES_PER_S_MIN = 1 << 20
-"""The slowest rate at which a peer is expected to read its database. SQLite reports no progress
-while it checks pages, so the time needed at this rate is added to `PEER_TIMEOUT_S`."""
+"""The slowest rate at which a peer is expected to read its database.
+
+SQLite reports no progress while it checks pages, so `PEER_TIMEOUT_S` is extended by the time that
+reading the database would take at this rate.
+"""
 RETRY_DELAY_S = 10.0
 """Initial delay between the comparisons that a suspect node proposes. The delay increases because
 each comparison makes every node read its entire database."""
@@ -128,7 +131,7 @@ class Comparer(Component, ABC):
         """Take the database out of service because the given tables have diverged."""
 
     async def _is_corruption_shared(self, index: int, corruption: CorruptionFound) -> bool:
-        """Return whether enough nodes share the corruption that this node must stay in service."""
+        """Return True if this node must stay in service because others have the same corruption."""
         return False
 
     def handlers(self) -> Handlers:

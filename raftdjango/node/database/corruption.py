@@ -109,7 +109,7 @@ class CorruptionMonitor(Component):
         context = self._context
         if not context.corruption and not self._tasks.is_closed:
             context.corruption = reason
-            # The report ensures that the file is checked again if the node restarts.
+            # Record the corruption on disk so that the file is checked again after a restart.
             report_corruption(context.directory)
             self._heal(reason)
 

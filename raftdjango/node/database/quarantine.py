@@ -59,7 +59,11 @@ def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
 
 
 def _prepare_destination(database: Path, label: str) -> Path:
-    """Return the first quarantine path if it is unused. Otherwise, clear and return the second."""
+    """Return the quarantine path to use.
+
+    The first of the two paths is used if it is free. Otherwise, the files at the second path are
+    deleted and that path is reused.
+    """
     first_slot = _add_suffix(database, f".{label}-1")
     if not first_slot.exists() and not _add_suffix(first_slot, "-wal").exists():
         return first_slot

@@ -168,8 +168,8 @@ def _has_only_new_addresses(
 ) -> bool:
     """Return whether the cluster has other members but `NODES` has none of their known addresses.
 
-    If `NODES` lists no other member, it may simply be outdated. In that case, this machine's own
-    address is compared instead.
+    If `NODES` lists no other member, the setting may simply be outdated. In that case, this
+    machine's own address is compared instead.
     """
 
     def has_known_address(name: str) -> bool:

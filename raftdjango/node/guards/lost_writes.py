@@ -63,7 +63,10 @@ class LostWritesGuard(Component):
         return {Resync: self._on_resync}
 
     def add_to_report(self, member: str, report: MemberReport) -> None:
-        """Add this node's recent terms to a report, with the index at which `member` diverges."""
+        """Add this node's recent terms to a report for `member`.
+
+        If the two histories have diverged, also add the first index at which they differ.
+        """
         history = self._state.history
         report.history.last_index = history.last_index
         report.history.terms.extend(history.terms[-TERMS_PER_REPORT:])

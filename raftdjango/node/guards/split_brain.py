@@ -42,8 +42,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 FIRST_RESPONSES_TIMEOUT_S = 3.0
-"""Maximum time that a single-node cluster waits for the other machines at startup. Without this
-limit, an unresponsive DNS server would delay the startup for longer."""
+"""Maximum time that a single-node cluster waits for the other machines at startup.
+
+The limit prevents an unresponsive DNS server from causing a long delay.
+"""
 RESPONSE_TIMEOUT_S = 2.0
 CONFLICT_EXPIRY_S = 8.0
 """A conflict expires this many seconds after the other cluster's last response. The delay is long
@@ -85,7 +87,9 @@ class SplitBrainGuard(Component):
         self._conflicts: dict[bytes, _Conflict] = {}
         """The current conflicts, keyed by the id of the other cluster."""
         self._logged_stays_by_cluster: dict[bytes, bool] = {}
-        """For each conflict, whether the last log message said this cluster stays in service."""
+        """For each conflict, the most recently logged outcome: True if this cluster stays in
+        service.
+        """
         self._row_count_task: asyncio.Task[int] | None = None
         """The task that counts the rows. The count is reused for the duration of a conflict so that
         later writes cannot reverse the outcome."""

@@ -55,9 +55,10 @@ HEALING = "healing"
 STOPPING = "stopping"
 """The error code that a peer returns after it has closed its database in order to exit."""
 REJECTION_EXPIRY_S = 10.0
-"""How long requests must fail for other reasons before a peer's earlier rejection is forgotten.
+"""How long requests must fail for other reasons before a peer's earlier rejection expires.
 
-Fixing the cause of a rejection requires a restart, so a brief outage must not clear it.
+Fixing the cause of a rejection requires a restart, so a brief outage does not mean that the peer
+has stopped rejecting this node.
 """
 NO_CLUSTER_CODES = UNKNOWN_GROUP, "starting"
 """The error codes of a raftnode that does not belong to any cluster for this database.
@@ -197,7 +198,7 @@ class Peer:
         is_rejection: bool = False,
         is_timeout: bool = False,
     ) -> None:
-        """Record a failure or a rejection on a lane, and log it unless it is a repeat.
+        """Record a failure or a rejection on a lane, and log it unless it was already logged.
 
         `url` is the address that failed. It defaults to the current address.
         """
@@ -218,7 +219,7 @@ class Peer:
             self._is_stopped = code == STOPPING
 
     def _update_rejection(self, *, is_rejection: bool) -> None:
-        """Set `is_rejecting` on a rejection, and clear it once the rejection has expired."""
+        """Set `is_rejecting` after a rejection, and clear the flag when the rejection expires."""
         now = time.monotonic()
         if is_rejection:
             self.is_rejecting = True

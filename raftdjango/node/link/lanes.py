@@ -110,7 +110,8 @@ class ConnectionLimits(dict[str, asyncio.Semaphore]):
     """Limits concurrent connection attempts across all databases, with one semaphore per peer name.
 
     Without a limit, the lanes of dozens of shards would keep a node busy reconnecting to a peer
-    that is down. When the peer came back, it would be too busy to respond to any of them in time.
+    that is down. After restarting, the peer would receive too many connections to respond to any of
+    them in time.
     """
 
     def __missing__(self, name: str) -> asyncio.Semaphore:
@@ -299,7 +300,8 @@ class Lane:
         """Write queued items for as long as a stream accepts them."""
         if not self._queue and self._fragments is None:
             return
-        # All fragments of a batch use the same stream, even if a better stream opens meanwhile.
+        # Send all fragments of a batch over the same stream, even if a preferred stream opens in
+        # the meantime.
         stream = self._fragments_stream or self.outgoing or self.incoming
         if stream is None:
             self._has_items.set()
@@ -507,7 +509,8 @@ class Lane:
     def _on_failure(self, error: Exception) -> None:
         """Record a connection failure and report the unsent items as undelivered.
 
-        The queue is kept if the incoming stream can still carry it. Raft resends any lost messages.
+        The items stay queued if they can still be sent over the incoming stream. Raft resends any
+        lost messages.
         """
         is_rejection = True
         match error:

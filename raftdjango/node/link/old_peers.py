@@ -33,7 +33,7 @@ class OldPeers:
         self._group = group
         self._unconfirmed: set[str] = set()
         self._confirmed_runs: dict[str, bytes] = {}
-        """For each peer, the id of the process that has sent a report in the format of 0.4."""
+        """For each peer, the id of the process whose report confirmed a supported release."""
         self.faults: dict[str, str] = {}
         """The error message for each peer that is known to be too old."""
 

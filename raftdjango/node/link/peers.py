@@ -20,7 +20,9 @@ class PeerRecord:
     heard_at: float | None = None
     """The time of the last contact with the member, either direct or reported by another node."""
     gone_at: float | None = None
-    """The time at which the member's connections were lost, or None if it has reported since."""
+    """The time at which all connections to the member were lost. The member's next report resets
+    this to None.
+    """
     lag: int = 0
     """The number of committed entries that the member had not applied as of its latest report."""
     round_trip_s: float | None = None
@@ -38,7 +40,10 @@ class PeerRecord:
         return None
 
     def age_s(self, kind: type) -> float:
-        """Return the age of the latest message of the given type, or of this record if none."""
+        """Return the age of the latest message of the given type.
+
+        If no such message has been received, return the age of this record.
+        """
         since = self.messages[kind][1] if kind in self.messages else self.known_since
         return time.monotonic() - since
 

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 LEADERSHIP_MESSAGES = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNow)
-"""The messages that candidates and leaders send. Sending them requires the cluster's id."""
+"""The types of messages that candidates and leaders send. The sender must know the cluster id."""
 
 REJOIN_ADVICE = (
     "To add this machine as a new member, move its DATA_DIR and database file elsewhere and start "
@@ -246,13 +246,13 @@ class Roster:
 
     @property
     def uncontacted_members(self) -> set[str]:
-        """The initial members that have no incarnation in the log and never contacted this node."""
+        """The initial members that have never contacted this node and are not bound in the log."""
         seen = {*self._incarnation_by_name, self.identity.node_id}
         return {name for name, row in self.members.items() if not row.incarnation} - seen
 
     @property
     def is_bound(self) -> bool:
-        """Whether the cluster has an id and every incarnation known here is recorded in the log."""
+        """Whether the cluster has an id and all known incarnations are recorded in the log."""
         return bool(self.identity.cluster) and not self.unbound()
 
     @property
@@ -264,7 +264,10 @@ class Roster:
         )
 
     def is_initial_member(self, name: str, incarnation: bytes) -> bool:
-        """Return whether the incarnation is, or may still be, bound to an initial member."""
+        """Return whether the machine with this name and incarnation is an initial member.
+
+        If no incarnation is known for that member yet, any incarnation is accepted.
+        """
         member = self.members.get(name)
         if member is None or member.node_id != name or member.role is MemberRole.LEAVING:
             return False
@@ -326,7 +329,7 @@ class Roster:
             ) from None
 
     def _is_joining(self, peer: PeerIdentity) -> bool:
-        """Return whether the peer is an expected or admitted machine that has no snapshot yet."""
+        """Return whether the peer is in the membership table but has no database yet."""
         member_ids = {member_id(peer.node_id, b""), member_id(peer.node_id, peer.incarnation)}
         rows = [self.rows[row_id] for row_id in member_ids & self.rows.keys()]
         return not peer.cluster and any(row.role is not MemberRole.LEAVING for row in rows)
@@ -358,7 +361,7 @@ class Roster:
             )
 
     def _check_nodes_setting(self, peer: PeerIdentity, peer_nodes: Callable[[], Nodes]) -> None:
-        """Reject a peer with a different `NODES` setting, unless both nodes have a cluster id."""
+        """Reject a peer whose `NODES` setting differs, unless both nodes have a cluster id."""
         identity = self.identity
         if peer.nodes_digest == identity.nodes_digest or (identity.cluster and peer.cluster):
             return

@@ -51,7 +51,10 @@ RESPONSE_HEADER = "Authentication-Info"
 REPLAY_WINDOW_SIZE = 4096
 """Size of the replay window. This far exceeds the number of requests that can be in flight."""
 REPLAY_WINDOWS_MAX = 64
-"""Maximum number of replay windows. Exceeding it clears all windows and changes the boot id."""
+"""Maximum number of replay windows.
+
+If this limit is exceeded, all windows are cleared and the boot id changes.
+"""
 PROCESS_ID_BYTES = 4
 """The length of the boot id prefix that stays the same for the lifetime of a process.
 

@@ -80,7 +80,11 @@ class UpgradeResponse(Response):
     """A "101 Switching Protocols" response, after which the connection carries another protocol."""
 
     def __init__(self, protocol: str, begin: Callable[[StreamWriter], None]) -> None:
-        """Create the response. The server calls `begin` on the event loop to hand over control."""
+        """Create the response.
+
+        The server hands the connection over to the new protocol by calling `begin` on the event
+        loop.
+        """
         headers = {"Connection": "Upgrade", "Upgrade": protocol}
         super().__init__(b"", status=101, headers=headers)
         self.begin = begin

@@ -4,8 +4,8 @@ The disks of different machines are cloned at different times, so their data may
 machine, called the first machine, therefore provides the data for all databases. It becomes a
 single-node cluster, as it would after `adopt`. The other machines are emptied and then join it.
 
-Nothing is changed until all new databases have been built. All group directories are then replaced
-first, followed by the databases. A raftnode refuses to start if a database does not match its group
+Nothing is changed until all new databases have been built. The group directories are then replaced,
+followed by the databases. A raftnode refuses to start if a database does not match its group
 directory, so an interrupted clone can never run an old group alongside a new group. All replaced
 files are kept, and running the command again finds them.
 """
@@ -91,7 +91,7 @@ def find_cloned_database(alias: str) -> Path | None:
 def check_has_data(cloned_databases: Mapping[str, Path | None]) -> None:
     """Raise `OperationAborted` if a database is missing on the first machine.
 
-    A database that never existed on this machine is exempt, as long as some other database exists.
+    A missing database is allowed if it never existed on this machine and another database exists.
     """
     settings = get_settings()
     for alias, path in cloned_databases.items():
@@ -111,7 +111,8 @@ def check_site_is_separate(
 ) -> list[str]:
     """Check that `NODES` does not point to another site, and return the original site's addresses.
 
-    Raise `OperationAborted` if the check fails. One site would take the other out of service.
+    Raise `OperationAborted` if the check fails, because two sites that share an address would
+    interfere with each other, and one of them would be taken out of service.
     """
     settings = get_settings()
     configured_urls = {url.rstrip("/") for url in settings.nodes.values()}
@@ -279,7 +280,10 @@ def _old_site_paths(*, is_member: bool) -> set[Path]:
 
 
 def _quarantine_paths(paths: set[Path], timestamp: str) -> Path | None:
-    """Move the paths into a new directory and return it, or return None if none of them exist."""
+    """Move the paths into a new directory, and return that directory.
+
+    Return None if none of the paths exist.
+    """
     existing_paths = sorted(filter(os.path.lexists, paths))
     if not existing_paths:
         return None

@@ -36,7 +36,7 @@ class FileSkipped(Exception):
 
 
 Result = tuple[str, Outcome, str | None]
-"""A file's name, the outcome of copying the file, and the reason if the file was skipped."""
+"""The result for one file: its name, the outcome, and the reason for skipping it, if any."""
 
 
 def import_directory(directory: Path, bucket: Bucket, *, overwrite: bool) -> Iterator[Result]:

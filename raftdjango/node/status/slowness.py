@@ -38,7 +38,8 @@ class SlownessMonitor(Component):
             fairness.reset_delay()
         now = context.now()
         fairness.update_slowness(now)
-        # Stay in service if no other machine can serve, because slowness is better than an outage.
+        # Stay in service if no other machine can serve requests, because a slow site is better
+        # than an outage.
         if fairness.is_slow and not context.another_machine_serves:
             fairness.reset()
         if not fairness.is_slow:

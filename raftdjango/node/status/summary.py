@@ -181,8 +181,8 @@ class _Cluster:
     def _likeliest_cause(self) -> Problem | None:
         """Return the reported problem that most likely explains an outage, or None.
 
-        A problem that several members report identically, such as a stuck entry, is a likelier
-        cause than a problem of one machine.
+        A problem that several members report identically, such as a stuck entry, is a more likely
+        cause than a problem that affects only one machine.
         """
         problems = [problem for member in self._members for problem in self._reported_by(member)]
         report_counts = Counter(map(_deduplication_key, problems))
@@ -310,10 +310,10 @@ def _deduplicate(problems: Iterable[Problem]) -> list[Problem]:
 
 
 def _deduplication_key(problem: Problem) -> str:
-    """Return a key that is equal for different members' reports of the same problem.
+    """Return a key that identifies a problem regardless of which member reported it.
 
-    The key is normally the text. Release 0.4 words two shared problems differently, so their keys
-    use only the prefix that is the same in all releases.
+    The key is normally the text. Two kinds of problem have a different text in release 0.4, so
+    their keys use only the prefix that is the same in all releases.
     """
     if problem.kind is ProblemKind.UNREACHED:  # The text begins with "<machine> and <machine>".
         return " ".join([problem.code, *problem.text.split()[:3]])

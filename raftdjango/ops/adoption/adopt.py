@@ -50,7 +50,10 @@ if TYPE_CHECKING:
     from raftdjango.sql.schema import SchemaObject
 
     SpaceCheck = Callable[[int, int], str | None]
-    """A function that takes a file's size and remaining bytes, and describes any lack of space."""
+    """A function that returns a message if there is not enough disk space for a file.
+
+    Its arguments are the file's total size and the number of bytes still to be written.
+    """
 
 LITESTREAM_TABLES = ("_litestream_lock", "_litestream_seq")
 """Tables that Litestream adds to every database it backs up. They contain no project data."""
@@ -154,7 +157,10 @@ def _abort_on_file_error(source: Path) -> Iterator[None]:
 
 
 def _reindex_advice(corruption: str) -> str | None:
-    """Return repair instructions if an index is inconsistent with its table, otherwise None."""
+    """Return repair instructions for an index that is inconsistent with its table.
+
+    Return None for any other kind of corruption.
+    """
     index = index_named_in(corruption)
     if not index or corruption.startswith("non-unique"):
         return None

@@ -171,7 +171,7 @@ def make_cluster_database(path: Path, prepared: Path, live: sqlite3.Connection, 
 
 
 def _lock_exclusively(live: sqlite3.Connection, database: Path, version: int) -> None:
-    """Hold an exclusive lock on the file until `live` is closed.
+    """Acquire an exclusive lock on the file. The lock is held until `live` is closed.
 
     Raise `OperationAborted` if the file is in use or has been modified since `version` was read.
     """

@@ -48,7 +48,7 @@ def check_and_make_ordinary(path: Path, progress: ProgressCallback) -> None:
 
 
 def make_ordinary(connection: sqlite3.Connection) -> None:
-    """Convert a copy of a cluster's database to the form that Django's SQLite backend creates."""
+    """Convert a copy of a cluster's database to an ordinary SQLite database."""
     if not has_system_tables(connection):
         return
     connection.execute("BEGIN IMMEDIATE")

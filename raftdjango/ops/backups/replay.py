@@ -185,7 +185,7 @@ def _describe_result(data: bytes) -> str:
 
 
 def _replay_error(entry: FeedEntry, message: str, **params: object) -> ReplayFailed:
-    """Format `message` for the failed entry, and append the last usable restore point."""
+    """Return a `ReplayFailed` error for the entry, with advice on the last usable restore point."""
     problem = message % {"index": entry.index, "time": format_time(entry.time_ms), **params}
     advice = gettext("To stop just before this entry, use --as-of %(index)s.") % {
         "index": entry.index - 1

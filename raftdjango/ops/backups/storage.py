@@ -67,7 +67,7 @@ def find_storage(alias: str) -> StorageLocation:
     if alias in PUBLIC_STORAGES:
         raise OperationAborted(
             gettext(
-                "The storage %(alias)s holds files that are visible to the site's visitors, and a "
+                "The storage %(alias)s holds files that are visible to the site's visitors, but a "
                 "backup contains passwords and sessions. Add a separate alias for backups to "
                 "STORAGES. Aliases available for backups: %(usable)s."
             )
@@ -137,7 +137,7 @@ def check_name_unused(location: StorageLocation, name: str) -> None:
 
 
 def seal(path: Path, subject: str) -> None:
-    """Store a checksum of the backup's content and of `subject` in the backup's header.
+    """Compute a checksum over the backup and `subject`, and store it in the backup's header.
 
     `subject` identifies the data that was backed up.
     """

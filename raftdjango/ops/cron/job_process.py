@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 WATCHDOG_SCRIPT = "trap '' HUP INT TERM; echo; read line || kill -s KILL 0"
-"""A shell script that kills its process group if its input is closed before a line arrives.
+"""A shell script that kills its process group if it reaches EOF on stdin before reading a line.
 
-The input is closed early when the parent process dies.
+This happens when the parent process dies.
 """
 
 

@@ -38,7 +38,10 @@ NOT_RUN_EXIT_STATUS = 75
 LOCK_TIMEOUT_S = LEASE_S + 5
 """Timeout for acquiring the job's lock, long enough for a crashed machine's lease to expire."""
 RETAINED_RUNS_MAX = 100
-"""Number of claims to keep per job. A machine whose clock is far behind needs the older claims."""
+"""Number of claimed runs to keep for each job.
+
+Older runs are kept so that a machine whose clock is far behind does not execute them again.
+"""
 
 
 class JobNotRun(Exception):

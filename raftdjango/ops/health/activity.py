@@ -28,7 +28,7 @@ class Point(NamedTuple):
     lag: int | None
     """The largest lag of any member, in log entries."""
     is_leaderless: bool
-    """Whether the cluster had no known leader at any time during this step."""
+    """Whether the cluster was without a known leader at some point during this time step."""
 
 
 class LockingTransaction(NamedTuple):

@@ -32,10 +32,10 @@ def with_cluster_status(replica_status: Status, member_status: Status) -> Status
 
 
 def replica_problem(status: Status) -> str | None:
-    """Return a message if the status comes from a replica that is not ready, and None otherwise.
+    """Return a message if the status comes from a replica that is not ready.
 
-    Also return None if no member responded to the replica. In that case, the `health` section
-    describes the replica itself and already includes the problem.
+    Return None for any other status, or if no member responded to the replica. In the latter case,
+    the `health` section describes the replica itself and already includes the problem.
     """
     if "reported_by" not in status or status["ready"]:
         return None

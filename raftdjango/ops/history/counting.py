@@ -76,7 +76,7 @@ class RowCounter:
         self._connection = replay.connection
         self._tables: dict[str, SchemaObject] = {}
         self._counted_tables: list[str] = []
-        """Names of the tables that have triggers, indexed by their number in `COUNTS_TABLE`."""
+        """Names of the tables that have triggers. `COUNTS_TABLE` refers to them by list index."""
         # SQLite can use the primary key for a lookup only if the function is deterministic.
         # Marking the function as deterministic is safe, because its result never changes during a
         # statement.

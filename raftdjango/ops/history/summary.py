@@ -128,7 +128,7 @@ def tables_to_restore(change: Change, parents: Mapping[str, set[str]]) -> list[s
     """Return the tables to pass to `restore --missing-rows` to undo a change's deletions.
 
     A table is omitted if one of its parent tables also lost rows, because the deletion may have
-    cascaded from there. If that would omit every table, all of them are returned.
+    cascaded from there. If this rule would omit every table, no table is omitted.
     """
     tables = {
         fold_case(name): name
@@ -144,7 +144,8 @@ def tables_to_restore(change: Change, parents: Mapping[str, set[str]]) -> list[s
 
 
 def _destroyed_row_count(change: Change) -> int:
-    # Updates are averaged over the series, because a busy site makes many small updates all day.
+    # Use the average number of updated rows per transaction, because long series of small updates
+    # are normal on a busy site.
     total = change.total
     return total.deleted + total.updated // change.transactions
 
@@ -170,7 +171,7 @@ def _merge_series(changes: Iterable[Change]) -> Iterator[Change]:
 
     The changes are not necessarily yielded in log order.
     """
-    open_series: dict[Hashable, Change] = {}  # Ordered from least to most recently extended.
+    open_series: dict[Hashable, Change] = {}  # The least recently updated series is first.
     for change in changes:
         yield from _pop_finished_series(open_series, change.time_ms)
         total = change.total

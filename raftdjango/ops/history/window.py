@@ -44,12 +44,12 @@ class _Bounds(NamedTuple):
     since_ms: int
     until_ms: int
     points_by_argument: dict[str | None, PointInTime]
-    """The entries that were specified by log index, keyed by the argument's text.
+    """The entries that were specified by log index, keyed by the command-line argument.
 
     These entries belong to the window regardless of their timestamps.
     """
     is_open_ended: bool
-    """Whether the window extends to the last archived entry, regardless of its timestamp."""
+    """Whether the window includes the last archived entry, regardless of the entry's timestamp."""
 
 
 def find_window(

@@ -107,7 +107,10 @@ def _field_notes(
 def _deleted_files_note(
     table_name: str, names: list[str], database: str | None, restore_point_ms: int
 ) -> str:
-    """Return a warning about deleted files. `database` is set only for a `ReplicatedStorage`."""
+    """Return a warning about deleted files.
+
+    `database` is None unless the files were stored in a `ReplicatedStorage`.
+    """
     message = gettext(
         "The rows restored to %(table)s refer to files that no longer exist: %(names)s."
     ) % {"table": table_name, "names": _format_names(names)}
@@ -235,7 +238,10 @@ def _file_references_sql(missing: MissingRows, table: str, column: str, names_sq
 
 
 def _modification_time_ms(storage: Any, name: str) -> int | None:
-    """Return a file's modification time, None for a missing file, or 0 if the time is unknown."""
+    """Return a file's modification time.
+
+    Return None if the file is missing, or 0 if the time is unknown.
+    """
     if not (bucket_of(storage) or isinstance(storage, FileSystemStorage)):
         return 0  # A remote storage would need a network request for every row.
     try:

@@ -54,7 +54,7 @@ class Link(NamedTuple):
     The placeholder `{}` stands for the child column.
     """
     content_type: tuple[str, int] | None = None
-    """For a generic relation, the child's content type column and its required value."""
+    """For a generic relation, the child's content type column and the parent's content type id."""
     is_enforced: bool = True
     """Whether the link has a foreign key constraint in the database."""
 
@@ -224,7 +224,7 @@ def _generic_links(connection: sqlite3.Connection) -> Iterator[Link]:
 
 
 def _object_id_template(primary_key: Any) -> str:
-    """Return an SQL template that converts a generic object id to the primary key's format.
+    """Return an SQL template that converts an object id to the format of the primary key.
 
     The object id may be stored as text, regardless of the type of the primary key.
     """

@@ -151,7 +151,7 @@ class ObservedDatabase(DatabaseWrapper):
                 effect.rekeyed_tables.add(table)
 
     def _follow_renames(self, *, removed: set[str], added: set[str]) -> None:
-        """Copy the effects on removed tables to the added tables, which may be renamed tables."""
+        """Copy the effects from removed tables to added tables, in case a table was renamed."""
         for effect in self.effects:
             for tables in (effect.used_tables, effect.rekeyed_tables):
                 if tables & removed:

@@ -81,8 +81,9 @@ class Plan:
         self._keys_were_reset = any(map(self._has_reset_keys, matchable_tables))
         """Whether auto-increment primary keys may have been reused for different rows.
 
-        Evidence from any one table applies to all tables, because a small table soon reaches its
-        previous highest key again after a `flush`.
+        If one table's counter was reset, all counters are assumed to have been reset. A reset can
+        be undetectable in a small table, which soon reaches its previous highest key again after a
+        `flush`.
         """
         self.links = find_links(connection, matchable_tables)
         self.conflicts: list[str] = []
@@ -107,7 +108,7 @@ class Plan:
         """Messages about other effects of the restore that the operator might not expect."""
 
     def relinks_sql(self, link: Link, where: str = "1") -> str:
-        """Return FROM and WHERE clauses that select the children to relink.
+        """Return FROM and WHERE clauses that select the children whose foreign key is restored.
 
         In these clauses, `n` is the child, `o` is its earlier version, and `g` is its parent.
         """
@@ -118,7 +119,7 @@ class Plan:
         )
 
     def links_to_relink(self) -> list[Link]:
-        """Return the `SET_NULL` links that may have been cleared when the rows were deleted."""
+        """Return the `SET_NULL` links whose foreign keys may have been cleared by the deletion."""
         return [
             link
             for link in self.links
@@ -146,7 +147,7 @@ class Plan:
         return selected_tables.union(self._requested_tables)
 
     def _display_name(self, table: str) -> str:
-        """Return the declared spelling of a case-folded table name."""
+        """Return a table's name as declared in the schema, given its case-folded name."""
         return self.missing.current_tables[table].name
 
     # Selecting the rows
@@ -188,7 +189,10 @@ class Plan:
         return table
 
     def _matchable_tables(self) -> dict[str, TableDefinition]:
-        """Return the earlier definition of each table that still exists and had a primary key."""
+        """Return the earlier definitions of the tables whose rows can be matched.
+
+        Such a table exists in both databases and has a primary key in the earlier database.
+        """
         old_tables = self.missing.old_tables
         return {
             name: old_tables[name]
@@ -213,7 +217,10 @@ class Plan:
     def _steps(
         self, *, to_children: Collection[LinkKind], to_parents: Collection[LinkKind]
     ) -> list[Step]:
-        """Return the steps that follow the given kinds of link in each direction."""
+        """Return the steps for propagating a mark along links.
+
+        `to_children` and `to_parents` are the kinds of link to follow in each direction.
+        """
         steps = []
         for link in self.links:
             if link.kind in to_children:
@@ -332,7 +339,7 @@ class Plan:
         ).rowcount
 
     def _relink(self, link: Link) -> None:
-        """Restore the foreign keys that `SET_NULL` cleared, unless that violates a constraint."""
+        """Restore the foreign keys that `SET_NULL` cleared, where the constraints allow it."""
         child = quote(link.child)
         scratch = f"raftdjango_relinked_{len(self._relink_tables_by_link)}"
         self._relink_tables_by_link[link] = scratch
@@ -433,7 +440,7 @@ class Plan:
         return count > 0
 
     def _exclude_many_to_many(self, table: str, where: str) -> bool:
-        """Exclude rows of a through table, and count them for a note instead of as conflicts."""
+        """Exclude rows of a through table. They are reported in a note rather than as conflicts."""
         count = self.missing.mark(table, EXCLUDED, f"{TO_RESTORE} AND {where}")
         self._skipped_link_counts_by_table[table] += count
         return count > 0

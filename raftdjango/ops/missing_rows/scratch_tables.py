@@ -36,9 +36,12 @@ EXCLUDED = "raftdjango_left"
 BATCHED = "raftdjango_written"
 """Marks the rows that have been assigned to a transaction."""
 ANCESTOR = "raftdjango_above"
-"""Marks the rows in the current transaction and their ancestors."""
+"""Marks the rows in the current transaction, as well as the ancestors of those rows."""
 MARKS = (SELECTED, EXCLUDED, BATCHED, ANCESTOR)
-"""The mark columns of a scratch table. Each holds the round that marked the row, or NULL."""
+"""The mark columns of a scratch table.
+
+Each column contains the number of the round in which the row was marked, or NULL.
+"""
 ROW_NUMBER = "raftdjango_number"
 """The primary key column of a scratch table."""
 TO_RESTORE = f"{SELECTED} IS NOT NULL AND {EXCLUDED} IS NULL"
@@ -114,7 +117,7 @@ class MissingRows:
         ]
 
     def count(self, table: str, where: str) -> int:
-        """Count the missing rows that match `where`, which can refer to a row as `g`."""
+        """Count the missing rows that match `where`. The table alias in `where` is `g`."""
         sql = f"SELECT count(*) FROM {self.scratch_table(table)} AS g WHERE {where}"
         return int(self.connection.execute(sql).fetchone()[0])
 

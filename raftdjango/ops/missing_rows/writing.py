@@ -167,7 +167,10 @@ class RowWriter:
             yield batch_sql
 
     def _mark_batch(self, table: str, row_count: int, steps: list[Step]) -> str:
-        """Mark the next rows of a table and their related rows, and return the SQL condition."""
+        """Mark the next batch of rows, and return an SQL condition that selects the batch.
+
+        The batch consists of rows from `table` and their related rows.
+        """
         missing = self._missing
         batch_sql = f"{BATCHED} >= {missing.round}"
         missing.mark(

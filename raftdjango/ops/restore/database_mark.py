@@ -80,7 +80,10 @@ def _application_id(backup: sqlite3.Connection) -> int:
 
 
 def _possible_tables(alias: str) -> set[str]:
-    """Return a database's existing tables, plus any that the routers and storages allow in it."""
+    """Return the tables that a database may contain.
+
+    These are its existing tables and any tables that the routers and storages allow in it.
+    """
 
     def allowed_tables(db: str) -> set[str]:
         models = apps.get_models(include_auto_created=True)

@@ -190,7 +190,7 @@ def _ends_before(timeline: Timeline, index: int, cluster_ms: int) -> bool:
 
 
 def is_archive_behind(alias: str, timeline: Timeline) -> bool:
-    """Wait for `timeline` to catch up with the local database, and return True if it does not.
+    """Wait for `timeline` to catch up with the local database. Return whether it is still behind.
 
     Return False without waiting if the local cluster does not write to `timeline`.
     """
@@ -235,7 +235,7 @@ def wait_for_all_archives(archives: Mapping[str, Archive], main_alias: str) -> b
 def _indexes_to_await(archives: Mapping[str, Archive]) -> dict[str, int]:
     """Return the applied index of each local database, by alias.
 
-    Skip databases that have no tables, and archives that the cluster does not write to.
+    Skip a database if it has no tables or if the cluster does not write to its archive.
     """
     indexes = {}
     for alias, archive in archives.items():

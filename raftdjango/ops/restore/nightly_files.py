@@ -24,7 +24,7 @@ def nightly_files(directory: Path, group: str) -> list[Path]:
 
 
 def newest_file(directory: Path, group: str) -> Path | None:
-    """Return a group's newest backup, or None if it has none.
+    """Return a group's newest backup, or None if the group has no backups.
 
     Raise `OperationAborted` if that backup comes from a cluster that started empty after an earlier
     backup was made, because restoring the newest backup would silently discard the earlier data.

@@ -98,7 +98,10 @@ class MissingRowsPlan:
     alias: str
     rows: RowPlan
     pending: PendingRestore
-    """Holds the restore lock and the integrity check for the undo point. No file is uploaded."""
+    """Holds the restore lock and runs the integrity check for the undo point.
+
+    It is not used to upload a file.
+    """
     scratch_copies: ExitStack
     """Closes and deletes the copies of the databases that `rows` reads from."""
 
@@ -145,7 +148,10 @@ def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator
 
 @contextmanager
 def annotate_errors(alias: str, restored_aliases: Sequence[str] = ()) -> Iterator[None]:
-    """Extend errors from `restore --all` with `alias` and the databases already restored."""
+    """Add context to errors from `restore --all`.
+
+    The message names the database `alias` and the databases that have already been restored.
+    """
     try:
         yield
     except (OperationAborted, ArchiveError, ReplicationError) as error:

@@ -73,7 +73,7 @@ def check_has_shards(new_path: Path) -> None:
 
 
 def check_shard_keys_preserved(new_path: Path) -> None:
-    """Reject a backup of the shard keys that would remove or change any current key."""
+    """Reject a backup of the shard keys if restoring it would remove or change an existing key."""
     check_has_shards(new_path)
     for change in table_changes(database_path(KEYS_ALIAS), new_path):
         preserves_all_keys = change.removed == change.changed == 0
@@ -90,7 +90,7 @@ def check_shard_keys_preserved(new_path: Path) -> None:
 
 
 def cluster_has_all_shard_keys(new_path: Path) -> bool:
-    """Return whether the cluster already maps all of the file's shard keys to the same shards.
+    """Return whether each shard key in the file already maps to the same shard in the cluster.
 
     Return False if the cluster has no shard keys at all.
     """

@@ -67,7 +67,8 @@ class Site:
             if alias in self.seeded_aliases:
                 continue
             if alias == KEYS_ALIAS:
-                continue  # `restore --all` skips this database if it already has all shard keys.
+                # `restore --all` skips this database if no shard keys are missing from it.
+                continue
             if timelines == self.timelines.get(alias):
                 # Both sites share this timeline, because `recover --database` was run only for
                 # a different database.

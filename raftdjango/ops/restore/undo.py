@@ -162,7 +162,10 @@ def create_undo_point(
 
 
 def find_archive_undo(alias: str, timeline: Timeline, restore_index: int) -> ArchiveUndo:
-    """Wait for the entry preceding a restore to be archived, and return the undo arguments."""
+    """Return the arguments for the command that undoes a restore.
+
+    First wait until the entry that precedes the restore has been archived.
+    """
     index = restore_index - 1
     is_archived = False
     has_other_timelines = True

@@ -195,7 +195,10 @@ def _format_history_table(summary: Summary, rows: Sequence[Sequence[str]]) -> st
 def _change_rows(
     change: Change, items: Sequence[tuple[str, TableCount]], *, include_date: bool
 ) -> list[list[str]]:
-    """Return the table rows for a change. Only the first row shows its index, time and machine."""
+    """Return the output rows for a change.
+
+    The log index, time and machine appear only in the first row.
+    """
     timestamp = local_time(change.time_ms).replace(tzinfo=None)
     if include_date:
         time = timestamp.isoformat(" ", "milliseconds")

@@ -35,8 +35,9 @@ class Clone(FileOperation):
     help = "Create an independent site, such as staging, from cloned disks, a backup or an archive."
     description = (
         "Makes this machine part of a new site that has its own identity and a copy of another "
-        "site's data. Run the same command on every machine of the new site while its raftnode is "
-        "stopped. The command applies to all databases, and preserves the files that it replaces."
+        "site's data. Run the same command on every machine of the new site while the raftnodes "
+        "are stopped. The command applies to all databases, and preserves the files that it "
+        "replaces."
     )
     arguments = (
         Argument(

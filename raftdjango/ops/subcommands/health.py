@@ -79,7 +79,7 @@ class ShowStatus(Operation):
         return dict(zip(aliases, overviews, strict=True))
 
     def _find_unreachable_reason(self, overviews: dict[str, Overview]) -> str | None:
-        """Return an error message if the local raftnode did not report a required status.
+        """Return an error message if the local raftnode gave no status for a required database.
 
         The exit status depends only on the selected database, unless `--all` or `--check` is given
         or the project has shards.

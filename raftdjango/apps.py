@@ -30,7 +30,7 @@ class RaftDjangoConfig(AppConfig):
                 isolation.guard_models(config)
 
     def import_models(self) -> None:
-        """Guard the model imports of the remaining apps, and the `ready()` method of every app."""
+        """Guard the model imports of apps listed after raftdjango, and every app's `ready()`."""
         super().import_models()
         if isolation.command is not None:
             configs = list(apps.get_app_configs())

@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from raftdjango.ops.subcommands.operation import Offer
 
 SINGLE_DATABASE_SUBCOMMANDS = {"backup", "reject"}
-"""Subcommands that cannot span databases, because they return one file or refer to one entry."""
+"""Subcommands that run on one database at a time.
+
+Each of them either returns a single file or refers to a single log entry.
+"""
 
 
 class Action(NamedTuple):
@@ -35,7 +38,10 @@ class Action(NamedTuple):
     offer: Offer
     aliases: list[str]
     has_explicit_aliases: bool = False
-    """Whether the link lists `aliases`. If not, the action applies to all databases on the page."""
+    """Whether the action's URL lists `aliases` explicitly.
+
+    If the URL does not list them, the action applies to all databases on the page.
+    """
 
     def limited_to(self, aliases: Collection[str]) -> Action:
         """Return a copy of the action that applies only to the given databases."""
@@ -79,7 +85,7 @@ def _can_span_databases(action: Action, site: Site) -> bool:
     if offer.subcommand in SINGLE_DATABASE_SUBCOMMANDS:
         return False
     if offer.button.is_destructive and _has_data_at_risk(offer.node, site):
-        return False  # The machine's writes must be saved separately for each database.
+        return False  # The data at risk must be saved separately for each database.
     if not issubclass(SUBCOMMANDS[offer.subcommand], MemberChange):
         return True
     # A membership change is all or nothing, so every database must accept it.
@@ -98,7 +104,8 @@ def _accepts_member_change(overview: Overview, action: Action) -> bool:
         return False
     if overview.alias in action.aliases or not action.offer.button.is_destructive:
         return True
-    # The action is unavailable for this database. That is fine unless the machine is a member.
+    # The action is unavailable for this database, which only matters if the machine is one of the
+    # database's members.
     return all(row["id"] != action.offer.node for row in overview.members)
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 WAITERS_MAX = 8
 OTHER_CALLERS_MAX = 5
-"""Maximum number of callers to list in addition to the callers for which there is advice."""
+"""Maximum number of callers to list, not counting the callers that are shown with advice."""
 
 
 def activity_context(alias: str) -> dict[str, Any]:

@@ -69,7 +69,8 @@ def _section(find: Callable[[Status], T | None]) -> _Section[T]:
 
 
 _node = _section(lambda status: status)
-# Omit a replica's health, which the alerting rules would mistake for the health of the cluster.
+# Omit the health of a replica, because the alerting rules would mistake it for the health of the
+# cluster.
 _health = _section(lambda status: None if "replica" in status else status.get("health"))
 _last_backup = _section(lambda status: status.get("last_backup"))
 _last_comparison = _section(lambda status: status.get("last_comparison"))

@@ -72,7 +72,7 @@ class EndpointView(APIView):
             return super().dispatch(request, *args, **kwargs)
 
     def perform_authentication(self, request: Request) -> None:
-        """Authenticate only on protected endpoints, so DRF does not create an anonymous user."""
+        """Skip authentication on public endpoints so that DRF creates no anonymous user."""
         if self.authentication_classes:
             super().perform_authentication(request)
 

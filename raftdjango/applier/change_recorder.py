@@ -52,7 +52,7 @@ class _SubscribedTable(NamedTuple):
     definition: TableDefinition | None
     """The table's definition, or None if the table does not exist or cannot have triggers."""
     columns_by_table: dict[str, tuple[str, ...]]
-    """The column names of the table and of each ancestor table that exists, by table name."""
+    """The column names of the table and its existing ancestor tables, keyed by table name."""
 
 
 class ChangeRecorder:
@@ -102,7 +102,7 @@ class ChangeRecorder:
                 self._record(name, [(Action.RESET,)])
 
     def execute(self, execute: Callable[[Statement], int], statement: Statement) -> int:
-        """Run a statement through `execute`, and track the changes that fire no trigger."""
+        """Run a statement with `execute`, and track changes that the triggers cannot detect."""
         if not self._tables:
             return execute(statement)
         if classify(statement.sql) is not StatementKind.SCHEMA:

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 WAL_PAGES = 1000
 """Size of the write-ahead log, in pages, at which COMMIT runs a checkpoint (SQLite's default)."""
 LONG_MIGRATION_THRESHOLD_S = 0.5
-"""Migrations that take longer than this are checkpointed in the background to unblock writers."""
+"""Migration duration above which the checkpoint runs in the background.
+
+This prevents the checkpoint from delaying writers any further.
+"""
 
 
 class Checkpoints:

@@ -39,7 +39,7 @@ class CommitGroup(NamedTuple):
     """Whether SQLite's own foreign key checks are enabled, as required for SQL statements."""
 
     def is_migration(self) -> bool:
-        """Return whether the group is a write-set from `migrate`."""
+        """Return whether the group consists of a single write-set proposed by `migrate`."""
         command = self.entries[0][1] if self.is_exclusive else None
         return (
             command is not None and isinstance(command.body, WriteSet) and bool(command.body.fence)

@@ -27,7 +27,10 @@ ROW_MISSING = "gone"
 ROW_PRESENT = "present"
 ROW_COUNT_DIFFERS = "rows"
 ONE_BY_ONE = "one by one"
-"""Tells the application process to execute a `ChangeWhere` locally and send the changed rows."""
+"""Conflict message for a `ChangeWhere` that the applier could not execute.
+
+In response, the application process executes the statement locally and sends the changed rows.
+"""
 
 
 def conflict(table: str, message: str, key: Row = ()) -> Rejected:

@@ -22,8 +22,8 @@ CACHED_STATEMENTS_MAX = 512
 OPEN_TIMEOUT_S = 30.0
 """Busy timeout that applies while a connection is being opened.
 
-The file is locked while the first connection after a crash recovers the write-ahead log, and while
-the last connection is closing.
+SQLite locks the file while it recovers the write-ahead log after a crash, and while it closes the
+last connection to the database.
 """
 WAL_SIZE_LIMIT_BYTES = 64 * 1024 * 1024
 """Size to which SQLite truncates the write-ahead log when the log is restarted."""
@@ -66,7 +66,7 @@ def open_database(
     # from the Raft log, which is durable.
     connection.execute("PRAGMA synchronous = NORMAL")
     connection.execute("PRAGMA cache_size = -16384")
-    # Reclaim the disk space that the write-ahead log used for a large entry.
+    # Shrink the write-ahead log again after a large entry has made it grow.
     connection.execute(f"PRAGMA journal_size_limit = {WAL_SIZE_LIMIT_BYTES}")
     # Perform an initial read, which prevents other connections from locking the file exclusively.
     connection.execute("PRAGMA schema_version").fetchall()

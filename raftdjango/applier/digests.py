@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 Digests = dict[str, str]
-"""The digests of the schema and of each table. Digests match if and only if the rows match."""
+"""The digests of the schema and of each table.
+
+Two tables have the same digest if and only if they contain the same rows.
+"""
 
 SCHEMA = "(schema)"
 """The key of the schema's digest in `Digests`."""

@@ -258,13 +258,14 @@ class Applier:
 
     @property
     def _may_have_committed(self) -> bool:
-        """Whether a COMMIT has failed in such a way that it may still have taken effect."""
+        """Whether a COMMIT reported an error but may nevertheless have taken effect."""
         return self.gate.passed_index > self._state.applied_index
 
     def _apply_group(self, group: CommitGroup) -> Iterator[Applied]:
-        """Commit a group and yield its results. If that fails, commit its entries one at a time.
+        """Commit a group and yield its results.
 
-        This ensures that a fault always belongs to the first entry after the applied index.
+        If the group fails, commit its entries one at a time, so that any fault can be attributed to
+        the first unapplied entry.
         """
         self._set_foreign_keys(on=group.foreign_keys_on)
         if group.is_migration():
@@ -288,7 +289,8 @@ class Applier:
     def _repair_and_retry(self, group: CommitGroup, *, is_mismatch: bool) -> Iterator[Applied]:
         """Rebuild the indexes that may have caused an entry to fail, and apply the entry again.
 
-        Rebuild the computed indexes if `is_mismatch` is true, and otherwise the full-text indexes.
+        If `is_mismatch` is true, rebuild the computed indexes. Otherwise, rebuild the full-text
+        indexes.
         """
         if is_mismatch:
             # If the mismatch is not in a computed index, the entry fails again, which triggers an

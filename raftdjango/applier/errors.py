@@ -72,7 +72,7 @@ class TransactionLost(EnvironmentFault):
 
     def __init__(self, result: ApplyResult) -> None:
         # This message may be included in the reason of a `Reject` entry.
-        super().__init__("An entry's SQL undid the whole transaction of its batch.")
+        super().__init__("An entry's SQL rolled back the transaction for the whole batch.")
         self.result = result
 
 
@@ -115,9 +115,9 @@ def is_corrupt_full_text_index(error: Exception) -> bool:
 
 
 def may_be_caused_by_entry(fault: BaseException) -> bool:
-    """Return whether the entry may have caused a fault, as opposed to a disk or version problem.
+    """Return whether a fault may be due to the entry rather than to a disk or version problem.
 
-    The nodes reject an entry automatically only for such faults.
+    Only such faults cause the nodes to reject an entry automatically.
     """
     cause = fault.__cause__
     if cause is None or isinstance(cause, OSError | MalformedCommand):

@@ -104,7 +104,8 @@ def _is_violated(cursor: sqlite3.Cursor, foreign_key: ResolvedForeignKey, values
 
 
 def _key_changed(reference: Reference, old_row: Row, new_row: Row) -> bool:
-    # An invalid foreign key has no positions. Treat it as changed so that its error is raised.
+    # An invalid foreign key has no column positions. Treat it as changed, so that the foreign key
+    # check reports the error.
     return (
         any(old_row[position] != new_row[position] for position in reference.positions)
         or reference.positions == ()

@@ -47,7 +47,7 @@ class Gate:
         self.passed_index = 0
         """Index of the last entry that may have been committed.
 
-        The entry's COMMIT has started and is not known to have been rolled back.
+        The applier has started to commit this entry and has not reported a rollback.
         """
 
     def reject(self, index: int, reason: str) -> None:
@@ -76,7 +76,7 @@ class Gate:
     def strip_rejected(self, entries: Sequence[LogEntry]) -> Sequence[LogEntry]:
         """Return the entries, with each rejected entry replaced by an empty write-set.
 
-        This is necessary because even decoding a rejected entry may fail.
+        This is necessary because a rejected entry may be impossible to decode.
         """
         if not self._results_by_rejected_index:
             return entries

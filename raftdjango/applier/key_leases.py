@@ -69,7 +69,8 @@ def sync_with_tables(
 ) -> None:
     """Update the leases after a schema change.
 
-    Delete the leases of dropped tables, and lease the keys used in the `written_tables` tables.
+    Delete the leases of dropped tables. For each table in `written_tables`, mark the keys that are
+    in use as leased.
     """
     for (name,) in cursor.execute(f"SELECT table_name FROM main.{KEY}").fetchall():
         if schema.table(str(name)) is None:

@@ -85,7 +85,7 @@ class ValidatedReads:
         table = self._schema.table(name)
         if table is None or not table.has_rowid_key:
             return  # The write-set itself creates the table.
-        # Statements increase the schema version, which invalidates all leases.
+        # An SQL statement increments the schema version and thereby invalidates all key leases.
         first_unleased = (
             0 if self._has_statements else key_leases.next_key(self._cursor, table.name)
         )

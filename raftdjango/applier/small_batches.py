@@ -43,7 +43,7 @@ ROW_BYTES_MAX = 64 * 1024
 
 
 class SmallBatch(NamedTuple):
-    """A batch that is fast to apply unless it changes a large existing row."""
+    """A batch that can be applied quickly, provided that the rows in `existing_rows` are small."""
 
     group: CommitGroup
     existing_rows: list[tuple[TableSql, Row]]

@@ -52,7 +52,10 @@ class BlindInsertSql(NamedTuple):
     returned_count: int
     """Number of leading columns in `returned` that are sent to the application process."""
     returns_row: bool
-    """Whether `returned` ends with the whole row, as needed to check foreign keys with defaults."""
+    """Whether `returned` ends with all columns of the row.
+
+    The whole row is needed to check foreign key columns that were set to their default values.
+    """
 
 
 class TableSql:
@@ -229,7 +232,7 @@ class TableSqlCache:
         return sql
 
     def by_name(self, name: str) -> TableSql | None:
-        """Return the SQL for a table as defined in the database, or None if it does not exist."""
+        """Return the `TableSql` for the named table, or None if the table does not exist."""
         definition = self._schema.table(name)
         if definition is None:
             return None

@@ -52,7 +52,7 @@ class TimeZoneErrors:
             error = self._errors[0]
             # This message may be included in the reason of a `Reject` entry.
             raise EnvironmentFault(
-                "A time zone that the schema names cannot be read here: "
+                "This machine cannot load a time zone that is used in the schema: "
                 f"{error}. Is tzdata installed?"
             ) from error
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 from raftdjango.fileio.locations import FileMissing, LocationError
 
 ArchiveError = LocationError
-"""An archive operation failed. This is an alias because callers handle archive errors and errors
-from the underlying storage in the same way.
+"""An archive operation failed.
+
+This is an alias of `LocationError`, because callers handle archive errors and storage errors in the
+same way.
 """
 ArchiveFileMissing = FileMissing
 """A file that appeared in a directory listing no longer exists."""

@@ -41,7 +41,7 @@ RESTORE = "restore"
 SEGMENT_BYTES = 8 * 1024 * 1024
 """Target size of a segment. A segment ends as soon as it reaches this size."""
 UNKNOWN_TIME_MS = -1
-"""Stored in place of the cluster time of a segment's preceding entry if that time is unknown."""
+"""Placeholder for the cluster time of the entry preceding a segment, if that time is unknown."""
 
 GZIP_LEVEL = 1
 """Compression level. Higher levels save about 10% of the space but triple the CPU time."""
@@ -87,7 +87,7 @@ class ArchiveFile(NamedTuple):
 
 
 def parse_name(name: str) -> ArchiveFile | None:
-    """Parse the path of an archive file. Return None if the path belongs to any other file."""
+    """Parse the path of an archive file. Return None if the path is not that of an archive file."""
     match = _FILE_NAME_PATTERN.fullmatch(name.rpartition("/")[2])
     if match is None:
         return None

@@ -86,7 +86,10 @@ class TimelineSelector:
         return timeline.end.last
 
     def running_at(self, time_ms: int) -> Timeline:
-        """Return the newest timeline that had started by `time_ms`, or the oldest if none had."""
+        """Return the timeline that was active at `time_ms`.
+
+        If `time_ms` precedes all timelines, return the oldest timeline.
+        """
         started_timelines = [
             timeline for timeline in self.timelines if timeline.times()[0] <= time_ms
         ]
@@ -147,7 +150,7 @@ class TimelineSelector:
 
 
 def is_after_start(file: ArchiveFile, timeline: Timeline) -> bool:
-    """Return whether a file from another timeline has entries newer than `timeline`'s start."""
+    """Return whether `file`, from another timeline, has entries written after `timeline` began."""
     # Use the first base backup as the start, because a forked timeline begins with entries that
     # predate the fork.
     started_ms = (timeline.bases or timeline.segments)[0].earliest_ms
@@ -191,7 +194,10 @@ def has_data(timeline: Timeline) -> bool:
 
 
 def is_blank(timeline: Timeline) -> bool:
-    """Return whether a timeline proves that its cluster has never contained any data."""
+    """Return whether a timeline starts at log index 1 and contains no writes.
+
+    In that case, the cluster has never contained any data.
+    """
     return timeline.start.first == 1 and not has_writes(timeline)
 
 

@@ -58,7 +58,7 @@ class Jump(NamedTuple):
     before: EntryTime
     after: EntryTime
     stalled_ms: int = 0
-    """The amount of cluster time during which timestamps did not advance after `before`."""
+    """How long timestamps stayed constant after the `before` entry, measured in cluster time."""
 
     @property
     def size_ms(self) -> int:
@@ -76,7 +76,10 @@ class Jump(NamedTuple):
 
 
 class AmbiguousRange(NamedTuple):
-    """A range of Unix times that map to different entries depending on which offset is correct."""
+    """A range of Unix times that a clock jump has made ambiguous.
+
+    A time in this range maps to a different entry depending on which of the two offsets is correct.
+    """
 
     since_ms: int
     until_ms: float
@@ -96,7 +99,7 @@ class LookupResult(NamedTuple):
     """The entries that a Unix time may refer to."""
 
     last: EntryTime | None
-    """The last entry before timestamps exceed the requested time, or None if there is none."""
+    """The entry just before the first entry that is later than the requested time, if any."""
     next_index: int
     """Index of the next archived entry after `last`, or one past the end of the timeline."""
     indexes: list[int]
@@ -165,7 +168,7 @@ class TimeIndex:
         return LookupResult(last, next_index, sorted(indexes), ambiguity)
 
     def _find_by_timestamp(self, time_ms: int) -> tuple[EntryTime | None, int]:
-        """Return `last` and `next_index` for a `LookupResult`, assuming no clock has jumped."""
+        """Return the `last` and `next_index` fields of a `LookupResult`, ignoring clock jumps."""
         last = None
         end_index = self._timeline.end.last
         for file, first_index in self._timeline.without_overlaps():
@@ -242,7 +245,7 @@ class TimeIndex:
         yield Jump(run_start, run_end, run_end.cluster_ms - run_start.cluster_ms)
 
     def _is_clock_jump(self, jump: Jump) -> bool:
-        """Return whether a jump was caused by a clock rather than by a busy node or an outage."""
+        """Return whether a jump is due to a clock change rather than a busy node or an outage."""
         before, after, stalled_ms = jump
         if (
             jump.size_ms < -SMALL_JUMP_MS
@@ -314,7 +317,7 @@ def _last_entry_time(file: ArchiveFile) -> EntryTime:
 
 
 def _follows_without_jump(previous: EntryTime, file: ArchiveFile) -> bool:
-    """Return whether a file's name alone shows that no new jump occurred after `previous`."""
+    """Return whether the times in a file's name rule out a new clock jump since `previous`."""
     if previous.time_ms == file.earliest_ms == file.latest_ms:
         return True
     return (

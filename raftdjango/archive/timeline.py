@@ -32,7 +32,10 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback
 
 SITE_DIRECTORY = "site"
-"""Subdirectory for marker files that are named after the cluster id of the site's main database."""
+"""Subdirectory for the marker files that identify a timeline's site.
+
+Each file is named after the cluster id of the site's main database.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +120,10 @@ class Timeline:
         return {bytes.fromhex(name) for name in names if re.fullmatch("[0-9a-f]{32}", name)}
 
     def mark(self, cluster_id: bytes) -> None:
-        """Record that the timeline belongs to the site whose main database has this cluster id."""
+        """Record which site the timeline belongs to.
+
+        `cluster_id` is the cluster id of the site's main database.
+        """
         name = f"{self.path}/{SITE_DIRECTORY}/{cluster_id.hex()}"
         if not self.location.exists(name):
             self.location.save(name, io.BytesIO(b"\n"))
@@ -177,7 +183,7 @@ class Timeline:
             yield span
 
     def _replayable_runs(self) -> list[Span]:
-        """Return the ranges of entries that are not interrupted by a gap or a restore."""
+        """Return the contiguous ranges of replayable entries. A gap or a restore ends a range."""
         runs: list[Span] = []
         for segment in self.segments:
             last = segment.last_replayable
@@ -232,7 +238,8 @@ class Timeline:
     def unreachable_error(self, index: int, requested_index: int = 0) -> PointInTimeUnreachable:
         """Return an exception that explains why `index` is the first unreachable entry.
 
-        Pass `requested_index` if the caller was trying to reach that index from a base backup.
+        `requested_index` is the index that the caller was trying to reach from a base backup, if
+        any.
         """
         file_errors = [
             str(error)
@@ -246,7 +253,7 @@ class Timeline:
         return PointInTimeUnreachable(reason, self.latest(index - 1))
 
     def _describe_gap(self, index: int, requested_index: int) -> str:
-        """Describe which entries or base backup are missing at `index`."""
+        """Return a message that describes what is missing from the archive at `index`."""
         starts = [file.first for file in [*self.segments, *self.bases] if file.last >= index]
         if not starts:
             return f"The archive ends before entry {requested_index or index}."

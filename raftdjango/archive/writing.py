@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     from raftdjango.fileio.locations import Location
 
 RESTORE_BYTES_MAX = 128
-"""Maximum size of an encoded `Restore` command. Longer commands are ruled out without decoding."""
+"""Maximum size of an encoded `Restore` command.
+
+A longer command cannot be a restore, so there is no need to decode it.
+"""
 _RESTORE_FIELD_PREFIX = b"\x62\x22\x0a\x20"
 """The protobuf bytes that precede the 32-byte digest in a command's `restore` field."""
 ENTRY_OVERHEAD_BYTES = 200

@@ -38,8 +38,8 @@ _ERROR_NAME_SUFFIXES = {
 def raise_apply_error(outcome: Outcome, *, no_intervening_writes: bool = False) -> None:
     """Raise the exception that corresponds to the apply result, unless the entry succeeded.
 
-    Set `no_intervening_writes` if the entry is only valid on the snapshot that the transaction
-    read.
+    Set `no_intervening_writes` if the entry is valid only if no other write has been committed
+    since the transaction took its snapshot.
     """
     result = outcome.apply_result
     kind = result.kind

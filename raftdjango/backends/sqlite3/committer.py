@@ -69,7 +69,7 @@ class Committer:
 
     @property
     def pins_keys(self) -> bool:
-        """Whether INSERTs need a parameter for the primary key, so that a replay can reuse it."""
+        """Whether INSERTs need a primary key parameter, so that a replay can reuse the same key."""
         return True
 
     @property
@@ -108,7 +108,8 @@ class Committer:
         if result.kind is ApplyResultKind.CONFLICT and isinstance(operation, ChangeWhere):
             if result.message != "schema":
                 return False
-            # Retry with the new schema, since a transaction would have to send every changed row.
+            # Retry the blind write with the new schema. Falling back to a transaction would require
+            # sending every changed row.
             return self.try_autocommit_write(statement)
         if _should_retry_as_transaction(result, operation):
             return False
@@ -187,7 +188,8 @@ class Committer:
                 continue
             if conflict is None:
                 return
-            # A conflict usually means that the lock was lost when the leader or raftnode failed.
+            # A conflict usually means that the write lock was lost because the leader or the
+            # raftnode failed.
             executor.state.had_outage = True
             self.lock.report_event(LockEvent.LOST_OUTAGE)
             attempts += 1
@@ -293,7 +295,11 @@ class Committer:
         return self.check_outcome(outcome, write_set)
 
     def check_outcome(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
-        """Return None on success, or a conflict that a replay may resolve. Raise other errors."""
+        """Check the outcome of a proposal.
+
+        Return None if the proposal succeeded, or the conflict if a replay may resolve it. Raise an
+        exception for any other failure.
+        """
         try:
             raise_apply_error(outcome, no_intervening_writes=write_set.reads is not None)
         except TransactionConflict as conflict:
@@ -302,10 +308,11 @@ class Committer:
 
 
 def _should_retry_as_transaction(result: ApplyResult, operation: Operation) -> bool:
-    """Return whether a blind write failed in a way that a regular transaction may avoid."""
+    """Return whether a failed blind write may succeed if it is retried as a regular transaction."""
     if result.kind is ApplyResultKind.CONFLICT:
         return result.message == "schema"
-    # The applier cannot read a row that contains invalid UTF-8, but a transaction can.
+    # The applier cannot read a row that contains invalid UTF-8, whereas a transaction in the
+    # application process can.
     return (
         result.kind is ApplyResultKind.OPERATIONAL_ERROR
         and not isinstance(operation, BlindInsert)

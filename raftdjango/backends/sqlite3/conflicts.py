@@ -23,8 +23,9 @@ NONDETERMINISTIC_MESSAGE = (
 )
 USE_IMMEDIATE_ADVICE = (
     'To make other transactions wait instead, set transaction_mode to "IMMEDIATE" in the '
-    'database\'s OPTIONS, or use raftdjango.transaction.transaction_mode("IMMEDIATE"). They will '
-    "then wait unless this transaction is idle for longer than OPTIONS['timeout']."
+    'database\'s OPTIONS, or use raftdjango.transaction.transaction_mode("IMMEDIATE"). Other '
+    "transactions will then wait unless this transaction is idle for longer than "
+    "OPTIONS['timeout']."
 )
 YIELDED_ADVICE = (
     'This transaction yielded the write lock despite its "IMMEDIATE" mode, because it was idle '
@@ -41,7 +42,7 @@ OUTAGE_ADVICE = (
 def add_advice(
     conflict: TransactionConflict, mode: Mode, log_index: int, *, had_outage: bool
 ) -> None:
-    """Append to the conflict's message why the transaction did not hold the write lock."""
+    """Add retry advice to a conflict's message, and explain why the write lock was not held."""
     if had_outage:
         advice = OUTAGE_ADVICE
     elif mode.name == IMMEDIATE:
@@ -54,7 +55,7 @@ def add_advice(
 
 
 def lock_event(mode: Mode, *, had_outage: bool) -> LockEvent.Event:
-    """Return the event to report to the raftnode for a replay conflict."""
+    """Return the lock event that reports a replay conflict to the raftnode."""
     if had_outage:
         return LockEvent.CONFLICT_OUTAGE
     if mode.name == IMMEDIATE:
@@ -80,7 +81,7 @@ def read_changed(table: str, key: Row) -> TransactionConflict:
 
 
 def write_changed(original: StatementResult, replayed: StatementResult) -> TransactionConflict:
-    """Return the conflict for a write that had a different result or error during a replay."""
+    """Return the conflict for a write whose result or error changed when it was replayed."""
     error_class, _, message = replayed.error.partition(": ")
     if error_class == "IntegrityError":
         return ConstraintConflict(
@@ -138,7 +139,10 @@ def packing_failed(error: BaseException) -> TransactionConflict:
 
 
 def rolled_back(error: sqlite3.Error | MemoryError) -> TransactionConflict:
-    """Return the conflict for an automatic rollback, such as that of ON CONFLICT ROLLBACK."""
+    """Return the conflict for a transaction that SQLite rolled back automatically.
+
+    This happens, for example, when a constraint declared with ON CONFLICT ROLLBACK is violated.
+    """
     reason = str(error) or "out of memory"
     conflict = TransactionConflict(
         f"SQLite rolled back the entire transaction after an error ({reason}). "

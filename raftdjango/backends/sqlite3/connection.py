@@ -80,7 +80,7 @@ class LockedConnection(sqlite3.Connection):
         self.registered_names: set[str] = set()
         """The lowercase names of all functions and collations registered from Python."""
         self._application_defined_names: set[str] = set()
-        """The functions and collations that the application defines. The applier lacks these."""
+        """The application-defined functions and collations, which the applier cannot use."""
         self.may_have_spilled = False
         """Whether the open transaction may have written pages to SQLite's write-ahead log."""
         self._extensions_enabled = False
@@ -206,7 +206,7 @@ class LockedConnection(sqlite3.Connection):
 
     @property
     def is_customized(self) -> bool:
-        """Whether a query may return different results here than on a new connection."""
+        """Whether the connection has been customized in a way that may affect query results."""
         has_like_pragma = self.guard is not None and self.guard.has_like_pragma
         has_factory = self.row_factory is not None or self.text_factory is not str
         has_functions = bool(self._application_defined_names) or self._extensions_enabled

@@ -39,7 +39,7 @@ file may have been lost and rebuilt since the sync point, so a reader must still
 has reached the index.
 """
 _NEVER_SYNCED = (-math.inf, 0)
-"""The sync point of a file that this process has not synchronized with the leader yet."""
+"""The initial sync point of a file, used until this process first syncs with the leader."""
 
 
 def record_sync_point(path: str, requested_at: float, index: int) -> None:
@@ -65,7 +65,7 @@ class ConsistencyTracker:
         self._snapshot_index = 0
         """A lower bound on the log index of the open transaction's snapshot."""
         self._sync_point = _NEVER_SYNCED
-        """The latest sync point at the time when the open transaction took its snapshot."""
+        """The sync point that was current when the open transaction took its snapshot."""
         self._file: DatabaseFile = django.wrapper.database_file  # type: ignore[attr-defined]
 
     # -- Before a read --------------------------------------------------------------------------
@@ -77,14 +77,17 @@ class ConsistencyTracker:
         """
 
     def before_statement(self) -> None:
-        """Wait for the active consistency level before a statement in autocommit mode."""
+        """Delay a statement in autocommit mode until the active consistency level is satisfied."""
         self.check_file()
         scope = active_scope(self._django.alias)
         if scope is not None:
             self.wait_for_level(scope.level)
 
     def before_transaction(self) -> None:
-        """Wait for the active consistency level before a transaction begins or acquires a lock."""
+        """Wait until the active consistency level is satisfied.
+
+        Call this before a transaction begins or acquires a lock.
+        """
         now = time.monotonic()
         self.before_statement()
         self._record_snapshot(now)

@@ -116,7 +116,10 @@ def _has_constant_defaults(spec: TableSpec, inserted_columns: tuple[str, ...]) -
 def _returned_columns(
     spec: TableSpec, returning: tuple[str, ...]
 ) -> tuple[tuple[int, ...], tuple[str, ...]]:
-    """Return the stored columns' positions and generated columns' names for the apply result."""
+    """Return the columns whose values the apply result must include.
+
+    Stored columns are identified by position, and generated columns by name.
+    """
     stored_columns = spec.table.columns
     names = dict.fromkeys(filter(None, (*returning, spec.rowid_key)))
     positions = tuple(stored_columns.index(name) for name in names if name in stored_columns)
@@ -256,7 +259,7 @@ def _distinct_keys(spec: TableSpec, values: Row) -> tuple[Row, ...] | None:
         return None  # In a text column, 1 and "1" identify the same row.
     keys = dict.fromkeys(values)
     if None in keys:
-        return None  # In SQL, `= NULL` never matches, but a NULL key in an operation can.
+        return None  # The applier could match a NULL key, whereas `= NULL` never matches.
     normalized = [key.lower().rstrip() for key in keys if type(key) is str]
     if len(set(normalized)) < len(normalized):
         return None  # Two of the keys may be equal under the column's collation.

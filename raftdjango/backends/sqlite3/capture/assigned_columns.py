@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 def gather_assigned_columns(
     rows: Sequence[JournalRow], specs: Mapping[int, TableSpec]
 ) -> Sequence[JournalRow]:
-    """Return the journal with an `ASSIGNED` row before each update, listing the updated columns."""
+    """Return the journal with each update preceded by an `ASSIGNED` row that lists its columns."""
     if not any(spec.database_has_triggers for spec in specs.values()):
         return rows
     return [(spec_number, op, tuple(values)) for spec_number, op, values in _gather(rows, specs)]

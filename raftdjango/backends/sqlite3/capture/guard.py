@@ -92,7 +92,7 @@ class Guard:
         self.is_executing = False
         """Whether a Django cursor is currently executing a statement that may change rows."""
         self.skips_capture = False
-        """Whether writes are allowed without capture triggers, if the table is replicable."""
+        """Whether replicable tables may be written to even if they have no capture triggers."""
         self.replicable_tables: set[str] = set()
         """The tables that were verified to be replicable while `skips_capture` was set."""
         self.transaction_open = False
@@ -120,19 +120,23 @@ class Guard:
         self.replace_clause: str | None = None
         """The conflict clause of the current write, if replaced rows cannot be captured.
 
-        The value is " OR REPLACE" if the statement specifies REPLACE, "" if only a table definition
-        does, and None for all other writes.
+        The value is " OR REPLACE" if the statement itself specifies REPLACE, and "" if REPLACE is
+        specified only in a table definition. It is None for all other writes.
         """
         self.observer: Callable[..., None] | None = None
         """An optional callback that receives the arguments of every authorizer call."""
 
     @property
     def expects_changes(self) -> bool:
-        """Whether a write may be passed to SQLite, because it is expected or will fail anyway."""
+        """Whether it is safe to pass a write to SQLite.
+
+        This is the case if the backend expects the write, or if no transaction is open, so that the
+        write is certain to fail.
+        """
         return self.is_executing or self._disabled_depth > 0 or not self.transaction_open
 
     def disabled(self) -> Self:
-        """Return a reentrant context manager that disables all checks, for internal statements.
+        """Return a reentrant context manager that disables all checks for internal statements.
 
         The guard acts as its own context manager to minimize overhead on this hot path.
         """

@@ -64,7 +64,7 @@ class Packer:
         self._earlier_row_count = 0
         """Number of journal rows from previous statements. Tracked only in large transactions."""
         self._measured: tuple[int, int] | None = None
-        """The position of the last measured but unpacked row, and the entry size up to that row."""
+        """The position of the last row measured without packing, and the entry size so far."""
         # Use a weak reference so that SQLite's callback does not keep the connection alive.
         checks = _growth_checks(weakref.proxy(self))
         next(checks)
@@ -72,7 +72,7 @@ class Packer:
 
     def run(self, write: Callable[[], None]) -> None:
         """Execute a write and pack the captured rows. Raise `PackingFailed` if packing fails."""
-        if self._is_packing:  # Only a signal handler can start a write during packing.
+        if self._is_packing:  # This write must have been started by a signal handler.
             raise OperationalError(INTERRUPTED)
         if self._is_writing:  # This is a nested write from a user-defined SQL function.
             write()
@@ -121,7 +121,7 @@ class Packer:
             self._is_packing = False
 
     def _pack_or_measure(self) -> None:
-        """Pack the new rows. If the statement may still affect the rows, only check their size."""
+        """Pack the new rows, or only measure them if the statement may still affect them."""
         capture = self._capture
         if self._earlier_row_count and self._measured is None:
             self._pack(capture.read(until=self._earlier_row_count))

@@ -62,7 +62,8 @@ _CURRENT_VALUES = {
     "legacy_alter_table": _OFF,
     "locking_mode": frozenset({"normal"}),
     "recursive_triggers": _ON,
-    # OFF is not allowed, because the last connection to close checkpoints the WAL into the file.
+    # OFF is not allowed, because this connection checkpoints the WAL into the database file if it
+    # is the last connection to be closed.
     "synchronous": frozenset({"1", "normal", "2", "full", "3", "extra"}),
     # Changing temp_store would make SQLite drop all temporary tables, including the journal.
     "temp_store": frozenset({"2", "memory"}),

@@ -196,7 +196,7 @@ def restore_original_trigger(sql: str) -> str:
 
 
 def _describe_nondeterminism(trigger: CreateTrigger, python_functions: set[str]) -> str | None:
-    """Explain why the trigger might behave differently on another node, or return None."""
+    """Return the reason why the trigger is nondeterministic, or None if it is deterministic."""
     reason = nondeterminism_reason(trigger.sql) or _describe_nondeterministic_call(
         trigger, python_functions
     )

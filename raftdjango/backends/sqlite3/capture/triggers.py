@@ -85,7 +85,7 @@ MOVES_TO = "E"
 REPLACING = "R"
 """Records the conflict clause of the next change, which may have replaced uncaptured rows."""
 ORPHAN = "K"
-"""Records that an update rewrote an apparently dangling foreign key without changing its value.
+"""Records that an update set a possibly dangling foreign key to its existing value.
 
 The rowid is appended to this letter so that it is still available in `PackedRows.origins` after
 packing.
@@ -93,7 +93,7 @@ packing.
 RAW_TEXT = "T"
 """A pseudo-kind that `Journal.origins()` reports if the journal contains invalid UTF-8 text."""
 PACKED = "P"
-"""Stands in for the packed rows, and stores the number of valid items in `Capture._packed`.
+"""A placeholder for the packed rows. It stores the number of valid items in `Capture._packed`.
 
 Only the first row of the journal can be of this kind.
 """
@@ -135,7 +135,7 @@ class Journal(NamedTuple):
     has_raw_text: bool = False
     packed: Sequence[PackedRows] = ()
     positions: Mapping[Table, int] = {}
-    """The index by which the packed operations refer to each table."""
+    """Maps each table to the number that identifies it in the packed operations."""
     foreign_keys_valid: bool | None = None
     """The result of the local foreign key check, or None if the check is left to the applier."""
 
@@ -180,13 +180,16 @@ class Capture:
         """Table specs keyed by spec number. A table can have several specs during a migration."""
         self._spec_cache: dict[str, TableSpec] = {}
         self._schema_version: int | None = None
-        """A lower bound on the replicated schema version of the specs, or None if unknown."""
+        """The replicated schema version as of the last refresh of the specs, or None if unknown.
+
+        The specs may reflect a newer version, but never an older version.
+        """
         self.derived_cache: dict[Hashable, Any] = {}
         """A cache for values derived from specs, cleared whenever the schema may have changed."""
         self.on_growth: Callable[[], bool] = bool
         """Called periodically as the journal grows. Returning True aborts the current statement."""
         self.positions: dict[Table, int] = {}
-        """The index by which this transaction's packed operations refer to each table."""
+        """Maps each table to its identifying number in this transaction's packed operations."""
         self._packed: Sequence[PackedRows] = ()
         """The packed rows. After a rollback to a savepoint, only a prefix may still be valid."""
         self._used_bytes = 0
@@ -311,7 +314,7 @@ class Capture:
         ]
         self._recently_written.clear()
         for name in missing_tables[: max(0, KEPT_TABLES_MAX - len(self.captured_tables))]:
-            with suppress(NotReplicable):  # The table's creation may have been rolled back.
+            with suppress(NotReplicable):  # The CREATE TABLE may have been rolled back.
                 self._create_triggers(self.spec(name))
         self._changed_in_transaction = False
 
@@ -356,10 +359,11 @@ class Capture:
         self._schema_version = None
 
     def sync_schema_version(self, version: int) -> int:
-        """Ensure that no spec is older than the given replicated schema version, and return it.
+        """Ensure that no spec is older than the replicated schema `version`, and return `version`.
 
         Call this outside a transaction, after reading the version. A spec may then be newer than
-        the version, but that is safe because the applier rejects such a write as a conflict.
+        `version`. This is safe, because the applier rejects any write with an outdated version as a
+        conflict.
         """
         if version != self._schema_version:
             self.sync_schema()
@@ -407,7 +411,7 @@ class Capture:
         self.captured_tables[spec.name] = spec.table
 
     def drop_triggers(self) -> None:
-        """Drop the capture triggers, because DDL could break them or fail because of them."""
+        """Drop the capture triggers, which could interfere with DDL or be invalidated by it."""
         self.schema_changed()
         if self.captured_tables:
             names = schema.names(self.connection, "trigger", database="temp")
@@ -556,10 +560,11 @@ class Capture:
         return journal._replace(foreign_keys_valid=self._check_foreign_keys(written_tables))
 
     def _check_foreign_keys(self, written_tables: set[str]) -> bool | None:
-        """Check foreign keys involving these tables, or return None if the applier checks them.
+        """Return whether the foreign keys that involve the given tables are satisfied.
 
-        For SQL statements, the applier relies on SQLite's own foreign key checks. However, if any
-        foreign key has an ON UPDATE action, the applier defers those checks and then discards them.
+        Return None if the check can be left to the applier. For SQL statements, the applier relies
+        on SQLite's own foreign key checks. However, if any foreign key has an ON UPDATE action, the
+        applier defers those checks and then discards them.
         """
         keys = schema.foreign_keys(self.connection)
         if not any(key.on_update in schema.ROW_CHANGING_ACTIONS for key in keys):

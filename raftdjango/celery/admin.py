@@ -76,7 +76,8 @@ class MessageAdmin(ReadOnlyAdmin):
     list_filter = ("task",)
     actions = ("send_again",)
 
-    # The model has no change permission, so users who may cancel a task may also retry it.
+    # Retrying requires the same permission as cancelling, because the model has no change
+    # permission.
     @admin.action(description=_("Send again"), permissions=["delete"])
     def send_again(self, request: HttpRequest, queryset: QuerySet[Message]) -> None:
         """Clear the errors of the selected tasks so that the scheduler retries sending them."""
@@ -114,7 +115,7 @@ class QueuedTaskAdmin(ReadOnlyAdmin):
     search_help_text = _("Enter an exact task ID or task name.")
     fields = (*list_display, "holder", "deaths", "payload")
     actions = ("cancel", "send_again")
-    # The ordering is fixed to match an index. Any other ordering is slow with a million rows.
+    # Users cannot change the ordering, because sorting a large table without an index is slow.
     ordering = ("state", "queue", "due_at", "pk")
     sortable_by = ()
     show_full_result_count = False

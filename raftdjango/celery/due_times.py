@@ -130,7 +130,8 @@ class DueEntry(ModelEntry):  # type: ignore[misc]
         if isinstance(schedule, schedules.solar):
             # A search that starts exactly at a solar event could return the same event again.
             last += MINUTE
-        # Other schedules only report the time remaining from now, so make `last` the current time.
+        # Other schedules only report the time until the next run, so pretend that the current time
+        # is `last`.
         schedule.nowfun = lambda: last
         return last + max(schedule.remaining_estimate(last), SECOND)
 

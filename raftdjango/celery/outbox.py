@@ -53,7 +53,7 @@ logger = logging.getLogger("raftdjango.celery")
 
 BATCH_SIZE = 100
 SHARD_FIELD = "raft_shard"
-"""Key under which a stored signature records the shard to run the task in."""
+"""The key in a stored signature that specifies the shard in which the task runs."""
 OUTAGE_ERRORS = (OperationalError, OSError, ClusterUnavailable, CommitUncertain)
 """Errors that indicate a broker outage. All tasks stay in the outbox, in their original order."""
 TASK_ERRORS = (TypeError, ValueError, LookupError, SerializationError, SerializerNotInstalled)

@@ -36,7 +36,10 @@ class CeleryFeature(Feature):
 
     prefix: ClassVar[str] = ""
     workers_only: bool = False
-    """Whether the patches apply only in workers, to avoid importing worker modules elsewhere."""
+    """Whether to apply the patches only in workers.
+
+    This avoids importing Celery's worker modules in other processes.
+    """
 
     def describe_missing_internals(self) -> str:
         """Return a sentence explaining which missing Celery internals disable this feature."""
@@ -136,7 +139,7 @@ FEATURES = (
         protects_data=True,
     ),
     CeleryFeature(
-        "send a chord's callback if a process dies just after storing its result",
+        "send a chord's callback if a process dies just after storing a task's result",
         instance_patches=("celery.worker.request:Request._success_was_stored",),
         condition=lambda: _uses_raftdjango_broker() and celery.VERSION[:2] >= (5, 7),
     ),

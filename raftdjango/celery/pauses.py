@@ -43,7 +43,8 @@ class PauseTracker:
             last_known_run = self._enabled_tasks_by_pk.get(key, task).last_run_at
             has_run = task.total_run_count > 0 or last_known_run is not None
             if key in self._disabled_pks or (has_run and task.last_run_at is None):
-                # Take the maximum, as `changed_at` may come from a machine whose clock is behind.
+                # Use the latest timestamp, because `changed_at` may have been set by a machine with
+                # a slow clock.
                 _resume(task, max(changed_at, task.date_changed, last_known_run or changed_at))
         self._enabled_tasks_by_pk = enabled
         self._disabled_pks = disabled - enabled.keys()

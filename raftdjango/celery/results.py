@@ -137,7 +137,7 @@ class ChordProgress:
     def __init__(self, task_ids: list[str]) -> None:
         self._task_ids = task_ids
         self._search_end = len(task_ids)
-        """Tasks at or after this position had finished at the last check. This is only a hint."""
+        """A search hint. All tasks from this position onward had finished when last checked."""
 
     def is_complete(self) -> bool:
         """Return whether every task has a final result."""

@@ -55,7 +55,10 @@ TICK_INTERVAL_S = 0.25
 RETRY_DELAY_S = 2.0
 """Delay before the next tick after a database error or the loss of the lock."""
 BROKER_TIMEOUT_S = 1.0
-"""Maximum time the broker may delay a lease renewal. Also the retry delay after a broker error."""
+"""Maximum time for which waiting on the broker may delay a lease renewal.
+
+This is also the retry delay after a broker error.
+"""
 STEP_DOWN_TIMEOUT_S = 30.0
 """If sending keeps failing for this long, the scheduler steps down to let a standby take over."""
 SUBSCRIPTION_CHECK_INTERVAL_S = 30.0

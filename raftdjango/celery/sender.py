@@ -49,7 +49,8 @@ ALREADY_EXPIRED = 0.0
 
 def set_transport_defaults(app: Celery) -> None:
     """Set defaults for the broker transport options that the outbox relies on."""
-    # Modify the options in place, because a `CELERY_` setting would override an assigned value.
+    # Modify the dictionary in place, because a `CELERY_` setting would take precedence over a newly
+    # assigned dictionary.
     options = app.conf.broker_transport_options
     driver = app.connection_for_write().transport.driver_type
     if driver == "amqp":

@@ -79,7 +79,7 @@ def verify() -> dict[str, int]:
                     f"{', '.join(diverged_tables)}."
                 )
             elif error:
-                # The text may come from the OS or a 0.4 node, so it may not end with a period.
+                # Text from the OS or from a 0.4 node might lack a final period.
                 problems.append(
                     f"The database {alias!r} could not be compared on node {node}: "
                     f"{error.removesuffix('.')}."

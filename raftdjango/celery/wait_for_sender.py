@@ -84,9 +84,10 @@ def wait_for_applied_indexes(task: Any = None, **kwargs: Any) -> None:
 
 
 def _catch_up(alias: str, index: int, deadline: float) -> bool:
-    """Wait until this machine has applied `index` or the current commit index, whichever is lower.
+    """Wait until this machine has applied the log up to `index`.
 
-    Return False if the deadline passes first.
+    If the current commit index is lower than `index`, wait only for the commit index. Return False
+    if the deadline passes first.
     """
     connection = connections[alias]
     while not wait_applied(connection, index, LOCAL_APPLY_TIMEOUT_S):

@@ -71,7 +71,10 @@ def _queried_paths(model_admin: Any) -> Iterator[tuple[str, str, object]]:
 
 
 def _is_queried(model_admin: Any, option: str, path: str) -> bool:
-    """Return whether an entry can affect the query. Unsortable `list_display` columns cannot."""
+    """Return whether an admin option's entry can affect the query.
+
+    A `list_display` column affects the query only if the column is sortable.
+    """
     if option != "list_display" or model_admin.sortable_by is None:
         return True
     return path in model_admin.sortable_by

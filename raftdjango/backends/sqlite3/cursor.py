@@ -1,7 +1,8 @@
 """A cursor that passes every statement to the connection's `Transaction` and buffers the result.
 
 Buffering is necessary because a partially read SELECT keeps the whole connection on its snapshot.
-The connection would not see anything that the applier wrote later, including its own commits.
+The connection would then see none of the applier's later writes, not even the transactions that the
+connection itself had committed.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ class ReplicatedCursor(SQLiteCursorWrapper):
     recorded_result: StatementResult | None = None
     """The last statement's result in the transaction's history, or None outside a transaction."""
     _rows: Rows | None = None
-    """The rows of the last statement that the application has not fetched yet."""
+    """The rows from the last statement's result that have not been fetched yet."""
     _blind_result: BlindResult | None = None
     """The result of the last statement, if that statement was a blind write."""
 

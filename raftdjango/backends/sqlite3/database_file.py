@@ -84,7 +84,7 @@ class DatabaseFile:
         """Return whether the database path still refers to the connection's file."""
         identity = self._identity_on_disk()
         if self.identity is None:
-            self.identity = identity  # The file was created for this connection.
+            self.identity = identity  # Connecting created the file.
         return identity == self.identity
 
     def is_superseded(self) -> bool:

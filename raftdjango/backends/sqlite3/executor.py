@@ -59,22 +59,25 @@ class TransactionState:
     mode: Mode
     keys: KeyTracker
     lock_at_next_query: bool
-    """Whether the next query acquires the write lock. After a yield, queries run without it."""
+    """Whether the next query acquires the write lock. Queries after a yield don't acquire it."""
     history: History = field(default_factory=History)
     is_caught_up: bool = False
     """Whether the local transaction has executed the whole history. See `Executor.catch_up`."""
     blind_plan: BlindPlan | None = None
     """The pending blind write, if it is the transaction's only statement. Cleared on replay."""
     autocommit_statement: UserStatement | None = None
-    """The single statement of an autocommit transaction, whose result is returned after commit."""
+    """The only statement of an autocommit transaction. Its result is returned after the commit."""
     error_after_commit: sqlite3.Error | None = None
-    """The autocommit statement's error, which is raised after any partial changes are committed."""
+    """The error from an autocommit statement. It is raised after partial changes are committed."""
     is_ending: bool = False
     """Whether a commit or rollback has begun. Once set, no new commit may be started."""
     had_outage: bool = False
     """Whether the transaction ran without the write lock because of a leader or raftnode outage."""
     was_sent_in_chunks: bool = False
-    """Whether the transaction was proposed in chunks. A retry uses one entry and the write lock."""
+    """Whether the transaction has been proposed in chunks.
+
+    If so, a retry proposes the transaction as a single entry while holding the write lock.
+    """
     sqlite_lock_wait_s: float = 0.0
     """Total time spent waiting for another connection to release SQLite's own write lock."""
 
@@ -91,7 +94,10 @@ class Executor:
         self.abort_error: ReplicationError | None = None
         """The error that aborted the transaction. Statements re-raise this error until rollback."""
         self.rejects_writes = False
-        """True while locking, replaying or committing, to stop signal handlers from writing."""
+        """Whether writes are rejected.
+
+        This prevents signal handlers from writing during lock acquisition, a replay or a commit.
+        """
         self.start(Mode())
 
     def start(self, mode: Mode) -> TransactionState:
@@ -104,7 +110,10 @@ class Executor:
     # -- Statements -------------------------------------------------------------------------------
 
     def execute(self, statement: UserStatement, for_update: WaitPolicy | None) -> None:
-        """Execute a statement and add it to the history, restarting the statement after a yield."""
+        """Execute a statement and add it to the history.
+
+        If the write lock is yielded during the statement, execute the statement again.
+        """
         kind = statement.kind
         if kind in SAVEPOINT_KINDS and self._defer_savepoint(statement):
             return

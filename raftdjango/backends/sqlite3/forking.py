@@ -42,7 +42,7 @@ def register(owner: ConnectionOwner) -> None:
 
 
 def close_inherited(connection: LockedConnection, path: str, *cursors: sqlite3.Cursor) -> None:
-    """Close the child's copy of a connection that the parent is still using, if that is safe."""
+    """Close a connection that was inherited from the parent process, if it is safe to do so."""
     # Rolling back spilled pages would remove them from the WAL index, which the parent shares.
     # Also, if a thread held the lock at the time of the fork, the lock will never be released,
     # because that thread does not exist in the child.

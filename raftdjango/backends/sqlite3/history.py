@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 STEPS_MAX = 200_000
 """Maximum number of statements that a history stores."""
 BYTES_MAX = 256 * 1024 * 1024
-"""Approximate memory limit of a history. 4 * `TRANSACTION_BYTES_MAX` is used instead if larger."""
+"""Approximate memory limit of a history, or 4 * `TRANSACTION_BYTES_MAX` if that is larger."""
 STEP_BYTES = 600
 """Approximate memory usage of one step, excluding its SQL and parameters."""
 UNCOMPACTED_STEPS = 16
@@ -30,7 +30,10 @@ INTERNED_BYTES_MIN = 1_000
 STEPS_WITH_ROWS_MAX = 10_000
 """Maximum number of steps that keep their result rows for use in conflict messages."""
 SEARCHED_STEPS_MAX = 16
-"""Number of recent steps to search, since cursor wrappers may execute extra statements."""
+"""Number of recent steps to search for a statement.
+
+The statement is not always the last step, because cursor wrappers may execute extra statements.
+"""
 STORED_RESULT_BYTES_MAX = 1_000
 """Maximum size of a result whose rows are stored. For larger results, only a hash is stored."""
 

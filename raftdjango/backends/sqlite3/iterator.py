@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import Rows
 
 IDLE_CONNECTIONS_MAX = 2
-"""Maximum number of idle connections in a `IteratorConnectionPool`."""
+"""Maximum number of idle connections in an `IteratorConnectionPool`."""
 
 
 class IteratorConnectionPool:

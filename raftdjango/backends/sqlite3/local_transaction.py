@@ -30,7 +30,7 @@ NOT_SET_UP_MESSAGE = (
     "'manage.py raftnode'."
 )
 ALLOW_SPILL_SQL = f"PRAGMA main.cache_spill = -{8 * 1024}"
-"""Allows dirty pages beyond 8 MiB to spill to disk. Used from a migration's first DDL statement."""
+"""Allows dirty pages beyond 8 MiB to spill to disk once a migration has started executing DDL."""
 NEVER_SPILL_SQL = f"PRAGMA main.cache_spill = -{2**31 - 1}"
 """Keeps all dirty pages in memory. Used until a migration's first DDL statement."""
 
@@ -59,7 +59,7 @@ class LocalTransaction:
     """Begins and rolls back SQLite transactions on one connection, and runs statements in them."""
 
     def __init__(self, capture: Capture, set_up: Callable[[], None]) -> None:
-        """`set_up` is called to start a raftnode if the database has not been initialized."""
+        """Store the `set_up` callback, which starts a raftnode for an uninitialized database."""
         self._set_up = set_up
         self.capture = capture
         self.connection = capture.connection
@@ -72,7 +72,7 @@ class LocalTransaction:
         self._interrupt_lock = threading.Lock()
         self._is_running = False
         self._interrupts: list[None] = []
-        """A flag that is non-empty if the running statement should be aborted."""
+        """A list used as a flag. It is non-empty if the running statement should be aborted."""
 
     def _busy_timeout_ms(self) -> int:
         return int(self.connection.rows("PRAGMA busy_timeout")[0][0])
@@ -154,7 +154,7 @@ class LocalTransaction:
         return True
 
     def close(self) -> None:
-        """Disable writes and then roll back, so that no write can be committed afterward."""
+        """Disable writes before rolling back, so that a later write cannot be committed locally."""
         connection = self.connection
         capture = self.capture
         with connection.lock:
@@ -171,7 +171,7 @@ class LocalTransaction:
                 connection.may_have_spilled = False
             capture.sync_after_rollback()
             capture.invalidate_statement_cache()
-            # Set the state last, so that the next call repeats the cleanup if it was interrupted.
+            # Set the state last, so that an interrupted cleanup is repeated by the next call.
             self.state = LocalState.IDLE
 
     def snapshot(self) -> Snapshot:
@@ -208,10 +208,10 @@ class LocalTransaction:
 
     @contextmanager
     def ignore_probe_errors(self) -> Iterator[None]:
-        """Ignore errors from a query that previews a write. The write will raise the same errors.
+        """Ignore errors from a query that previews a write, since the write will raise them again.
 
-        The error is not ignored if SQLite has rolled back the transaction, as it may after a disk
-        error. The write would otherwise be committed directly to the local file.
+        If SQLite has rolled back the transaction, for example after a disk error, the error is
+        propagated. Otherwise, the write would be committed directly to the local file.
         """
         try:
             yield

@@ -40,7 +40,10 @@ class Mode(NamedTuple):
 
 
 _DEFAULT_MODES = {Mode(), Mode(DEFERRED)}
-"""The modes that have reader limits. `transaction_mode()` sets `limit_s`, so it never matches."""
+"""The modes in which shorter time limits apply until the first write.
+
+Modes created by `transaction_mode()` are never in this set, because they specify `limit_s`.
+"""
 _overrides: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar("raft_modes", default=())
 
 

@@ -40,12 +40,12 @@ class BulkCreate:
     def __init__(self, objs: Sequence[Any] = ()) -> None:
         self._objs = objs
         self._batches: list[tuple[Any, Any, Sequence[int]]] = []
-        """The first object, SQL and `key_positions` of each remaining batch, in reverse order."""
+        """A (first object, SQL, `key_positions`) tuple per remaining batch, in reverse order."""
 
     def sql_for_batch(self, compiler: SQLInsertCompiler, compile_sql: Callable[[], Any]) -> Any:
         """Return the SQL for the compiler's current batch.
 
-        `compile_sql` must compile the objects that are in `compiler.query.objs` when it is called.
+        Each call to `compile_sql` must compile the current contents of `compiler.query.objs`.
         """
         batch = compiler.query.objs
         if len(batch) < 2:

@@ -63,7 +63,7 @@ class ExecutedPlan(Enum):
 
 
 class BlindPlan(NamedTuple):
-    """The plan in which only the appliers execute the write."""
+    """A plan in which the write is executed only by the appliers."""
 
     operations: tuple[Operation, ...]
     row_count: int = -1
@@ -127,9 +127,10 @@ class Planner:
         return BlindPlan((change,))
 
     def _may_reassign_orphan(self, spec: TableSpec, update: BlindUpdate) -> bool:
-        """Return whether the update assigns a foreign key that may already be violated.
+        """Return whether the update sets a foreign key column in a row that may be orphaned.
 
-        SQLite would reject such an update, but the applier checks only foreign keys that change.
+        SQLite would reject such an update even if the value stayed the same, but the applier checks
+        only foreign keys whose values change.
         """
         assigned_positions = dict(update.changes).keys()
         conditions = [
@@ -159,7 +160,7 @@ class Planner:
             return None
         from_clause = f"FROM {quote(change.table.name)} {change.sql}"
         count_sql = f"SELECT count(*) FROM (SELECT 1 {from_clause} LIMIT ?)"
-        # Count up to the threshold first, and then without a limit.
+        # Run a cheap count that stops at the threshold before counting all the rows.
         for limit in (DELETED_ROWS_MIN, _NO_LIMIT):
             ((row_count,),) = local.connection.rows(count_sql, (*change.parameters, limit))
             if row_count < DELETED_ROWS_MIN:

@@ -26,7 +26,7 @@ FORMAT_VERSION_POLL_INTERVAL_S = 0.25
 
 
 def _expiry_time_ms(client: NodeClient, timeout_s: float) -> int:
-    """Return the cluster time at which a new command expires, which is after twice its timeout."""
+    """Return the expiry time for a new command: the cluster time plus twice the timeout."""
     return client.cluster_time_ms() + int(2 * 1000 * timeout_s)
 
 
@@ -100,8 +100,8 @@ class Proposer:
     def propose_auxiliary(self, body: Body, timeout_s: float, *, token: bytes = b"") -> ApplyResult:
         """Propose a command that only prepares a commit and does not count as a write.
 
-        If `token` identifies the holder of the write lock, the lock does not block the command and
-        remains held afterward.
+        If `token` identifies the holder of the write lock, the command can proceed while the lock
+        is held and does not release the lock.
         """
         client = self.client
         proposal_id = token + proposal_ids.next()

@@ -176,7 +176,10 @@ def check_installed(alias: str) -> None:
 
 
 def _set_up(alias: str) -> None:
-    """Start an on-demand raftnode for a new database, or raise if the file must be adopted."""
+    """Start an on-demand raftnode for a new database.
+
+    Raise `ClusterUnavailable` if an existing database file must be adopted first.
+    """
     if alias in component_overrides:
         return
     if instructions := adoption_instructions(database_path(alias)):

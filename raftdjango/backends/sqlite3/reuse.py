@@ -88,7 +88,10 @@ class ReusableConnection:
         self.local = local
         self._options = options
         self.is_exposed = False
-        """Whether raw `sqlite3` access may have changed settings or opened cursors or blobs."""
+        """Whether the raw `sqlite3` connection has been exposed to the application.
+
+        If so, the application may have changed its settings or left cursors or blobs open.
+        """
         identities = file.identities()
         self._file_identities = identities if None not in identities and file.is_current() else None
         self._total_changes = local.connection.total_changes

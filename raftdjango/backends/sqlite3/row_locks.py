@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 KEY_PARAMETERS_MAX = 900
 """Maximum number of keys to pass as query parameters. This is safe on all SQLite versions."""
-# A `skip_locked` query falls back to the write lock once it has reached both of these limits.
+# A `skip_locked` query falls back to the write lock once both of these limits are reached.
 SKIP_LOCKED_ATTEMPTS_MAX = 3
 SKIP_LOCKED_TIMEOUT_S = 1.0
 
@@ -83,7 +83,7 @@ class SQLCompiler(compiler.SQLCompiler):
         return [*extra_select, *key_columns]
 
     def _can_select_keys(self) -> bool:
-        """Return whether the query returns table rows whose keys can be fetched unmodified."""
+        """Return whether the query returns table rows whose primary keys can be read as stored."""
         query = self.query
         is_computed = query.combinator or query.distinct or query.group_by is not None
         has_text_factory = self.connection.connection.text_factory is not str
@@ -174,7 +174,8 @@ class SQLCompiler(compiler.SQLCompiler):
             if self._try_lock(transaction, source_rows, wait_policy, cursor.recorded_result):
                 break
             if _is_starving(wait_policy, attempt, started_at):
-                # On a slow machine, other consumers may finish every job before it can be locked.
+                # On a slow machine, other consumers may finish each job before this query can lock
+                # the job's row.
                 transaction.acquire_write_lock()
         if not rows:
             # Acquiring the write lock later would trigger a replay, and a newly inserted row would
@@ -245,7 +246,7 @@ class SQLCompiler(compiler.SQLCompiler):
         return Q(pk__in=[key[0] if len(key) == 1 else key for key in keys])
 
     def _add_filter(self, condition: Q) -> None:
-        self.query = self.query.clone()  # The original query belongs to the queryset.
+        self.query = self.query.clone()  # Don't modify the queryset's own query.
         self.query.add_q(condition)
 
 

@@ -137,10 +137,11 @@ class Transaction:
             self.local.run(statement.run)
             return
         if self.is_open and django.wrapper.autocommit and not django.is_beginning:
-            # An exception from a signal handler interrupted a BEGIN, COMMIT or ROLLBACK.
+            # A signal handler raised an exception during a BEGIN, COMMIT or ROLLBACK.
             self.roll_back()
         if self.executor.abort_error is not None:
-            # SAVEPOINT must not fail. With autocommit disabled, Django would never exit `atomic()`.
+            # SAVEPOINT must not fail. If it failed with autocommit disabled, Django would never
+            # exit the `atomic()` block.
             if kind is not StatementKind.SAVEPOINT:
                 self.executor.raise_if_aborted()
             return
@@ -156,7 +157,8 @@ class Transaction:
         kind = statement.kind
         if kind is not StatementKind.READ and kind is not StatementKind.WRITE:
             unsupported.check_replicable(statement, self.django, in_transaction=self.is_open)
-            may_wait = local.state is not LocalState.WRITING  # A writer would block the applier.
+            # Waiting during a write would block the applier.
+            may_wait = local.state is not LocalState.WRITING
             unsupported.check_triggers_supported(
                 statement, self.executor.proposer, may_wait=may_wait
             )
@@ -253,10 +255,10 @@ class Transaction:
         return time.monotonic() - self._idle_since
 
     def yield_lock(self, hold: LockHold | None = None, *, idle_s: float | None = None) -> None:
-        """Yield the write lock if idle for `idle_s` seconds, or regardless if `idle_s` is None.
+        """Yield the write lock if the transaction has been idle for `idle_s` seconds.
 
-        Any thread may call this method. If `idle_s` is None and the connection's own thread is
-        busy, that thread yields the lock at its next opportunity.
+        If `idle_s` is None, yield unconditionally. In that case, if the connection's own thread is
+        busy, it yields the lock at its next opportunity. Any thread may call this method.
         """
         hold = hold or self.lock.hold
         if hold is None or hold is not self.lock.hold:

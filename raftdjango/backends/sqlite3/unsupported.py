@@ -57,7 +57,7 @@ def check_replicable(
 def check_triggers_supported(
     statement: UserStatement, proposer: Proposer, *, may_wait: bool
 ) -> None:
-    """Reject the creation of a trigger or full-text table unless all nodes support them."""
+    """Reject creating a trigger or full-text table unless all nodes support these features."""
     if statement.parsed.name not in {"TRIGGER", "VIRTUAL"}:
         return
     if may_wait:

@@ -38,10 +38,13 @@ ACQUIRE_TIMEOUT_S = HOLD_LIMIT_S + 5
 REVOCATION_GRACE_PERIOD_S = 1.0
 """Grace period before the cluster revokes a lock that its holder should have yielded."""
 QUEUE_TIMEOUT_S_MIN = 0.75
-"""Minimum stall timeout for a queued request, long enough for three responses from the leader."""
+"""Minimum stall timeout for a queued request. This allows time for three leader responses."""
 
 _unreachable_aliases: set[str] = set()
-"""Databases whose last lock request got no response. Optional requests for them do not wait."""
+"""Aliases of the databases whose last lock request got no response.
+
+Optional lock requests for these databases do not wait.
+"""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -53,7 +56,7 @@ class HoldLimits:
     total_s: float
     """Maximum total time since the lock was granted."""
     is_firm: bool
-    """Whether the lock is kept, as in SQLite, while the thread waits for another database."""
+    """Whether the lock is kept while the thread waits for another database, as on stock SQLite."""
     reader_idle_s: float | None
     """Maximum idle time before the first write, or None if no reader limits apply."""
     reader_deadline: float | None = None
@@ -111,7 +114,7 @@ class LockHold:
         return LockEvent.LOST_WAITING
 
     def reader_time_expired(self, now: float) -> bool:
-        """Return whether the transaction has not written and has exceeded the limit for readers."""
+        """Return whether the transaction has exceeded the time limit for read-only lock holders."""
         limits = self.limits
         if limits.reader_idle_s is None:
             return False
@@ -125,7 +128,7 @@ class WriteLock:
 
     # `Transaction` sets both of these callbacks.
     ask_to_yield: Callable[[LockHold, float | None], None]
-    """Yields the lock if the transaction has been idle for the given time. None forces a yield."""
+    """Callback that yields the lock after the given idle time, or unconditionally if given None."""
     idle_s: Callable[[], float]
     """Returns the time since the transaction last executed a statement."""
 
@@ -143,7 +146,7 @@ class WriteLock:
         self.timeout_s = timeout_s
         """The database's `OPTIONS["timeout"]` setting."""
         self.token = b""
-        """The transaction's lock id and proposal id. It is empty until the first lock request."""
+        """The id of the transaction's locks and proposal. Empty until the first lock request."""
         self.hold: LockHold | None = None
         self._locked_rows: set[LockedRow] = set()
         self._waited_s = 0.0
@@ -211,7 +214,7 @@ class WriteLock:
         )
 
     def _start_hold(self, request: LockRequest, state: LockState, limits: HoldLimits) -> None:
-        """Record that the write lock was granted, and register the hold with the watchdog."""
+        """Record that the write lock was granted, and register the `LockHold` with the watchdog."""
         now = time.monotonic()
         if request.optional:
             limits.reader_deadline = now + READER_HOLD_LIMIT_S
@@ -250,8 +253,8 @@ class WriteLock:
         lock is yielded only if one of its waiters also holds another lock. Any other lock is
         yielded as soon as the thread has to wait.
 
-        A query would not wait at all on stock SQLite, so it stops waiting as soon as another
-        transaction is waiting for one of this thread's firm locks.
+        On stock SQLite, a query never waits for a lock. A query therefore gives up as soon as one
+        of this thread's firm locks blocks another transaction.
 
         The request is sent at least once, even after the deadline, because the lock may be free.
         """
@@ -310,7 +313,10 @@ class WriteLock:
                 return state
 
     def begin_writing(self) -> bool:
-        """Switch from reader limits to writer limits. Return False if the lock must be yielded."""
+        """Lift the time limits for read-only lock holders before the transaction's first write.
+
+        Return False if the lock must be yielded instead.
+        """
         hold = self.hold
         if hold is None or hold.limits.reader_idle_s is None:
             return True
@@ -383,7 +389,7 @@ class WriteLock:
         self.forget()
 
     def forget(self) -> None:
-        """Clear the local state of locks that a proposal or a disconnect has already released."""
+        """Clear the local lock state after a proposal or a disconnection has released the locks."""
         self._drop_hold()
         self.token = b""
         self._waited_s = 0.0
@@ -396,7 +402,10 @@ class WriteLock:
 
 
 def _keeps_a_lock(holds: list[LockHold], holds_to_yield: list[LockHold]) -> bool:
-    """Return whether the thread keeps a lock while it waits, ignoring locks with reader limits."""
+    """Return whether the thread will still hold a write lock while it waits.
+
+    Locks that are subject to the time limits for read-only holders do not count.
+    """
     return any(hold.limits.reader_idle_s is None and hold not in holds_to_yield for hold in holds)
 
 

@@ -193,7 +193,7 @@ def _has_stamp(payload: str, name: str, values: Any) -> bool:
 
 
 def _build_request(app: Celery, payload: str) -> Context | None:
-    """Build the request context for a task message, or return None if it is not a task."""
+    """Build the request context for a message. Return None if the message is not a task."""
     try:
         message = loads(payload)
         headers = message["headers"]

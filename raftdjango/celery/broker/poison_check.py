@@ -61,6 +61,9 @@ def increment_crash_count(using: str, holder: str, held: HeldMessage) -> None:
 
 
 def restore_crash_count(using: str, holder: str, held: HeldMessage) -> None:
-    """Undo `increment_crash_count()`. An undecoded message must still be checked later."""
+    """Undo `increment_crash_count()`.
+
+    A message that has not been decoded yet remains a suspected poison message.
+    """
     error = "" if held.poison_check is PoisonCheck.PASSED else queues.PREFETCHED_AT_DEATH
     queues.still_held_by(using, holder, [held.key]).update(deaths=held.deaths, error=error)

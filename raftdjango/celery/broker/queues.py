@@ -64,7 +64,8 @@ def send_again(rows: QuerySet[QueuedTask]) -> int:
     count = 0
     for start in range(0, len(keys), BATCH_SIZE):
         batch = _rows(rows.db).filter(pk__in=keys[start : start + BATCH_SIZE])
-        # With filter() instead of exclude(), SQLite would use the state index, not the primary key.
+        # Use exclude() so that SQLite searches by primary key. With filter(), it would use the
+        # index on `state`.
         count += batch.exclude(state__lt=State.ASIDE).update(
             state=Case(When(due_at__gt=now, then=State.SCHEDULED), default=State.READY),
             due_at=Greatest("due_at", Value(now)),
@@ -162,7 +163,8 @@ def prefetch(using: str, holder: str, queue_names: Sequence[str], count: int) ->
 
 def prefetch_scheduled(using: str, holder: str, keys: Collection[MessageKey]) -> None:
     """Assign the given scheduled messages to a holder even though they are not due yet."""
-    # With filter() instead of exclude(), SQLite would use the state index, not the primary key.
+    # Use exclude() so that SQLite searches by primary key. With filter(), it would use the index on
+    # `state`.
     scheduled = _with_keys(using, keys).exclude(state__gt=State.SCHEDULED)
     scheduled.update(state=State.TAKEN, holder=holder)
 

@@ -45,9 +45,10 @@ ROW_OVERHEAD_BYTES = 1000
 
 
 def write_with_retry(using: str, write: Callable[[], None]) -> None:
-    """Call `write`. In a worker and outside a transaction, retry until the cluster is available.
+    """Call `write`, retrying until the cluster is available if this process is a worker.
 
-    This is necessary because Celery drops a retry or the rest of a chain if it cannot be sent.
+    Without this, Celery would drop a task retry or the rest of a chain if sending failed. A write
+    inside a transaction is not retried.
     """
     if not WorkerProcessState.is_worker or connections[using].in_atomic_block:
         write()
@@ -140,7 +141,8 @@ class Batch:
         """Split the rows into as few transactions as the size limit allows."""
         limit = replication_of(connections[self.using]).client.transaction_bytes_max
         if any(row.size_bytes - ROW_OVERHEAD_BYTES > limit for row in self._rows):
-            # An oversized row can never be written. Use one transaction so that all rows fail.
+            # An oversized row can never be written. Use a single transaction so that the batch
+            # fails as a whole.
             return [self._rows]
         transactions: list[list[PendingRow]] = []
         free_bytes = 0

@@ -353,7 +353,7 @@ class Channel(virtual.Channel):
         holder = self._started_holder
         if holder is not None:
             holder.close()
-            if holder.gate is None:  # In a worker, this wait is deferred until process exit.
+            if holder.gate is None:  # A worker waits at process exit instead.
                 holder.join(SHUTDOWN_TIMEOUT_S)
 
 

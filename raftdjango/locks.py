@@ -46,7 +46,7 @@ logger = logging.getLogger("raftdjango.locks")
 LEASE_S = 15.0
 """Default lease duration. If the lock holder dies, other processes wait up to this long."""
 RENEWALS_PER_LEASE = 3
-"""Number of renewals per lease period. Renewing early means that one slow renewal is harmless."""
+"""Number of renewals per lease period. With several renewals, one can be delayed without harm."""
 POLL_INTERVAL_S = 0.05
 
 
@@ -70,7 +70,7 @@ class HeldLock:
         """Whether this process has released the lock or has detected that it lost the lock."""
         self._slot_id = 0
         self._grace_deadlines: dict[tuple[int, int], float] = {}
-        """Grace period deadlines for other processes' slots, keyed by (pk, renewed_ms)."""
+        """The end of the grace period for each slot of another process, by (pk, renewed_ms)."""
 
     # -- Methods for the lock holder -----------------------------------------------------------
 
@@ -122,7 +122,8 @@ class HeldLock:
         def append_slot() -> LockPlace:
             now_ms = self._now_ms_under_write_lock()
             lock, _ = NamedLock.objects.using(self.using).get_or_create(name=self.name)
-            # Using cluster time keeps tokens increasing even if a restore rolls back `last_token`.
+            # Base the token on the cluster time, so that tokens continue to increase even if a
+            # restore rolls back `last_token`.
             lock.last_token = max(lock.last_token + 1, now_ms)
             lock.save()
             return self._slots().create(
@@ -141,14 +142,14 @@ class HeldLock:
 
     @unrecorded()
     def is_first(self) -> bool:
-        """Delete expired slots at the front of the queue, and return whether the lock is held."""
+        """Delete expired slots at the front of the queue. Return whether this slot is now first."""
         queue = list(self._slots().filter(token__lte=self.token).order_by("token"))
         if not queue or queue[-1].pk != self._slot_id:
             self._raise_lost()
         return all(self._remove_if_expired(slot) for slot in queue[:-1])
 
     def is_taken(self) -> bool:
-        """Return whether the lock's queue has an unexpired slot in the local database."""
+        """Return whether the local database shows an unexpired slot in the lock's queue."""
         now_ms = self._now_ms()
         return any(_has_valid_lease(slot, now_ms) for slot in self._slots())
 
@@ -312,13 +313,13 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
 
 
 class _LeaseRenewer:
-    """Renews the lease of a slot in a lock's queue from a background thread."""
+    """Runs a background thread that renews the lease on a slot in a lock's queue."""
 
     def __init__(self, held: HeldLock) -> None:
         self._held_lock = held
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
-        # Don't start the thread if a transaction is open, as that would block the renewals.
+        # Don't start the thread inside a transaction, which would block the thread's renewals.
         if not connections[held.using].in_atomic_block:
             self._thread = threading.Thread(target=self._run, name="raftdjango-lock", daemon=True)
             self._thread.start()

@@ -17,7 +17,7 @@ from raftdjango.conf import get_settings
 
 
 class Scope:
-    """An active consistency level, with the time it was entered and its enclosing scope."""
+    """An active consistency level, together with its activation time and the enclosing scope."""
 
     __slots__ = ("alias", "entered_at", "level", "outer", "owner")
 

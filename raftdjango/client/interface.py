@@ -52,7 +52,7 @@ def unavailable_error(
 def failure_reason(error: Exception) -> tuple[str, bool]:
     """Return the reason why a request failed, and whether that reason includes a remedy.
 
-    The prefix added by `unavailable_error` is omitted, because it applies only to writes.
+    The reason omits the prefix added by `unavailable_error`, which is relevant only to writes.
     """
     if isinstance(error, ClusterUnavailable) and error._reason is not None:
         return error._reason
@@ -70,7 +70,7 @@ class Outcome:
     apply_result: ApplyResult
     log_index: int
     winner_index: int = 0
-    """After a conflict, the log index at which the winning write is visible. Only a hint."""
+    """After a conflict, a hint giving the log index at which the conflicting write is visible."""
 
 
 class NodeClient(Protocol):
@@ -137,7 +137,8 @@ class NodeClient(Protocol):
     def status(self, *, timeout_s: float, of_member: bool = False) -> Status:
         """Return the node's status, as printed by `raftctl status --json`.
 
-        If `of_member` is true, a replica returns the status of the member it forwards writes to.
+        If `of_member` is true and the node is a replica, return the status of the member to which
+        the replica forwards writes.
         """
 
     def activity(self, *, timeout_s: float) -> dict[str, Any]:

@@ -15,7 +15,10 @@ from raftdjango.client.local_database import local_state
 from raftdjango.data_dir.database_marker import is_database_recorded
 
 HEADER_ONLY_BYTES = 4096
-"""The size of a database file that contains only a header. Its WAL may still hold tables."""
+"""The size of a database file that contains only a header.
+
+Such a database may still have tables in its write-ahead log.
+"""
 
 
 def is_nearly_empty(database: Path | str) -> bool:

@@ -112,7 +112,7 @@ class NodeAbsence:
 
     def _may_be_running(self) -> bool:
         try:
-            # Even a stale socket counts, because a killed raftnode is expected to be restarted.
+            # Return True even for a stale socket, because a killed raftnode is usually restarted.
             if self._socket_path.exists():
                 return True
             # Only read the lock file. Acquiring the lock could prevent a raftnode from starting.

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 STREAMS_MAX = 8
 """Maximum number of idle connections per database in each process."""
 IDLE_S_MAX = 60.0
-"""Maximum idle time of a pooled connection, after which its cluster time may have drifted."""
+"""Maximum time that a pooled connection may be idle.
+
+After a longer time, the connection's estimate of the cluster time may have drifted.
+"""
 
 
 class IdleConnection(NamedTuple):
@@ -65,7 +68,7 @@ def take(key: Hashable) -> IdleConnection | None:
 
 
 def close_all() -> None:
-    """Close all idle connections. This runs at exit and in a forked child.
+    """Close all idle connections. This is called at exit, and in the child process after a fork.
 
     The node cannot detect that the parent closed a socket while a child still has it open.
     """

@@ -66,9 +66,15 @@ RECONNECT_DELAY_S_MAX = 0.5
 RESPONSE_GRACE_S = 1.0
 """Extra time to wait for a response, because the node may not send it until the deadline."""
 UNLOCK_TIMEOUT_S = 0.001
-"""Timeout for releasing locks. It is very short because a stopped raftnode holds no locks."""
+"""Timeout for releasing locks.
+
+There is no need to wait for a stopped raftnode, because it has already lost its locks.
+"""
 STARTS_MAX = 3
-"""Maximum number of raftnode starts per request, in case the request itself crashes the node."""
+"""Maximum number of times that one request may start a raftnode.
+
+The limit prevents a restart loop if the request itself crashes the node.
+"""
 QUEUED_EVENTS_MAX = 16
 
 REQUESTS_WITHOUT_AUTOSTART = frozenset({"get_status", "keep_lock", "unlock"})
@@ -150,7 +156,7 @@ class SocketClient:
             raise unavailable_error(reason, has_remedy=True)
 
     def cluster_time_ms(self) -> int:
-        """Return the cluster time from the node's last response plus the time elapsed since."""
+        """Return the cluster time in the node's last response, plus the time elapsed since then."""
         if not self._cluster_time_received_at:
             self._read_only_request(None, self._connect_timeout_s)
         if self._time_may_lag:
@@ -577,7 +583,7 @@ class SocketClient:
                 )
             time_ms = state.time_ms if state else 0
             if time_ms > uncertain.expires_at_ms:
-                # After the grace period, a missing outcome may simply have been pruned.
+                # After the grace period, the outcome may be missing because it was pruned.
                 may_be_pruned = time_ms > uncertain.expires_at_ms + OUTCOME_GRACE_MS
                 return None if may_be_pruned else False
             wait_s = min(

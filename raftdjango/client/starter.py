@@ -214,12 +214,12 @@ class Starter:
         return True
 
     def _checked_databases(self) -> dict[str, Path]:
-        """Return each group's database path, and reject invalid setups before creating files."""
+        """Validate the configuration and return each group's database path. Create no files."""
         databases = {}
         for alias in replicated_aliases():
             path = database_path(alias)
             databases[group_of(alias)] = path
-            # Leave unreadable files to the node, which reports them in more detail.
+            # Ignore unreadable files here. The node will report a more detailed error.
             with suppress(sqlite3.Error):
                 problem = database_directory_problem(alias, path) or adoption_instructions(path)
                 if problem:

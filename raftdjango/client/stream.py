@@ -23,7 +23,7 @@ HEADER_BYTES = 4
 RESPONSE_BYTES_MAX = 512 * 1024 * 1024
 RECEIVE_BYTES = 16 * 1024
 TIMEOUT_STEP_S = 0.1
-"""Granularity of socket timeouts. Rounding them up avoids a system call for each request."""
+"""Socket timeouts are rounded up to a multiple of this value to avoid a system call per request."""
 
 
 class ConnectionLost(Exception):
@@ -61,7 +61,7 @@ class Stream:
 
     @property
     def is_open(self) -> bool:
-        """Whether the raftnode appears to be still connected.
+        """Whether the connection to the raftnode still appears to be open.
 
         The client checks this before it sends a proposal. Otherwise, the first proposal after a
         raftnode restart would have to be treated as possibly accepted.
@@ -140,7 +140,7 @@ class Stream:
         return data
 
     def _set_timeout(self, deadline: float) -> None:
-        """Make the next socket call time out at the deadline, or at most one step later."""
+        """Set the socket timeout to the time until the deadline, rounded up to `TIMEOUT_STEP_S`."""
         # A timeout of zero would make the socket non-blocking.
         steps = max(int((deadline - time.monotonic()) / TIMEOUT_STEP_S) + 1, 1)
         if steps != self._timeout_steps:

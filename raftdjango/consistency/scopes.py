@@ -162,5 +162,6 @@ def last_write(using: str | None = None) -> int:
         (alias,) = aliases
     if index := last_write_index(alias):
         return index
-    # Fall back to the connection, which also tracks this thread's writes in other contexts.
+    # Fall back to the connection's last index, which includes writes that this thread made in
+    # other `contextvars` contexts.
     return int(connections[alias].replication.last_index)  # type: ignore[attr-defined]

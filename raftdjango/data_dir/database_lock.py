@@ -83,8 +83,8 @@ def lock_path(database: Path) -> Path:
 def check_not_in_use(database: Path, data_dir: Path) -> None:
     """Raise `DatabaseInUse` if a node with a different `DATA_DIR` has locked the database.
 
-    This check does not write anything. Run it before checking the database's contents, because
-    following the advice that the content checks give would harm the node that is using the file.
+    This check does not write anything. Run it before the checks of the database's contents. Those
+    checks suggest repairs that would harm another node if that node is using the file.
     """
     with suppress(OSError):  # The startup permission check reports these errors more helpfully.
         holder = _read_holder(database)

@@ -25,7 +25,7 @@ class SnapshotNeeded(StartupError):
         self.reason = reason
         """A short description of the problem, as a complete sentence."""
         self.index_min = index_min
-        """The minimum applied index of a snapshot that leaves no gap before the local log."""
+        """The lowest applied index that a snapshot can have without leaving a gap in the log."""
 
 
 class LogLost(SnapshotNeeded):

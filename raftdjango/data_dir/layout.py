@@ -71,7 +71,7 @@ FORMER_CLUSTERS = "former-clusters"
 LOG_DIR = "log"
 # The first log that was found to be corrupt. It is kept for the operator to inspect.
 FIRST_CORRUPT_LOG_DIR = "log.damaged-1"
-# The most recent corrupt log, if there has been more than one.
+# The most recent corrupt log, if the log has been found corrupt more than once.
 LATEST_CORRUPT_LOG_DIR = "log.damaged-2"
 # Stores the synced log position and the applied index. See node/raft/watermarks.py.
 PROGRESS = "progress"

@@ -16,7 +16,7 @@ MARKER_TEXT = "This is the DATA_DIR of a replica: manage.py raftnode --follow UR
 
 def is_replica(data_dir: Path) -> bool:
     """Return whether a replica has ever been started on this data directory."""
-    # Unlike `os.path.exists()`, `Path.exists()` can raise `PermissionError`.
+    # Use `os.path.exists()` because `Path.exists()` can raise `PermissionError`.
     return os.path.exists(data_dir / layout.REPLICA_MARKER)  # noqa: PTH110
 
 

@@ -140,7 +140,7 @@ def _parse(message_class: type[M], data: bytes, description: str) -> M:
     except DecodeError:
         raise MalformedCommand(f"Could not decode the {description} ({len(data)} bytes).") from None
     if _has_unknown_fields(message, data):
-        # Parse the data again to identify the field, because the check may have discarded it.
+        # The check may have discarded the unknown field, so parse the data again to find it.
         unknown_fields: Any = UnknownFieldSet(message_class.FromString(data))
         numbers = sorted({field.field_number for field in unknown_fields})
         location = f"field {numbers[0]}" if numbers else "in a nested message"

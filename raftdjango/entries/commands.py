@@ -22,7 +22,7 @@ RESTORE_FORMAT_VERSION = 4
 """The format version that adds `Restore` and `Compare`."""
 
 WHERE_FORMAT_VERSION = 5
-"""The format version that adds `ChangeWhere` and the encoding of many operations as one message."""
+"""The format version that adds `ChangeWhere` and allows one message to encode many operations."""
 
 STAGED_FORMAT_VERSION = 6
 """The format version that adds chunked inserts: `Stage`, `InsertStaged` and `Unstage`."""
@@ -31,9 +31,9 @@ STAGED_BYTES_MAX = 512 * 1024 * 1024
 """Maximum size of a `Stage` command. The limit ensures that SQLite can store every staged row."""
 
 EXACT_FORMAT_VERSION = 7
-"""The format version from which the applier follows SQLite's behavior more exactly.
+"""The first format version in which the applier matches SQLite's behavior more closely.
 
-The change affects the case sensitivity of names, and triggers that ignore or replace rows.
+The change affects triggers that ignore or replace rows, as well as the case sensitivity of names.
 """
 
 REJECT_FORMAT_VERSION = 8
@@ -79,7 +79,7 @@ class Update:
     before: bytes
     """The `row_digest()` of the whole row before the update. A mismatch is a conflict."""
     changes: tuple[tuple[int, Value], ...]
-    """Pairs of a position in `table.columns` and the new value."""
+    """(position in `table.columns`, new value) pairs."""
 
 
 @immutable
@@ -140,7 +140,7 @@ class BlindInsert:
 
 @immutable
 class BlindUpdate:
-    """An UPDATE by primary key with plain values, proposed without being executed first."""
+    """An UPDATE by primary key that sets constants. It is proposed without being executed first."""
 
     table: Table
     keys: tuple[Row, ...]
@@ -243,7 +243,10 @@ class WriteSet:
     reads: Reads | None = None
     """The reads to validate, if any. Changed rows are validated regardless of this field."""
     fence: bytes = b""
-    """If set, the id that must hold the migration lock for the write-set to be applied."""
+    """An optional fencing token.
+
+    If it is set, the write-set is applied only if the migration lock's holder has this id.
+    """
 
 
 @immutable
@@ -282,7 +285,7 @@ class FormCluster:
     cluster_id: bytes
     group: str
     nodes: tuple[tuple[str, str], ...]
-    """Sorted pairs of node id and URL."""
+    """A sorted sequence of (node id, URL) pairs."""
 
 
 @immutable
@@ -342,7 +345,7 @@ class MemberRole(IntEnum):
     GONE = 4
     """The member has been removed, so the applier deletes its row."""
     EXPECTED = 5
-    """A machine with this name is not a member yet, but may join without `--join`."""
+    """The named machine is not a member yet, but is allowed to join without the `--join` option."""
 
 
 @immutable
@@ -377,7 +380,7 @@ class Restore:
 
 @immutable
 class Compare:
-    """Make every node compare its database, as of this entry, with those of the other nodes."""
+    """Make the nodes compare their databases as of this entry."""
 
 
 @immutable
@@ -392,7 +395,10 @@ class Reject:
     reason: str
     """The message for the rejected entry's apply result."""
     lost: tuple[str, ...] = ()
-    """The members that an operator declared lost. They made no promise and will be removed."""
+    """The members that an operator declared lost.
+
+    They have not promised to skip the rejected entry, and will be removed from the cluster.
+    """
 
 
 @immutable
@@ -401,7 +407,7 @@ class Subscribe:
 
     table: str
     reader: str
-    """The name of a task, or an empty string for all watchers of the table."""
+    """The name of the subscribing task, or "" for the subscription that all watchers share."""
     parents: tuple[tuple[str, str, str], ...] = ()
     """The parent tables that this table extends, as in Django's multi-table inheritance.
 
@@ -446,7 +452,7 @@ class ApplyResultKind(IntEnum):
     APPLIED = 1
     CONFLICT = 2
     INTEGRITY_ERROR = 3
-    """A constraint was violated by an operation not checked in advance, such as a blind write."""
+    """A blind write or another operation that was not checked in advance violated a constraint."""
     CONSTRAINT_CONFLICT = 4
     """A constraint was satisfied in the original transaction but failed in the applier."""
     EXPIRED = 5

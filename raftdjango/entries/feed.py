@@ -20,19 +20,19 @@ class FeedEntry:
     command: bytes | None
     """The encoded command, or None for Raft's internal entries."""
     apply_result: bytes = b""
-    """The encoded apply result, or empty if the command is a duplicate or expired proposal."""
+    """The encoded apply result. It is empty if the proposal is a duplicate or has expired."""
     rejection: str = ""
     """The reason for rejecting the entry, if any. A rejected command must never be executed."""
 
     @property
     def is_applied(self) -> bool:
-        """Whether the command took effect at this entry."""
+        """Whether this entry's command was applied successfully."""
         if not self.apply_result:
             return False
         return decode_apply_result(self.apply_result).kind is ApplyResultKind.APPLIED
 
     def has_same_effect(self, apply_result: bytes) -> bool:
-        """Return whether another database's encoded apply result is equivalent to this entry's."""
+        """Return whether an encoded apply result from another database matches this entry's."""
         return apply_result == self.apply_result or _effect(apply_result) == _effect(
             self.apply_result
         )

@@ -34,7 +34,7 @@ CHANGE_WHERE = pb.Operation.CHANGE_WHERE
 STATEMENT = pb.Operation.STATEMENT
 _MULTI_KEY_KINDS = (pb.Operation.BLIND_UPDATE, pb.Operation.BLIND_DELETE)
 _READ_KINDS = (pb.Operation.READ, pb.Operation.UPDATE)
-"""The kinds of operation that are read-only if they contain no new values."""
+"""An operation of one of these kinds is read-only if it contains no new values."""
 
 
 class LockedRow(NamedTuple):
@@ -73,7 +73,10 @@ def encode_locked_rows(rows: Iterable[LockedRow]) -> bytes:
 
 
 def decode_locked_rows(data: bytes) -> list[PackedRowId]:
-    """Decode the result of `encode_locked_rows()`, in order, or raise `MalformedCommand`."""
+    """Decode the result of `encode_locked_rows()`, preserving the order of the rows.
+
+    Raise `MalformedCommand` if the data is invalid.
+    """
     row_ids: list[PackedRowId] = []
     try:
         for table, reserved, keys in msgpack.unpackb(data, use_list=False, max_map_len=0):
@@ -115,7 +118,7 @@ def body_field(command: bytes) -> int | None:
 
 
 def written_rows(command: bytes, locked_tables: Collection[str]) -> list[PackedRowId] | None:
-    """Return the identifiers of the rows that a command writes in the `locked_tables` tables.
+    """Return the identifiers of the rows that a command writes to any table in `locked_tables`.
 
     Return None if the command contains a `ChangeWhere` on any of these tables, because the affected
     rows are then unknown. The result omits rows written by a `Statement`. It also omits new keys

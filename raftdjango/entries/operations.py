@@ -60,7 +60,10 @@ A run is a sequence of consecutive operations of the same kind on the same table
 Encoding a run as a single message is three times as fast as encoding each operation separately.
 """
 _HEADER_FIELDS = ("columns", "returning", "returning_names", "expected_rows", "without_key")
-"""The `BlindInsert` fields common to all inserts of a model. The protobuf names are the same."""
+"""The `BlindInsert` fields that have the same values for all inserts of a model.
+
+The corresponding protobuf fields have the same names.
+"""
 _get_header_fields = attrgetter(*_HEADER_FIELDS)
 NOW_LENGTH = len("2026-01-01 00:00:00.000")
 
@@ -118,7 +121,7 @@ def _group_into_runs(
 
 
 def _run_key(operation: Operation) -> tuple[type, int, tuple[int, ...]]:
-    """Return a key that is equal for operations that can be part of the same run."""
+    """Return a grouping key. Operations with equal keys can be part of the same run."""
     columns: tuple[int, ...] = ()
     if type(operation) is Update:
         columns = tuple([position for position, _ in operation.changes])
@@ -418,7 +421,7 @@ def _decode_statement(message: pb.Operation) -> Statement:
 
 def _decode_blind_insert(message: pb.Operation, table: Table) -> BlindInsert:
     row = message.new
-    message.new = b""  # Without the row, the message can serve as a cache key.
+    message.new = b""  # Clear the row so that the message can be used as a cache key.
     columns, *other_fields = _decode_blind_insert_header(message.SerializeToString(), table)
     return BlindInsert(table, columns, _decode_values(row, columns, table), *other_fields)
 

@@ -47,7 +47,7 @@ class PackedOperations(Sequence[Operation]):
     def __init__(self, parts: Iterable[Part], tables: Iterable[Table]) -> None:
         self.parts = tuple(parts)
         self.tables = tuple(tables)
-        """The tables that the parts refer to by position. Some may be unused."""
+        """The tables that the parts refer to by position. Some of the tables may be unused."""
         self.kinds = frozenset().union(*[part.kinds for part in self.parts])
         self._length = sum(part.length for part in self.parts)
 
@@ -70,7 +70,7 @@ class PackedOperations(Sequence[Operation]):
 
 
 def has_operation(write_set: WriteSet, kind: type) -> bool:
-    """Return whether a write-set contains an operation of type `kind`, without decoding any."""
+    """Return whether a write-set contains an operation of type `kind`. Nothing is decoded."""
     all_operations = write_set.operations
     if type(all_operations) is PackedOperations:
         return kind in all_operations.kinds
@@ -91,7 +91,7 @@ def pack(
 
 
 def collect_operations(source: Iterable[Operation], format_version: int) -> Sequence[Operation]:
-    """Return the operations as a tuple, or as `PackedOperations` if there are too many."""
+    """Return the operations as a tuple, or as `PackedOperations` if they reach `OBJECTS_MAX`."""
     remaining = iter(source)
     batch = tuple(islice(remaining, OBJECTS_MAX))
     if len(batch) < OBJECTS_MAX:
@@ -149,7 +149,7 @@ def split_command(data: bytes) -> tuple[bytes, list[memoryview]] | None:
 
 
 def _write_set_prefix(size: int) -> bytes:
-    """Return the tag and the length that precede a write-set of this size in its command."""
+    """Return the protobuf tag and length prefix for a write-set of the given size."""
     prefix = bytearray([_WRITE_SET_TAG])
     while size >> 7:
         prefix.append(size & 0x7F | 0x80)

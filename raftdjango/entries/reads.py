@@ -42,10 +42,10 @@ def decode(message: pb.Reads) -> Reads:
 
 def _decode_query(message: pb.Query) -> Query:
     if not is_deterministic_query(message.sql):
-        # Executing such a query could give this node a different result from its peers.
+        # Such a query could return different results on different nodes.
         raise MalformedCommand(
             "A serializable transaction contains a query that this release of raftdjango cannot "
-            "repeat. The entry may have been written by a newer release. Upgrade this node."
+            "re-execute. The entry may have been written by a newer release. Upgrade this node."
         )
     if not 0 < message.columns <= COLUMNS_MAX:
         raise MalformedCommand(f"A query has an invalid number of columns: {message.columns}.")

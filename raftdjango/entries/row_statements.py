@@ -33,7 +33,7 @@ def row_statement(change: Insert | Update | Delete, conflict_clause: str, pins: 
         return Statement(sql, change.row, pins)
     where = " AND ".join(_column_clauses(table, zip(table.key, change.key, strict=True), "IS"))
     if isinstance(change, Update):
-        # If nothing changed, assign the key to itself. No trigger watches the key column.
+        # If nothing changed, assign the key to itself. No trigger fires on the key column.
         changes = change.changes or ((table.key[0], change.key[0]),)
         assignments = ", ".join(_column_clauses(table, changes, "="))
         sql = f"UPDATE{conflict_clause} {name} SET {assignments} WHERE {where}"

@@ -168,7 +168,7 @@ class ChangeSource:
         replication = replication_of(connections[self.alias])
         proposer = replication.proposer
         if replication.has_write_lock:
-            # This connection's open transaction would otherwise block the applier.
+            # Yield the lock, or this connection's open transaction would block the applier.
             replication.transaction.yield_lock()
         proposer.wait_for_format_version(EVENTS_FORMAT_VERSION)
         if proposer.client.format_version() < EVENTS_FORMAT_VERSION:
@@ -191,7 +191,7 @@ class ChangeSource:
     # -- Changes --------------------------------------------------------------------------------
 
     def read(self, start: Position, count: int) -> list[tuple[Change, Position]]:
-        """Return up to `count` changes from `start`, each paired with the following position."""
+        """Return up to `count` (change, next position) pairs, beginning at `start`."""
         with local_database(self.alias) as database:
             rows, end = read_changes(database, self.table, start, count)
         if not rows:

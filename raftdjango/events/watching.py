@@ -34,7 +34,10 @@ BATCH_SIZE = 500
 CHECK_INTERVAL_S = 1.0
 """Interval at which an idle watcher checks its subscription."""
 RENEWAL_TIMEOUT_S = 1.0
-"""Timeout for subscription renewals, kept short because reads must work without a majority."""
+"""Timeout for renewing a subscription.
+
+The timeout is short because a watcher must keep reading even if the cluster has no majority.
+"""
 RENEWAL_RETRY_DELAY_S = 60.0
 """Minimum interval between attempts to renew a subscription."""
 _next_renewal_at: dict[ChangeSource, float] = {}
@@ -151,7 +154,7 @@ class Watch:
             self._position = max(self._position, Position(applied_index + 1))
 
     def _read_changes(self, start: Position) -> tuple[list[tuple[Change, Position]], int]:
-        """Return the next changes, and the database's applied index from just before the read."""
+        """Return the next changes, and the applied index as it was just before they were read."""
         if self._is_in_transaction():
             raise TransactionManagementError(
                 "New changes are not visible inside a transaction. Iterate over watch() outside of "
@@ -198,7 +201,7 @@ class Watch:
                 source.subscribe(WATCHERS, timeout_s=RENEWAL_TIMEOUT_S)
 
     def _check_index_exists(self, index: int) -> None:
-        """Raise `ChangesLost` if `index` is ahead of the whole cluster, not just this machine."""
+        """Raise `ChangesLost` if `index` is beyond the end of the cluster's log."""
         try:
             proposer = replication_of(connections[self._alias]).proposer
             last_index = proposer.refresh(RENEWAL_TIMEOUT_S)

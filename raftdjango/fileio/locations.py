@@ -239,7 +239,7 @@ class StorageLocation(Location):
 
     @contextmanager
     def temporary_name(self, name: str) -> Iterator[str]:
-        """Yield a name under which to save a file. The file is named `name` after the block.
+        """Yield a name under which to save a file. When the block exits, the file is at `name`.
 
         This implementation yields `name` itself. Subclasses that can rename files yield a temporary
         name instead, and raise `FileExistsError` if `name` already exists when the block exits.
@@ -384,7 +384,10 @@ def get_storage(alias: str) -> Storage:
 
 
 def unsafe_backend_reason(storage: Storage) -> str | None:
-    """Explain why a storage's backend is unsafe for backups and the archive, or return None."""
+    """Return the reason why a storage is unsafe for backups and the archive.
+
+    Return None if the storage's backend is not known to be unsafe.
+    """
     for storage_class in type(storage).__mro__:
         if template := _UNSAFE_BACKENDS.get(storage_class.__module__):
             return template.format(backend=storage_class.__name__)

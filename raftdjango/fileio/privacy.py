@@ -34,7 +34,7 @@ An "authenticated" ACL counts as public because it applies to every customer of 
 
 
 def exposure_reason(storage: Storage, name: str = "") -> str | None:
-    """Explain why files in a storage may be publicly accessible, or return None otherwise.
+    """Return the reason why a storage's files may be public, or None if they appear to be private.
 
     If `name` is given, check that particular path within the storage.
     """
@@ -107,7 +107,7 @@ def _public_directories() -> Iterator[Any]:
 
 
 def _bucket_exposure_reason(storage: Storage, name: str) -> str | None:
-    """Explain how sharing a bucket with a public storage exposes the files, or return None."""
+    """Return a message if a public storage in the same bucket exposes the files."""
     bucket_id = _bucket_id(storage)
     for alias, public_storage in _public_storages():
         if not bucket_id or _bucket_id(public_storage) != bucket_id:

@@ -74,7 +74,7 @@ class DatabaseMigration:
     """
 
     _commits_at_start: int | None
-    """The connection's commit count at the start of the current migration, or None before that."""
+    """The connection's commit count when the current migration began, or None if none has begun."""
     _migration_stack: ExitStack
     """The context managers of the current migration, such as its transaction and progress line."""
     _tracker: StatementTracker
@@ -124,7 +124,7 @@ class DatabaseMigration:
             return self._migrate_with_retries(replication)
 
     def _migrate_with_retries(self, replication: Replication) -> Any:
-        """Migrate, and retry after a conflict if the failed migration has committed nothing."""
+        """Run the migrations. Retry after a conflict if the failed migration committed nothing."""
         _use_raftnode_temp_directory()
         self._tracker = StatementTracker(replication)
         for attempt in range(1, ATTEMPTS_MAX + 1):
@@ -137,7 +137,8 @@ class DatabaseMigration:
                 ):
                     return self._migrate_once()
             except TransactionConflict as error:
-                # If SQLite itself rolled back, for example on a full disk, a retry would fail too.
+                # If SQLite itself rolled back the transaction, for example because the disk is
+                # full, a retry would fail too.
                 is_final = attempt == ATTEMPTS_MAX or isinstance(error.__cause__, sqlite3.Error)
                 if is_final or replication.proposer.commit_count != self._commits_at_start:
                     raise
@@ -225,7 +226,7 @@ class DatabaseMigration:
 
 
 def _is_read_only(options: dict[str, Any]) -> bool:
-    if options.get("prune"):  # Django prunes before it handles `--plan` or `--check`.
+    if options.get("prune"):  # Django handles `--prune` before `--plan` and `--check`.
         return False
     return bool(options.get("plan") or options.get("check_unapplied"))
 

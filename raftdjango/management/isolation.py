@@ -163,7 +163,7 @@ def _signal_restorers() -> Iterator[Callable[[], object]]:
 
 
 _replaced_streams: list[Any] = []
-"""References to the apps' stream wrappers. Garbage-collecting a wrapper may close its stream."""
+"""Keeps the apps' stream wrappers alive, because garbage collection could close the streams."""
 
 
 def _restore_streams(stdout: Any, stderr: Any) -> None:
@@ -177,7 +177,9 @@ def _restore_streams(stdout: Any, stderr: Any) -> None:
 def _usable_stream(original: Any, replacement: Any) -> Any:
     try:
         original.flush()
-    except ValueError:  # The app detached the original's buffer and wrapped it in a new stream.
+    except (
+        ValueError
+    ):  # The app detached the original stream's buffer and wrapped it in a new stream.
         return replacement
     return original
 

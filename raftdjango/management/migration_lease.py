@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.migrations")
 
 LEASE_MS = 30 * 1000
-"""Time after the last renewal at which the lock expires, in case its holder has crashed."""
+"""The lock expires this long after its last renewal, so that a crashed holder cannot keep it."""
 RENEW_INTERVAL_S = 10.0
 RESULT_TIMEOUT_S = 5.0
 """Maximum time that a lock request waits for its apply result.
@@ -185,7 +185,7 @@ def current_holder(replication: Replication) -> bytes:
 def _renew_in_background(lock: MigrationLease) -> Iterator[None]:
     """Renew the lock from another thread, because a single migration may outlast the lease."""
     if not lock.replication.transaction.needs_locks:
-        yield  # A second connection would not be able to write the renewal.
+        yield  # A second connection would not be able to renew the lock.
         return
     stopped = threading.Event()
     alias = lock.replication.django.alias

@@ -56,7 +56,7 @@ def has_unapplied_migrations(connection: BaseDatabaseWrapper, label: str) -> boo
 
 
 def create_dropped_tables(connection: BaseDatabaseWrapper, models: list[type[Model]]) -> None:
-    """Create the tables for fully migrated models in a single transaction."""
+    """In a single transaction, recreate the tables of models whose migrations are all applied."""
     with schema_transaction(connection), connection.schema_editor() as editor:
         for model in models:
             editor.create_model(model)

@@ -52,7 +52,7 @@ class OperatorCommand(BaseCommand):
         ]
         try:
             super().run_from_argv(argv)
-            # Flush explicitly, because Python would not report a full disk during shutdown.
+            # Flush now, because Python would not report a full disk if it flushed at exit.
             command_output().flush()
         except BaseException as error:
             if any(thread.is_alive() for thread in app_threads):

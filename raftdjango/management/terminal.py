@@ -29,11 +29,11 @@ class _Step(NamedTuple):
     """The most recently reported progress, from 0 to 1."""
     started_at: float
     initial_fraction: float
-    """The progress at `started_at`, which is the baseline for estimating the remaining time."""
+    """The progress at `started_at`, used as the baseline for estimating the remaining time."""
 
     def describe(self, now: float) -> str:
         elapsed_s = now - self.started_at
-        if self.fraction >= 1:  # Any remaining work does not report its progress.
+        if self.fraction >= 1:  # No progress is reported for the remaining work.
             return f"{self.label}: {_format_minutes(elapsed_s)} so far"
         text = f"{self.label}: {int(100 * self.fraction)} %"
         if elapsed_s < ESTIMATE_DELAY_S or self.fraction <= self.initial_fraction:

@@ -29,7 +29,7 @@ logger = logging.getLogger("raftdjango.requests")
 
 WRITE_RECORD_ATTRIBUTE = "_raftdjango_written"
 TRANSIENT_ERRORS = (ClusterUnavailable, TransactionConflict, LockLost, LockNotAcquired)
-"""Errors that may be resolved by retrying. The failed transaction has not written anything."""
+"""Errors after which a retry may succeed. The failed transaction has not written anything."""
 
 
 class ClusterErrorMiddleware(Middleware):

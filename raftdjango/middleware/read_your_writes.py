@@ -170,7 +170,7 @@ class ReadYourWritesMiddleware(Middleware):
         request_positions: Positions,
         writes: dict[str, int],
     ) -> None:
-        """Set a response token that covers both the incoming token and any new writes."""
+        """Add a token to the response that combines the request's token with any new writes."""
         positions = self._updated_positions(request_positions, writes)
         if not positions:
             return
@@ -190,7 +190,7 @@ class ReadYourWritesMiddleware(Middleware):
             )
 
     def _updated_positions(self, request_positions: Positions, writes: dict[str, int]) -> Positions:
-        """Advance the positions to include the request's writes and, with `always`, its reads."""
+        """Advance the positions to cover the request's writes, and its reads if `always` is set."""
         positions = dict(request_positions)
         for alias in replicated_aliases():
             includes_reads = self.always and connections[alias].connection is not None

@@ -57,7 +57,7 @@ class RetryMiddleware(Middleware):
     """Number of conflicts after which the view runs in IMMEDIATE mode. See `atomic_retry`."""
 
     def __call__(self, request: HttpRequest) -> Any:
-        """Run the view, and repeat it for as long as `process_exception()` requests a retry."""
+        """Run the view, and run it again whenever `process_exception()` requests a retry."""
         if self._async:
             return self._call_async(request)
         state = RetryState(request)
@@ -165,7 +165,7 @@ def _buffer_body(request: HttpRequest) -> None:
         try:
             request.body  # noqa: B018 - accessing the property buffers the body
         except UnreadablePostError:
-            return  # The view will get an error too if it reads the body.
+            return  # If the view reads the body, that read will also fail.
 
 
 def _can_reread_body(state: RetryState) -> bool:

@@ -50,7 +50,7 @@ class SavedRequest:
         self._object_states = [
             (instance, _copy_containers(vars(instance))) for instance in self._scan_attributes()
         ]
-        """Pairs of a saved object and a copy of its attributes."""
+        """Each saved object, paired with a copy of its attributes."""
         self._forms: dict[str, Any] = {}
         if "_post" in attributes:
             self._save_forms()

@@ -29,7 +29,7 @@ class Command(OneDatabaseCommand, loaddata.Command):
         reject_files_only_database(options["database"], FILES_HINT)
         with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
             output = super().handle(*fixture_labels, **options)
-        # Django's `handle()` sets `models`, but another app's override may not have called it.
+        # `models` is unset if another app's command did not call Django's `handle()`.
         models = getattr(self, "models", ())
         fields = (field for model in models for field in model._meta.fields)
         if (

@@ -39,10 +39,10 @@ class Command(migrate.Command):
     """Django's `migrate` command, run while holding the migration lock."""
 
     database_migration: DatabaseMigration | None = None
-    """The migration run for the database that is currently being migrated."""
+    """The `DatabaseMigration` that is currently in progress."""
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add Django's arguments. If there are shards, make `--database` default to None."""
+        """Add Django's arguments. If there are shards, set the default of `--database` to None."""
         super().add_arguments(parser)
         if all_shards() and parser.get_default("database") == DEFAULT_DB_ALIAS:
             parser.set_defaults(database=None)
@@ -53,7 +53,7 @@ class Command(migrate.Command):
         return {**super().get_check_kwargs(options), "databases": aliases}
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the system checks and the migrations, either of which may use the cache."""
+        """Run the command, and raise an actionable error if a cache table is missing."""
         with explain_missing_cache_table():
             return super().execute(*args, **options)
 

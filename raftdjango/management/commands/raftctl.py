@@ -85,7 +85,7 @@ class Command(OperatorCommand):
         return parser
 
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Run the command, skipping the system checks if it does not need complete settings."""
+        """Run the subcommand, with system checks only if it requires complete settings."""
         if not SUBCOMMANDS[options["verb"]].needs_settings:
             options["skip_checks"] = True
         return super().execute(*args, **options)

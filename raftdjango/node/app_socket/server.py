@@ -236,7 +236,7 @@ class Connection(Responder, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         size = len(data) - HEADER_BYTES
-        # Skip the buffer in the common case that the data is exactly one small frame.
+        # Bypass the buffer in the common case where the data is exactly one small frame.
         if (
             not self._buffer
             and not self._is_blocked
@@ -333,7 +333,7 @@ class Connection(Responder, asyncio.Protocol):
             self._session.handle_request(parsed)
 
     def _parse_in_thread(self, buffer: bytearray, end: int) -> None:
-        """Parse the first frame of `buffer` in a thread. Later frames wait for the result."""
+        """Parse the first frame of `buffer` in a thread. Later frames are handled afterward."""
         self._is_parsing = True
         loop = asyncio.get_running_loop()
         future = loop.run_in_executor(None, parse_large_frame, buffer, HEADER_BYTES, end)

@@ -106,9 +106,9 @@ QUERY = {"sql": "SELECT 1 FROM t", "columns": 1, "parameters": b"\x90", "digest"
 @pytest.mark.parametrize(
     ("fields", "error"),
     [
-        ({"sql": "DELETE FROM t"}, "raftdjango cannot repeat.*Upgrade"),
-        ({"sql": "SELECT random() FROM t"}, "cannot repeat"),
-        ({"sql": ""}, "cannot repeat"),
+        ({"sql": "DELETE FROM t"}, "raftdjango cannot re-execute.*Upgrade"),
+        ({"sql": "SELECT random() FROM t"}, "cannot re-execute"),
+        ({"sql": ""}, "cannot re-execute"),
         ({"columns": 0}, "columns: 0"),
         ({"columns": 40_000}, "columns: 40000"),
         ({"digest": b"d"}, "row count or result digest"),

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 LINGER_S = 3.0
-"""How long an unused node keeps running. This covers the pause between two commands of a script and
-a reload of `runserver`.
+"""How long an unused node keeps running. This is long enough to span a `runserver` reload or the
+pause between two commands in a script.
 """
 READY_TIMEOUT_S = 5.0
 """Timeout for the node to become ready. After that, the waiting application processes connect
@@ -135,7 +135,7 @@ def _exit_if_replaced(inodes: Mapping[Path, int | None]) -> None:
     """Exit immediately if any of the paths no longer refers to its original inode."""
     replaced_paths = [path for path, inode in inodes.items() if _inode(path) != inode]
     if replaced_paths:
-        # A clean stop would write to the next node's files, which have the same names.
+        # A clean shutdown could overwrite files that a new raftnode has created at the same paths.
         logger.warning(
             "The raftnode is exiting because %s was moved or deleted.", replaced_paths[0]
         )

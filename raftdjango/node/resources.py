@@ -1,7 +1,7 @@
 """Manages the raftnode's temporary disk space and file descriptors.
 
-Identically configured machines would run out of these resources at the same entry, so replication
-offers no protection against a shortage.
+Identically configured machines would all run out of these resources while applying the same entry,
+so replication offers no protection against a shortage.
 """
 
 from __future__ import annotations

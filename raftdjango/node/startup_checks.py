@@ -113,8 +113,8 @@ def check_database_owner(
     if identity.cluster_id and state.cluster_id and identity.cluster_id != state.cluster_id:
         raise StartupError(
             f"Database file {path} belongs to cluster {state.cluster_id.hex()}, but {group_dir} "
-            f"belongs to cluster {identity.cluster_id.hex()}. Correct NAME in DATABASES or "
-            "RAFTDJANGO['DATA_DIR']."
+            f"belongs to cluster {identity.cluster_id.hex()}. Correct either "
+            "RAFTDJANGO['DATA_DIR'] or the database's NAME setting."
         )
 
 
@@ -192,7 +192,7 @@ def _check_log_covers_database(state: AppliedState, log: LogReader, group_dir: P
 
 
 def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
-    """Save the applied index at a clean stop, so the next start can detect an older database."""
+    """Save the applied index at a clean stop, to detect an outdated database file on restart."""
     sync_database(path)
     write_atomically(group_dir / layout.STOP_INDEX, f"{index}\n")
 

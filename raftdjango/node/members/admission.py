@@ -99,7 +99,7 @@ class Applicant:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterView:
-    """The responding member's view of the cluster and of the applicant's membership."""
+    """The responding member's view of the cluster and of the joining machine's membership."""
 
     has_formed: bool
     format_version: int
@@ -116,15 +116,15 @@ class ClusterView:
     live_ids: frozenset[str]
     """The ids of the leader, this member, and all members that recently contacted the leader."""
     existing_member: MemberRow | None
-    """The existing member with the same name as the applicant, if any."""
+    """The existing member with the same name as the joining machine, if any."""
     is_expected: bool
-    """Whether the applicant was announced by an operator or admitted by an earlier request."""
+    """Whether an operator has announced the joining machine, or it has already been admitted."""
     is_initial_member: bool
-    """Whether the applicant is an initial member: it was listed in `NODES` when the cluster
-    formed, and no other incarnation has been recorded under its name.
+    """Whether the joining machine is an initial member. An initial member was listed in `NODES`
+    when the cluster formed, and has no other incarnation recorded under its name.
     """
     has_same_nodes: bool
-    """Whether the applicant's `NODES` setting matches the cluster's setting."""
+    """Whether the joining machine's `NODES` setting matches the cluster's setting."""
     snapshot_index: int
     """The minimum snapshot index that lets an initial member catch up from the leader's log.
 
@@ -134,11 +134,11 @@ class ClusterView:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """The result of contacting the address of the member whose name the applicant claims.
+    """The result of probing the address of the member with the same name as the joining machine.
 
-    An applicant that has lost its log fails the probe if another process responds there as that
-    member, because the applicant must then be a clone. Any other applicant passes only if the
-    applicant itself responds at that address.
+    If the joining machine has lost its log, the probe fails when another process responds as that
+    member, because the joining machine must then be a clone. In all other cases, the probe succeeds
+    only if the joining machine itself responds at that address.
     """
 
     member: MemberRow
@@ -162,20 +162,20 @@ class AdmissionCase:
 
     @property
     def is_name_in_use(self) -> bool:
-        """Whether the applicant's name belongs to a member that is not being removed."""
+        """Whether the requested name belongs to a member that is not being removed."""
         existing_member = self.cluster.existing_member
         return existing_member is not None and existing_member.role is not MemberRole.LEAVING
 
     @property
     def was_name_removed(self) -> bool:
-        """Whether the last member with the applicant's name has been or is being removed."""
+        """Whether the last member with the requested name has been or is being removed."""
         if self.cluster.existing_member is not None:
             return self.cluster.existing_member.role is MemberRole.LEAVING
         return self.applicant.name in map(member_name, self.cluster.removed_ids)
 
     @property
     def is_existing_member_live(self) -> bool:
-        """Whether another machine is running as a member under the applicant's name."""
+        """Whether another machine is running as a member under the requested name."""
         existing_member = self.cluster.existing_member
         if existing_member is None or existing_member.node_id == self.applicant.member_id:
             return False
@@ -183,7 +183,7 @@ class AdmissionCase:
 
     @property
     def is_still_a_member(self) -> bool:
-        """Whether a rejoining applicant's name belongs to its former or new incarnation."""
+        """Whether the rejoining machine is still a member under its former or new incarnation."""
         existing_member = self.cluster.existing_member
         if existing_member is None or existing_member.role is MemberRole.LEAVING:
             return False
@@ -193,12 +193,12 @@ class AdmissionCase:
 
     @property
     def is_unannounced(self) -> bool:
-        """Whether the applicant is neither expected nor a member that has lost its log."""
+        """Whether the joining machine is unexpected and is not rejoining after losing its log."""
         return not self.cluster.is_expected and not self.applicant.is_rejoining
 
     @property
     def release_error(self) -> str:
-        """The error message for an applicant that runs an unsupported release."""
+        """The error message for a joining machine that runs an unsupported release."""
         return describe_old_release("The joining machine", self.applicant.release)
 
 
@@ -209,11 +209,11 @@ class AdmissionOutcome(Enum):
     PROBE = auto()
     """Probe the existing member's address, and then evaluate the rules again with the result."""
     USE_LOG = auto()
-    """The applicant is already a member and will receive the log from the leader."""
+    """The joining machine is already a member and will receive the log from the leader."""
     USE_SNAPSHOT = auto()
-    """The applicant is already a member but must download a snapshot."""
+    """The joining machine is already a member but must download a snapshot."""
     ADMIT = auto()
-    """Add the applicant to the members table, replacing any member with the same name."""
+    """Add the joining machine to the members table, replacing any member with the same name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +224,7 @@ class Rule:
     applies: Callable[[AdmissionCase], bool]
     outcome: AdmissionOutcome
     message: str = ""
-    """A format string for the message that appears in the applicant's log and status."""
+    """A format string for the message that appears in the joining machine's log and status."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -381,7 +381,7 @@ RULES = (
         AdmissionOutcome.REJECT,
         "Node {name} was removed from the cluster or replaced by another machine. " + REJOIN_ADVICE,
     ),
-    # An outdated members table could be missing the name or could list an old address for it.
+    # An outdated members table could omit the member or list the member's old address.
     Rule(
         "unannounced_without_leader",
         lambda case: (
@@ -400,7 +400,7 @@ RULES = (
         "Node {name} was removed from the cluster, so it cannot join automatically. Start it with "
         "--join, or run this command on a member: manage.py raftctl add {name} {applicant.url}",
     ),
-    # If the name belongs to an unresponsive member and the applicant is not expected, probe the
+    # If the name belongs to an unresponsive member and the machine is not expected, probe the
     # member's address to find out which machine is running there.
     Rule(
         "name_in_use",

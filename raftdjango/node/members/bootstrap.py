@@ -83,7 +83,8 @@ class Bootstrap(Component):
     def status(self) -> Status:
         """Report whether the database is unavailable only because it is still being added.
 
-        Health checks ignore such a database, so a more severe problem clears the flag.
+        Health checks ignore such a database, so `being_added` is false if there is a more severe
+        problem.
         """
         if not self._is_being_added:
             return {"being_added": False}

@@ -103,7 +103,7 @@ class Fetcher:
         """The most recently logged error, keyed by member name and URL."""
 
     async def join(self, request: Join) -> Admitted | AlreadyMember:
-        """Repeat the join request until a member accepts it."""
+        """Retry the join request until a member accepts it."""
         if not request.replaces and not request.is_empty:
             logger.info(
                 "Requesting to join the cluster through %s. If the cluster does not exist yet, "
@@ -117,7 +117,7 @@ class Fetcher:
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def try_join(self, request: Join) -> Admitted | AlreadyMember | NotAdmitted:
-        """Send the join request once to each member, stopping at the first that accepts it."""
+        """Send the join request to each member in turn until a member accepts it."""
         complete_request = Join(versions=versions(), format_version=FORMAT_VERSION)
         complete_request.MergeFrom(request)
         # If the machine was started without `--join`, `Bootstrap` logs the errors instead.

@@ -118,7 +118,7 @@ class Healer(CorruptionMonitor):
         """Handle corruption that was found by an integrity check.
 
         The other members may have the same mismatch between an index and its table, so such a
-        finding triggers a comparison first. The corruption report is kept, so the file will be
+        finding triggers a comparison first. The corruption report is kept, so the database will be
         checked again. The node goes out of service if the mismatch still exists at that point, or
         if the applier has stopped.
         """

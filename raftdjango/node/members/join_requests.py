@@ -149,7 +149,7 @@ class JoinRequests(Component):
         return Probe(member, failure=None)
 
     async def _add_member(self, applicant: Applicant, existing_member: MemberRow | None) -> int:
-        """Add the applicant to the members table and return the log index of the change."""
+        """Add the joining machine to the members table and return the log index of the change."""
         change = ChangeMember(
             applicant.member_id,
             applicant.url.rstrip("/"),

@@ -109,7 +109,7 @@ class Successor:
         with suppress(LogLost):
             identity = self._open_identity(self.directory)
         if identity is None or identity.incarnation == former_incarnation:
-            # The identity file is corrupt, or it was already used and left behind by a crash.
+            # The identity file is corrupt, or a crash left behind a previously used identity.
             shutil.rmtree(self.directory)
             identity = self._open_identity(self.directory)
         write_identity(self.directory, with_cluster(identity, self.cluster_id))

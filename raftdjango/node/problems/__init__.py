@@ -1,6 +1,6 @@
 """Defines, tracks and describes the problems that a node reports to the operator.
 
-    kinds.py    the table of all kinds of problem; a new kind needs one row there
+    kinds.py    `ProblemKind`, the enum that defines every kind of problem
     record.py   `Problem`, the record that the status, the metrics and the admin page display
     active.py   `Problems`, through which the components of a raftnode set and clear problems
     wording.py  functions that combine whole sentences into a message

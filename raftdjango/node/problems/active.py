@@ -54,7 +54,8 @@ class Problems:
         """Register a function that computes the detail of a problem on demand.
 
         Use this for a problem, such as a timeout, that is not triggered by an event. A problem that
-        blocks `SERVICE` must be set instead, because a watch never calls `on_leaving_service`.
+        blocks `SERVICE` must be set explicitly, because a problem computed on demand never triggers
+        `on_leaving_service`.
         """
         self._watch_by_kind[kind] = describe
 
@@ -63,7 +64,7 @@ class Problems:
         return Problem.create(kind, detail, machine=self._machine, database=self._database)
 
     def first(self, activity: Blocks) -> Problem | None:
-        """Return the first active problem, in table order, that blocks the activity, or None."""
+        """Return the first active problem (in enum order) that blocks the activity, or None."""
         for kind in _kinds_that_block(activity):
             if detail := self[kind]:
                 return self.record(kind, detail)

@@ -1,23 +1,24 @@
-"""The table that defines the severity, effects, wording and order of each kind of problem.
+"""Defines the severity, effects, wording and order of each kind of problem.
 
-To add a kind of problem, add one `Row` to `ProblemKind`. The component that detects the problem
-then sets `context.problems[ProblemKind.NAME]` to the detail, which is one or more complete
-sentences, and to "" when the problem is resolved (see `active.py`). No other code has to change,
-because the following behavior is derived from the row:
+To add a kind of problem, add a member with a `Row` value to `ProblemKind`. The component that
+detects the problem then sets `context.problems[ProblemKind.NAME]` to the detail, which is one or
+more complete sentences, and to "" when the problem is resolved (see `active.py`). No other code has
+to change, because the following behavior is derived from the `Row`:
 
-* the node suspends the activities in the row's `blocks`;
+* the node suspends the activities in `Row.blocks`;
 * every member lists the problem under `health` in its status, and `raftctl status` prints it;
 * the metric `raftdjango_problems` has a sample with the problem's code and severity;
 * the admin page shows the problem with its next step.
 
 Every problem in `health`, even a `NOTICE`, makes the cluster degraded. If several problems block a
-node's readiness, the node reports only the first in table order. For a member with lost writes, no
-other problem is shown. A replica or a closed database reports only why it is not ready, under the
-code `no_status`, and a replica has no `raftdjango_problems` metric.
+node's readiness, the node reports only the problem that is defined first. For a member with lost
+writes, no other problem is shown. A replica or a closed database reports only why it is not ready,
+under the code `no_status`, and a replica has no `raftdjango_problems` metric.
 
-Two groups of rows are detected elsewhere. Problems that a member cannot report about itself, such
-as being down, are derived in `node/status/summary.py`. Rows with `Severity.NOTE` are derived by
-`collect_notes()` in `ops/health/status.py`, and appear neither in `health` nor in the metric.
+Two categories of problem are detected elsewhere. Problems that a member cannot report about itself,
+such as being down, are derived in `node/status/summary.py`. Problems with `Severity.NOTE` are
+derived by `collect_notes()` in `ops/health/status.py`, and appear neither in `health` nor in the
+metric.
 
 The test suite requires each kind to have an entry in docs/troubleshooting.md and a test case that
 follows its advice.
@@ -85,7 +86,7 @@ class Blocks(Flag):
     SERVICE = auto()
     """The node rejects all writes and consistent reads until its group is reopened."""
     APPLYING = auto()
-    """The node stops applying entries. It still serves pages, since all nodes may be affected."""
+    """The node stops applying entries but still serves pages, as all nodes may be affected."""
     SNAPSHOTS = auto()
     """The node does not send snapshots of the database to other nodes."""
     ARCHIVE = auto()
@@ -115,10 +116,10 @@ class Row:
     next_step: str = ""
     """The action that the operator should take. Omit this if the detail includes advice."""
     is_cluster_wide: bool = False
-    """Whether the site view merges the reports of all databases, even from different machines."""
+    """Whether the site view merges reports of this problem across all databases and machines."""
     superseded_by: str = ""
-    """The code of a problem that makes this problem redundant. This problem is not reported while
-    the other problem is the reason why the node is not ready."""
+    """The code of a problem that supersedes this one. While the superseding problem blocks the
+    node's readiness, this problem is not reported."""
 
 
 _ALL_TRAFFIC = Blocks.READINESS | Blocks.READS
@@ -126,7 +127,7 @@ _ALL_USE_OF_DATA = _ALL_TRAFFIC | Blocks.SNAPSHOTS | Blocks.ARCHIVE | Blocks.FEE
 _ALL_PROGRESS = Blocks.READINESS | Blocks.APPLYING | Blocks.FEEDING
 
 _DETAIL_ONLY = "{detail}"
-"""The `text` of a kind whose detail needs no introduction."""
+"""The `text` template for problems that are displayed as their detail alone."""
 _CHECK_LOG_ADVICE = "If the problem persists, check the raftnode's log on the affected machine."
 _FREE_SPACE_ADVICE = "Free up disk space on the affected machine."
 CLONE_ADVICE = (
@@ -136,7 +137,7 @@ CLONE_ADVICE = (
 
 
 class ProblemKind(Enum):
-    """All kinds of problem. A kind's value is the position of its row.
+    """All kinds of problem. Each enum value is the kind's position in definition order.
 
     A problem's code is the lowercase name of its kind. Codes are sent to other nodes and appear in
     the JSON status, so a released kind must never be renamed.
@@ -290,7 +291,7 @@ class ProblemKind(Enum):
     HEALED = Row(Severity.NOTE, text=_DETAIL_ONLY)
 
     UNKNOWN = Row(Severity.NOTICE)
-    """The fallback for any code that is not in this table, such as a code from a newer release."""
+    """The fallback for any code that is not defined here, such as a code from a newer release."""
 
     row: Row
 
@@ -315,7 +316,7 @@ class ProblemKind(Enum):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """The sort key that puts the most urgent kind first: by severity, and then by row.
+        """The sort key that orders kinds by severity (most urgent first), then as defined.
 
         All notices have the same rank, so they stay in the order in which they were reported.
         """
@@ -325,4 +326,4 @@ class ProblemKind(Enum):
 
 
 DIVERGED_KINDS = tuple(kind for kind in ProblemKind if kind.row.severity is Severity.DIVERGED)
-"""The kinds of problem that indicate that a member's rows cannot be trusted."""
+"""The kinds of problem indicating that a member's data cannot be trusted."""

@@ -31,13 +31,13 @@ class Problem:
     machine: str | None = None
     """The member that has the problem, or None if the problem is not specific to one member."""
     databases: tuple[str, ...] = ()
-    """The affected databases: the group's name on a raftnode, and aliases everywhere else."""
+    """The affected databases, identified by group name in a raftnode and by alias elsewhere."""
     detail: str = ""
     """The description provided by the code that detected the problem. Not included in JSON."""
 
     # `ops/health/site_view.py` sets these two fields when it merges the problems of all databases.
     machine_state: str = ""
-    """The machine's state. Set only if this problem caused the state and its remedy is safe."""
+    """The machine's state, if this problem caused that state and no data is at risk."""
     scope: str = ""
     """A sentence that lists the affected databases, or "" if the text applies to all databases."""
 
@@ -106,7 +106,7 @@ class Problem:
 
 
 class _TemplateValues(dict[str, str]):
-    """The values for a row's templates. An unknown name expands to a `raftctl` command."""
+    """The values for a problem's templates. An unknown name expands to a `raftctl` command."""
 
     def __init__(self, database: str, **values: str) -> None:
         super().__init__(values)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.node")
 
 WAIT_PER_WRITER_S = 0.003
-"""Time that each writer adds to the allowed interval between two batches."""
+"""The allowed interval between two batches increases by this amount for each writer."""
 WAIT_S_MAX = 0.02
 """Maximum interval between two batches. On a high-latency link, several batches can therefore be in
 flight at once."""

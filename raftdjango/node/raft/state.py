@@ -56,7 +56,7 @@ class GroupState(MemberContext):
         """Whether the database contains all entries that were committed when this node first
         learned of a leader."""
         self.applied_elsewhere_index = 0
-        """The index of the last entry that this node was stuck on but another member applied."""
+        """The index of the last entry that was stuck on this node but applied by another member."""
         self.process.serving_machines[self.name] = self._serving_machines
 
     @property

@@ -32,7 +32,7 @@ APPLY_RESULTS_MAX = 16384
 """Maximum number of apply results that a member retains for its replicas. Older entries are sent
 without their apply results."""
 UNKNOWN_UNIX_TIME = 0
-"""The Unix time of an entry that is sent to a replica. Unix times are not transmitted."""
+"""The placeholder for an entry's Unix time, which is not transmitted to replicas."""
 
 
 def flow_control_bytes(entries: Iterable[FeedEntry]) -> int:

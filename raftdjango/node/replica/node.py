@@ -143,7 +143,7 @@ def _check_database(settings: Settings, name: str, database: Path) -> None:
     if state is not None and state.applied_index:
         raise StartupError(
             f"The database file {database} contains a cluster's data but was not created by this "
-            "replica, so it may belong to a member. Move the file elsewhere, or correct NAME in "
-            "DATABASES or RAFTDJANGO['DATA_DIR']. The replica will then download a snapshot from "
-            "its source."
+            "replica, so it may belong to a member. Move the file elsewhere, or correct either "
+            "RAFTDJANGO['DATA_DIR'] or the database's NAME setting. The replica will then download "
+            "a snapshot from its source."
         )

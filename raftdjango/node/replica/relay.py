@@ -95,7 +95,7 @@ class Relay:
         self.holder_seen_at = 0.0
 
     def describe_blocked_applier(self) -> str | None:
-        """Describe the process that is blocking the applier, or return None if there is none."""
+        """Return a message naming the process that blocks the applier, or None if not blocked."""
         database = self.state.local
         if database is not None and (process := database.sqlite_lock_holder()):
             return f"The local database's write lock is held by {process}."
@@ -300,8 +300,8 @@ class RelaySession:
         """Postpone a write lock request if the replica is behind or is backing off.
 
         Granting the lock to a replica that is behind would make all other writers wait for it to
-        catch up. The application process is told to keep waiting instead, and repeats its request.
-        Return whether the request was postponed.
+        catch up. The application process is told to keep waiting instead, and then resends its
+        request. Return whether the request was postponed.
         """
         state = self._state
         relay = self._relay
@@ -339,7 +339,7 @@ class RelaySession:
             self._defer(pending, response, index)
 
     def _on_lock_renewed(self, token: bytes, lock_state: LockState) -> None:
-        """Record a lock renewal, and ask the holder to yield if it is delaying this replica."""
+        """Record a lock renewal, and ask a holder that is delaying this replica to yield."""
         state = self._state
         self._relay.set_holder(token, time.monotonic())
         # After its first write, the lock holder blocks the local applier, and therefore all
@@ -358,7 +358,7 @@ class RelaySession:
         pending.timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer, pending)
 
     def _grant_time_left_s(self, pending: _PendingRequest) -> float:
-        """Return the time remaining until a deferred write lock grant must be released."""
+        """Return the time left for the replica to catch up before it must release the lock."""
         now = self._state.now()
         is_repeated = pending.request.lock.proposal_id == self._expired_token
         timeout_s = self._relay.fairness.grant_timeout_s(now, is_repeated=is_repeated)
@@ -402,7 +402,7 @@ class RelaySession:
             self._finish(pending, self._timeout_response(pending))
 
     def _renew_or_release_grant(self, pending: _PendingRequest, response: Response) -> None:
-        """Renew a deferred write lock grant, or release the lock if the grant has expired."""
+        """Renew the write lock while the replica catches up, or release the lock on timeout."""
         relay = self._relay
         token = pending.request.lock.proposal_id
         now = self._state.now()

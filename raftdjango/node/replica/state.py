@@ -49,7 +49,7 @@ class ReplicaState(Context):
         """The commit index at the time the replica connected to its source. The replica is not
         ready until it has applied this entry."""
         self.failures: dict[str, str] = {}
-        """Maps each failed source's URL to the reason. Cleared when a source admits the replica."""
+        """The error for each failed source, keyed by URL. Cleared when the replica is admitted."""
         self.fault: str | None = None
         """A description of a fault that stops the replica from applying entries and requires
         action by an operator."""

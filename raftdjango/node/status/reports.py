@@ -37,7 +37,7 @@ logger = logging.getLogger("raftdjango.node")
 
 REPORT_INTERVAL_S = 1.0
 TEXT_LENGTH_MAX = 2000
-"""Longer texts are truncated so that a report never delays a heartbeat."""
+"""Maximum length of a text in a report, so that a report never delays a heartbeat."""
 
 
 def silence_timeout_s(election_timeout_s: float) -> float:
@@ -150,7 +150,7 @@ class MemberReports(Component):
                 peer.clock_ahead_s = wall_time() - report.wall_s
 
     def _record_silent_members(self, report: MemberReport, now: float) -> None:
-        """Copy the sender's last contact times for members that have never contacted this node."""
+        """Use the report's last contact time for each member that this node has not heard from."""
         for member, silent_ms in report.silent_ms.items():
             if member in self._peers and self._peers[member].heard_at is None:
                 self._peers[member].heard_at = now - silent_ms / 1000
@@ -265,7 +265,7 @@ class MemberReports(Component):
         if report is not None:
             row["lag"] = max(0, self._commit_index - report.applied_index)
         silent_since = self._started_at if heard_at is None else heard_at
-        # The leader's report arrives with a delay, so its contact time appears too recent.
+        # The leader's report is delayed, so the contact times in that report appear too recent.
         is_disconnected = (
             peer.gone_at is not None and silent_since <= peer.gone_at + REPORT_INTERVAL_S
         )

@@ -128,7 +128,7 @@ class PendingProposal:
 
     @property
     def was_sent(self) -> bool:
-        """Whether a leader may have appended the proposal, so that its outcome is uncertain."""
+        """Whether a leader may have appended the proposal, making the outcome uncertain."""
         return self.attempts > 0
 
 
@@ -205,7 +205,7 @@ class Proposals:
     ) -> None:
         """Accept a proposal and call `on_settled` with its result, possibly before returning.
 
-        The id may already be pending if the client has reconnected and repeated its request. In
+        The id may already be pending if the client has reconnected and resent its request. In
         that case, add the callback to the existing proposal and keep the later deadline.
 
         An `internal` proposal does not wait for the cluster to form. If `on_applying` is given, the
@@ -260,9 +260,10 @@ class Proposals:
     def on_leader(self) -> None:
         """Dispatch the unsent proposals after a change of leader or term.
 
-        Proposals that the previous leader may have appended are retried only after a delay. They
-        are either in the new leader's log or lost, and applying the new leader's first entry
-        reveals which. Resending them immediately would almost always append them twice.
+        Proposals that the previous leader may have appended are retried only after a delay. Each
+        such proposal is either in the new leader's log or lost, and its outcome is known once the
+        new leader's first entry is applied. An immediate retry would almost always create a
+        duplicate entry.
         """
         now = self._now()
         for proposal in self._pending.values():
@@ -416,7 +417,7 @@ class Proposals:
                 self._settle(proposal, failure)
 
     def _is_appended(self, proposal: PendingProposal) -> bool:
-        """Return whether the current leader has appended the proposal, so no retry is needed."""
+        """Return whether the current leader has already appended the proposal."""
         return proposal.index > 0 and proposal.term == self._state.term
 
     def _dispatch(self, proposal: PendingProposal) -> None:

@@ -50,7 +50,7 @@ class CrashCounter:
             self._crash_count = previous_crashes + 1
 
     def on_entry(self, index: int) -> None:
-        """Record the entry about to be applied. Raise `CrashLoop` if it caused too many crashes."""
+        """Record the next entry to apply. Raise `CrashLoop` if it has caused too many crashes."""
         if index > self._last_index:
             return
         crashes = self._crash_count if index == self._crash_index else 0
@@ -68,7 +68,7 @@ class CrashCounter:
             )
 
     def close(self) -> None:
-        """Remove the file so that the next start does not count a crash."""
+        """Remove the marker file so that this shutdown is not counted as a crash."""
         with self._lock, suppress(OSError):
             self._last_index = 0
             if self._descriptor is not None:

@@ -18,7 +18,7 @@ REJECT_BYTES_MAX = 16 * 1024
 
 
 class Decision:
-    """Scans the committed entries after a stuck entry for a `Reject` or the promise's expiry."""
+    """Searches the committed log past a stuck entry until a `Reject` or the promise's expiry."""
 
     def __init__(self, log: LogStore, index: int) -> None:
         self._log = log

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """A promise to apply an entry only if the log passes `until_ms` without a `Reject` for it.
+    """A promise not to apply an entry unless the log passes `until_ms` without a `Reject`.
 
     The field names are stored on disk and must not be changed.
     """

@@ -98,13 +98,13 @@ class Rejection(Component):
         self._crash_counter = CrashCounter(state.directory, last_index=opened.store.last_index)
         self._applier.gate = Gate(self._record.rejected, self._crash_counter.on_entry)
         self._previous_run_index = opened.store.last_index if passed_index is None else passed_index
-        """The last entry that an earlier run may have applied and then lost in a crash."""
+        """The index of the last entry that the raftnode may have applied before it restarted."""
         self._next_report_at = 0.0
         self._error: BaseException | None = None
         """The error that stopped the applier."""
         self._is_error_handled = False
         self._stopped_at = 0.0
-        """The time at which the applier failed or, later, at which the decision was saved."""
+        """The time at which the applier failed. Reset when the decision is saved."""
         self._promise: Promise | None = None
         """The current promise. It remains set after the decision, until the group is closed."""
         self._decision: Decision | None = None
@@ -163,7 +163,7 @@ class Rejection(Component):
             )
             self._make_promise(promise)
         elif until_ms:
-            # The sender's promise has expired, but only an entry with a later time can end it.
+            # The sender's promise has expired. Ending it requires an entry with a later timestamp.
             self._append_if_leader(Barrier())
         if not report.is_response:
             self._state.transport.send(sender, self._build_report(report.index, is_response=True))
@@ -283,7 +283,7 @@ class Rejection(Component):
 
     @property
     def _is_first_attempt(self) -> bool:
-        """Whether the entry is a possible cause of the failure and is new in this run."""
+        """Whether the entry may have caused the failure, and no earlier run can have applied it."""
         error = self._error
         is_new_entry = self._applier.state.applied_index >= self._previous_run_index
         return error is not None and is_new_entry and may_be_caused_by_entry(error)
@@ -358,7 +358,7 @@ class Rejection(Component):
             self._propose_decision()
 
     def _is_new_or_extended(self, promise: Promise) -> bool:
-        """Return whether the node can accept the promise, either as new or as an extension."""
+        """Return whether the node can accept the promise as a new or extended promise."""
         current = self._promise
         if current is not None and (
             current.index != promise.index or current.until_ms >= promise.until_ms

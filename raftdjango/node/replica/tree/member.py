@@ -33,8 +33,9 @@ class MemberTree:
         self._member_urls: dict[str, str] = {}
         self._is_another_member_up = False
         self._sequence_offset_ms = 0
-        """The offset that is added to this machine's clock to produce a sequence number. It is
-        increased as needed so that the result never falls behind a number that was received."""
+        """The offset that is added to this machine's clock to produce a sequence number. The offset
+        is increased as needed so that the result is never lower than any sequence number
+        received."""
 
     def handle_report(self, data: bytes) -> bytes:
         """Respond to a replica's report. Raise `ValueError` if the report is malformed."""

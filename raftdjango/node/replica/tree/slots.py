@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 SLOTS_MAX = 8
 DISPLACEMENT_FACTOR = 3
-"""To keep the tree flat, a branch displaces another branch if it is larger by this factor."""
+"""A branch can take the slot of a branch that is smaller by this factor, to keep the tree flat."""
 REPORT_INTERVAL_S = 1.0
 """Interval at which a replica reports to its source."""
 RESPONSE_TIMEOUT_S = 3.0

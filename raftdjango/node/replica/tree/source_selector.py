@@ -4,7 +4,7 @@ The tree has no central coordinator. A replica sends a report to its source once
 response describes the state of that source. When the replica has a reason to switch (see
 `SearchGoal`), it searches for a better source by sending the same report to other nodes, one at a
 time. It keeps following its current source during the search. The replica switches immediately to
-a candidate that has no drawbacks. If there is no such candidate, the replica considers the best
+a candidate that has no penalties. If there is no such candidate, the replica considers the best
 remaining candidate at the end of the search (see `Drawbacks`).
 
 Sequence numbers prevent cycles. Each member includes an increasing sequence number in its
@@ -34,8 +34,7 @@ if TYPE_CHECKING:
     from raftdjango.wire.status import ReplicaStatus
 
 GRACE_PERIOD_S = 3.0
-"""How long a replica tolerates an unhealthy source, multiplied by the replica's depth in the tree.
-
+"""A replica tolerates an unhealthy source for this duration multiplied by its depth in the tree.
 Replicas near the root therefore switch first, and their descendants do not need to switch at all.
 """
 PROBE_INTERVAL_S = 0.25
@@ -51,11 +50,12 @@ BACKOFF_MAX_S = 16.0
 URGENT_BACKOFF_MAX_S = 4.0
 """Maximum delay between searches while the replica has no responsive source."""
 SLOT_TIMEOUT_S = 5.0
-"""How long a replica waits for candidates to become ready before it accepts a source that has
-drawbacks, such as a node without a free slot."""
+"""How long a replica waits for candidates to become ready before it accepts a suboptimal source,
+such as a node without a free slot."""
 FIRST_SLOT_TIMEOUT_S = 300.0
-"""Used instead of `SLOT_TIMEOUT_S` while the replica has no database. The wait is longer because
-replicas that started at the same time must download their own snapshots before becoming sources."""
+"""The timeout that replaces `SLOT_TIMEOUT_S` while the replica has no database. The wait is longer
+because replicas that started at the same time must download their own snapshots before becoming
+sources."""
 FAILURE_PENALTY_S = 30.0
 """For this long after a failure, a source is selected only as a last resort."""
 PROBLEM_LENGTH_MAX = 200
@@ -76,7 +76,7 @@ class ReplicaInfo(NamedTuple):
 
 
 class Drawbacks(NamedTuple):
-    """The drawbacks of a source, in descending order of severity.
+    """The penalties used to rank candidate sources, in descending order of severity.
 
     Instances are compared as tuples, so the smaller value belongs to the better source.
     """
@@ -86,8 +86,8 @@ class Drawbacks(NamedTuple):
     has_problem: bool
     is_missing_entries: bool
     belongs_downstream: bool
-    """Whether the candidate is configured to follow this replica. Following the candidate would
-    prevent it from doing so."""
+    """Whether the candidate is configured to follow this replica, and therefore belongs below this
+    replica in the tree."""
     is_full: bool
     is_full_leader: bool
 
@@ -98,7 +98,7 @@ class SearchGoal(Enum):
     WORKING_SOURCE = auto()
     """The source is missing, is unresponsive, or has had a problem for too long."""
     FREE_SLOT = auto()
-    """The source is full or is the leader, and therefore has no slot for the replica."""
+    """The source has no slot for the replica, because it is at capacity or is the leader."""
     BETTER_POSITION = auto()
     """The replica could move under a node named by `--follow`, or one hop closer to the root."""
 
@@ -160,7 +160,7 @@ class SourceSelector:
         self._grace_period_s = GRACE_PERIOD_S
         self._sequence = 0
         self._is_sequence_frozen = False
-        """Whether the sequence number is frozen so that a better source can overtake it."""
+        """Whether this replica's sequence number is frozen until a better source exceeds it."""
         self._leader = ""
         self._members: Mapping[str, str] = {}
         self._commit_index = 0
@@ -306,7 +306,7 @@ class SourceSelector:
     # -- The current source ----------------------------------------------------------------------
 
     def _has_higher_sequence(self, response: ReportResponse) -> bool:
-        """Return whether the sequence number proves that the responder is not a descendant."""
+        """Return whether the responding node's sequence number proves it is not a descendant."""
         return response.sequence > self._sequence
 
     def _switch_to(self, url: str, response: ReportResponse, now: float) -> None:
@@ -456,7 +456,7 @@ class SourceSelector:
         self._evaluate_candidate(search, url, response, now)
 
     def _queue_redirects(self, search: _Search, response: ReportResponse) -> None:
-        """Add the replicas that a full node has suggested to the search."""
+        """Extend the search with the replicas suggested by a node that has no free slots."""
         if self._goal is SearchGoal.BETTER_POSITION and not (
             self._should_return_to_preferred() and self._is_in_preferred_subtree(response)
         ):
@@ -471,7 +471,7 @@ class SourceSelector:
     def _evaluate_candidate(
         self, search: _Search, url: str, response: ReportResponse, now: float
     ) -> None:
-        """Switch to the candidate if it has no drawbacks. Otherwise, track the best candidate."""
+        """Switch to the candidate if it has no penalties. Otherwise, track the best candidate."""
         since_failure_s = now - self._failed_at_by_url.get(url, -math.inf)
         drawbacks = self._drawbacks_of(response)._replace(
             has_failed=since_failure_s < FAILURE_PENALTY_S,
@@ -491,7 +491,7 @@ class SourceSelector:
             search.best = _Candidate(drawbacks, url, response)
 
     def _drawbacks_of(self, response: ReportResponse) -> Drawbacks:
-        """Return the drawbacks that apply to the current source as well as to candidates."""
+        """Evaluate the penalties that apply to both the current source and candidate sources."""
         is_full = not response.has_slot
         return Drawbacks(
             is_partitioned=not response.member,
@@ -509,7 +509,7 @@ class SourceSelector:
         return drawbacks < self._drawbacks_of(self._upstream)
 
     def _finish_search(self, search: _Search, now: float) -> None:
-        """Switch to the best candidate despite its drawbacks, or schedule another search."""
+        """Switch to the best available candidate, or schedule another search."""
         wait_s = SLOT_TIMEOUT_S if self._get_info().applied_index else FIRST_SLOT_TIMEOUT_S
         should_wait = search.unready_count > 0 and now - self._goal_since < wait_s
         if search.best is not None and not should_wait:

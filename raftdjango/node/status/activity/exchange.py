@@ -34,8 +34,8 @@ BACKFILL_REQUESTS = 3
 """Number of initial reports that request earlier statistics. A single request is not enough,
 because the streams to the other members do not all open at the same time."""
 BACKFILL_MARGIN_S = 1.0
-"""A member sends its earlier statistics only if they cover this much more time than the
-requester's statistics do."""
+"""A member sends its earlier statistics only if the period they cover exceeds the requester's
+period by this margin."""
 TICK_INTERVAL_S = 0.2
 
 

@@ -139,7 +139,7 @@ class Tally:
 
     @property
     def weight(self) -> float:
-        """The caller's significance, measured in seconds of holding the write lock.
+        """The weight used to rank the caller, based on how many seconds it held the write lock.
 
         Each event, such as a lost lock or a conflict, counts as one second.
         """
@@ -147,7 +147,7 @@ class Tally:
 
 
 class Tallies(dict[str, Tally]):
-    """Maps caller names to tallies, and evicts the least significant callers when it is full."""
+    """A bounded map of caller names to statistics that evicts the lowest-ranked callers."""
 
     def __missing__(self, name: str) -> Tally:
         if len(self) >= 2 * CALLERS_MAX:

@@ -1,4 +1,4 @@
-"""Patches for Django code that bypasses the routers and assumes related rows share a database.
+"""Patches for Django code that bypasses routers and assumes that related rows share a database.
 
 Content types are stored in a single table for the whole site, so a content type id refers to the
 same model in every shard.

@@ -121,7 +121,7 @@ IMPORTED_INTERNALS = (
 )
 """Internal names that the database backend imports, mostly to use as base classes.
 
-These names need no system check because a missing name causes an `ImportError` that identifies it.
+These names need no system check. If a name is missing, the resulting `ImportError` identifies it.
 """
 
 FEATURES = (

@@ -32,7 +32,7 @@ class OneDatabaseCommand(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Default `--database` to None so that an explicit `--database default` can be detected."""
         super().add_arguments(parser)
-        # Keep the default if another app's subclass has changed it.
+        # Don't override a custom default that another app's subclass has set.
         if parser.get_default("database") == DEFAULT_DB_ALIAS:
             parser.set_defaults(database=None)
 

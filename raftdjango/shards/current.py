@@ -29,11 +29,11 @@ _selections: ContextVar[tuple[_Selection, ...]] = ContextVar("raftdjango_shards"
 
 
 class NoShardChosen(RuntimeError):
-    """Raised when an operation requires a current shard but no shard has been chosen."""
+    """Raised when an operation requires a current shard but no shard is selected."""
 
 
 def current_shard_or_none() -> str | None:
-    """Return the alias of the current shard, or None if no shard has been chosen."""
+    """Return the alias of the current shard, or None if no shard is selected."""
     selections = _selections.get()
     return selections[-1].alias if selections else None
 
@@ -61,7 +61,7 @@ def require_shard(required_by: str) -> str:
 def ensure_configured(alias: str) -> str:
     """Return `alias`, or raise `ImproperlyConfigured` if it is not a shard in `DATABASES`.
 
-    The alias may have been chosen by another machine that is configured with more shards.
+    The alias may have been assigned by another machine that is configured with more shards.
     """
     if not is_shard(alias):
         raise ImproperlyConfigured(

@@ -37,7 +37,7 @@ _Clause = tuple[str, list[Token]]
 """A quoted column name and the tokens of its new value. For a condition, see `WHERE_CLAUSE`."""
 
 WHERE_CLAUSE = ""
-"""Takes the place of the column name in the clause that holds the WHERE condition.
+"""Sentinel that is used instead of a column name to identify the WHERE condition.
 
 Callers rely on this value being falsy.
 """
@@ -251,7 +251,7 @@ def _is_deterministic_expression(tokens: list[Token]) -> bool:
     if not tokens or not words <= _WORDS_IN_EXPRESSIONS:
         return False
     if _has_arithmetic(tokens) and (tokens[0].kind is TokenKind.WORD or "CASE" in words):
-        # The expression could yield a computed number for some rows and another value for others.
+        # The result could be a computed number for some rows and a non-computed value for others.
         return False
     query = [*tokenize("SELECT"), *tokens, *tokenize('FROM "t"')]
     return _TokenValidator(query, allows_arithmetic=True).accepts(_POSITION_AFTER_SELECT)

@@ -277,7 +277,7 @@ def _as_time_argument(argument: Any) -> Any:
 
 
 def nondeterminism_reason(sql: str, *, allow_time_zone: bool = False) -> str | None:
-    """Explain why a statement could give different results on different nodes, or return None.
+    """Return the reason why a statement may be nondeterministic, or None if it is deterministic.
 
     If `allow_time_zone` is true, the statement is allowed to depend on the machine's time zone.
 

@@ -95,7 +95,7 @@ class ReplicatedStorage(Storage):
     def url(self, name: str | None) -> str:
         if self.base_url is None:
             raise ValueError("This file is not accessible via a URL.")
-        # Quoting also escapes colons, which could make `urljoin()` treat the name as a full URL.
+        # Quoting also escapes colons, so `urljoin()` cannot mistake the name for a full URL.
         return urljoin(self.base_url, (filepath_to_uri(name) or "").lstrip("/"))
 
     def is_name_available(self, name: str, max_length: int | None = None) -> bool:

@@ -48,7 +48,7 @@ class ContentReader(io.RawIOBase):
         origins = (0, self._position, self._file.size)  # SEEK_SET, SEEK_CUR, SEEK_END
         position = origins[whence] + offset
         if position < 0:
-            # Raise EINVAL as a regular file would, which `zipfile` relies on to detect short files.
+            # Raise EINVAL like a regular file. `zipfile` relies on this to detect short files.
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         self._position = position
         return position

@@ -128,9 +128,9 @@ class FileTables:
     def read_confirming_miss(self, lookup: Callable[[], T]) -> T:
         """Return the result of `lookup`, repeating it as a linearizable read if it finds nothing.
 
-        A miss may be stale. Another machine may have just saved the file, and the row that refers
-        to the file may be in a different database that is more up to date on this machine. The
-        lookup is not repeated inside a transaction.
+        A local read may miss a file that exists. Another machine may have just saved the file, and
+        the row that refers to the file may be in a different database that is more up to date on
+        this machine. The lookup is not repeated inside a transaction.
         """
         result = lookup()
         if result or connections[self._alias].in_atomic_block:

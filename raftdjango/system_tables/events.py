@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 # Changing these values requires a new format version, because nodes that use different values
 # would diverge.
 LEASE_MS = 7 * 24 * 3_600_000
-"""A subscription expires this long after its last `Subscribe` entry."""
+"""Lifetime of a subscription, measured from its last `Subscribe` entry."""
 RETENTION_MS = 600_000
 """How long row changes are retained for watchers."""
 WATCHERS = ""
@@ -75,7 +75,10 @@ class Subscription(NamedTuple):
 
     @property
     def position(self) -> Position:
-        """The position from which changes are retained. For a task, the first unsent change."""
+        """The position from which changes are retained.
+
+        If the reader is a task, this is the position of the first change that has not been sent.
+        """
         return Position(self.log_index, self.number)
 
     def covers(self, parents: tuple[Parent, ...]) -> bool:
@@ -94,7 +97,7 @@ def read_subscriptions(connection: sqlite3.Connection) -> list[Subscription]:
 def find_subscription(
     connection: sqlite3.Connection, table: str, reader: str
 ) -> Subscription | None:
-    """Return a reader's subscription to a table, even if it has expired, or None."""
+    """Return a reader's subscription to a table (even if expired), or None if there is none."""
     if not has_table(connection, SUBSCRIPTION):
         return None
     sql = f"SELECT * FROM main.{SUBSCRIPTION} WHERE table_name = ? AND reader = ?"

@@ -83,7 +83,7 @@ _SCHEMA = (
 
 @immutable
 class AppliedState:
-    """The log position that a database has reached, and the cluster that it belongs to."""
+    """A database's log position and the cluster to which the database belongs."""
 
     applied_index: int = 0
     applied_term: int = 0
@@ -195,5 +195,5 @@ def project_tables_and_views(connection: sqlite3.Connection) -> list[str]:
 
 
 def is_project_name(name: str) -> bool:
-    """Return True unless a name starts with a prefix reserved for SQLite or the system tables."""
+    """Return whether a name is outside the namespaces reserved for SQLite and system tables."""
     return not fold_case(name).startswith(("sqlite_", PREFIX))

@@ -70,7 +70,7 @@ class InProcessCluster:
         self.winners = ConflictWinners()
         self.leader = InProcessLeader(self._apply)
         self.connection_lock = threading.Lock()
-        """Held while the connection is in use, to prevent other threads from forking."""
+        """Prevents other threads from forking the process while the connection is in use."""
         self.connection = open_database(path)
         self.applier = Applier(
             self.connection,

@@ -34,7 +34,8 @@ _RUN_ID = os.getpid()
 _ADDRESSES_VARIABLE = "RAFTDJANGO_TEST_DATABASES"
 """Environment variable through which spawned child processes find the test process.
 
-Its value maps the path of each explicitly named test database to the cluster's address.
+Its value maps the path of each explicitly named test database to the address of that database's
+cluster.
 """
 
 

@@ -69,7 +69,7 @@ def inject(
     if applied and fault is not Fault.UNCERTAIN:
         raise ValueError("applied=True can only be used with the 'uncertain' fault.")
     if times is not None and times < 1:
-        raise ValueError(f"The times argument must be at least 1 or None, not {times}.")
+        raise ValueError(f"The times argument must be None or at least 1, not {times}.")
     _check_test_database(using)
     if before is not None and in_test_case(connections[using]):
         raise ImproperlyConfigured(

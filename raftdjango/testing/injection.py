@@ -45,7 +45,7 @@ class Fault(Enum):
 
 
 class InjectedOutcome(Outcome):
-    """The outcome of an injected conflict, which must not be hidden by a transaction replay."""
+    """The outcome of an injected conflict. Replaying the transaction must not hide the conflict."""
 
     __slots__ = ()
 
@@ -178,7 +178,7 @@ def _claim_next_injection(using: str) -> Injection | None:
 
 
 def _run_in_thread(write: Callable[[], object]) -> None:
-    """Run `write` in a new thread, which has its own connections, and wait for it to finish."""
+    """Run `write` in a new thread with its own connections, and wait for the thread to finish."""
     errors: list[BaseException] = []
 
     def run() -> None:

@@ -4,8 +4,8 @@ The `atomic()` blocks opened by the test case are not treated as a transaction. 
 outermost savepoint inside them represents the project's transaction, and releasing that savepoint
 counts as a commit.
 
-By default, writes bypass replication and the rows are kept as SQLite wrote them, so a test suite
-runs almost as fast as on stock SQLite. Statements that cannot be replicated are still rejected.
+By default, writes bypass replication and go directly to SQLite, so a test suite runs almost as fast
+as on stock SQLite. Statements that cannot be replicated are still rejected.
 
 A write takes the full replication path if the test verifies replication, if it injects faults, or
 if changes are being recorded for a subscription. In that case, the write-set is built from the
@@ -79,7 +79,7 @@ class CommitterUnderTest(committer.Committer):
 
     @property
     def _bypasses_replication(self) -> bool:
-        """Whether rows are kept as SQLite writes them, bypassing write capture and the applier."""
+        """Whether writes go directly to SQLite, bypassing write capture and the applier."""
         return self._in_test_case and not (
             self._verify_enabled
             or injection.has_injections(self.django.alias)
@@ -292,7 +292,7 @@ class CommitterUnderTest(committer.Committer):
             return
         if local.state is not LocalState.WRITING or not local.capture.length():
             return
-        # Earlier entries were applied inside the test's transaction, so its snapshot has advanced.
+        # The snapshot has advanced because entries were applied inside the test's transaction.
         self.executor.state.history.snapshot = local.snapshot()
         write_set = self.build_write_set(local.capture.read_journal())
         self._execute_savepoint(StatementKind.ROLLBACK_TO, name)
@@ -320,7 +320,7 @@ class CommitterUnderTest(committer.Committer):
         return replace(write_set, expected_digest=digest)
 
     def check_outcome(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
-        """Return the conflict if the write should be retried, and raise any other apply error.
+        """Return the conflict if the write should be retried. Raise any other error.
 
         An injected conflict in an explicit transaction is raised rather than returned. Otherwise,
         the transaction would be replayed successfully and the test would never see the conflict.

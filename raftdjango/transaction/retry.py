@@ -120,7 +120,7 @@ class Retry:
         )
 
     def __exit__(self, *exc: object) -> None:
-        """Do nothing. Python only calls `__enter__()` if this method is also defined."""
+        """Do nothing. This method exists only so that a `with` statement calls `__enter__()`."""
 
     def _run(self, function: Callable[..., R], args: Any, kwargs: Any) -> R:
         connection = connections[self.using]

@@ -16,7 +16,10 @@ class NotAppended(Enum):
     TOO_LARGE = "too large"
     NOT_LEADER = "not leader"
     HELD = "held"
-    """The leader is holding the proposal until a lock is released. This is never sent to peers."""
+    """The leader is holding back the proposal until a lock is released.
+
+    This value is never sent to peers.
+    """
     LOCKED = "locked"
 
 

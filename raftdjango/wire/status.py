@@ -88,7 +88,7 @@ class MemberStatus(TypedDict, total=False):
     round_trip_ms: float | None
     is_unreached: bool
     is_unresponsive: bool
-    """True if the member is considered down only because calls to it time out.
+    """Whether timed-out requests are the only reason why the member is considered down.
 
     In that case, the member may still be running.
     """

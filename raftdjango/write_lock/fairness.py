@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 
 LATENESS_THRESHOLD_S = 0.06
-"""The median delay in applying entries, relative to other nodes, at which a machine is late."""
+"""Median apply lag, relative to the other nodes, at which a machine is considered late."""
 SAMPLE_COUNT = 5
 """Number of lateness measurements to keep. Their median is used, so outliers have no effect."""
 LATE_CATCH_UP_TIMEOUT_S = 2.0
@@ -27,7 +27,7 @@ CATCH_UP_TIMEOUT_S = 15.0
 This leaves half of the lock's time limit for the transaction itself.
 """
 BACKOFF_FACTOR = 4
-"""Ratio of a late machine's backoff period to the time for which it delayed other writers."""
+"""A late machine's backoff period, as a multiple of the delay that it caused other writers."""
 SLOW_DELAY_THRESHOLD_S = 10.0
 """A late machine is considered slow after delaying local transactions for this long."""
 DELAY_GAP_S_MAX = 1.0
@@ -43,7 +43,7 @@ class LockFairness:
     """
 
     def __init__(self, default_grant_timeout_s: float) -> None:
-        """By default, an unusable lock grant is released after `default_grant_timeout_s`."""
+        """`default_grant_timeout_s` is the default limit on holding the lock while catching up."""
         self._default_grant_timeout_s = default_grant_timeout_s
         self.reset()
 
@@ -92,7 +92,7 @@ class LockFairness:
         return max(self._median_s, current_s)
 
     def on_delayed(self, now: float) -> None:
-        """Record that a transaction is waiting for this machine to catch up or end its backoff."""
+        """Record that a transaction is waiting because this machine is lagging or backing off."""
         if now - self._last_delayed_at > DELAY_GAP_S_MAX:
             self._delayed_since = now
         self._last_delayed_at = now
@@ -134,7 +134,8 @@ class LockFairness:
     def grant_timeout_s(self, now: float, *, is_repeated: bool) -> float:
         """Return how long this machine may hold the write lock while it is still catching up.
 
-        `is_repeated` is true if the request has already had to release an earlier grant.
+        `is_repeated` is true if the lock was granted for this request before, but was released
+        because the machine did not catch up in time.
         """
         if self.is_backing_off(now):
             return 0.0

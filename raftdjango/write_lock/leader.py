@@ -4,8 +4,8 @@ The write lock is granted in order of request. A transaction is identified by it
 the id of the proposal that will commit it. When the leader appends that proposal, it releases all
 of the transaction's locks.
 
-A write that arrives without the lock is held back until the current holder releases the lock. If
-the write is still waiting after `HOLD_BACK_TIMEOUT_S`, the leader rejects it, and the
+A write whose sender does not hold the lock is held back until the current holder releases the lock.
+If the write is still waiting after `HOLD_BACK_TIMEOUT_S`, the leader rejects it, and the
 application process queues for the lock instead.
 
 Locks exist only in the leader's memory. The leader releases the locks of a node that stops
@@ -46,7 +46,7 @@ STALL_THRESHOLD_S = 0.25
 REPORTS_TIMEOUT_S = 0.25
 """Maximum time that a new leader waits for the nodes to report their locks."""
 HOLD_BACK_TIMEOUT_S = 0.5
-"""Maximum time for which the leader holds back a write that arrived without the lock.
+"""Maximum time for which the leader holds back a write whose sender does not hold the lock.
 
 This must be less than one second, because the originating node resends the write after a second.
 """
@@ -133,7 +133,7 @@ class LockManager:
         """The nodes that have not yet reported their locks to this leader."""
         self._reports_due_at = self._host.now() + REPORTS_TIMEOUT_S
         self._deferred_by_token: dict[bytes, tuple[str, LockMessage]] = {}
-        """The requests that are deferred until all locks have been reported, with their senders."""
+        """The requests (and their senders) that are deferred until all locks are reported."""
         self._holder_may_have_unreported_rows = False
         """Whether the holder of the write lock may have row locks that it has not yet reported."""
         self._paused_until = 0.0
@@ -398,7 +398,7 @@ class LockManager:
     # -- Proposals -------------------------------------------------------------------------------
 
     def admit(self, proposal_id: bytes, command: bytes) -> NotAppended | None:
-        """Return the reason why locks block a proposal, or None if it can be appended now."""
+        """Return the reason why a proposal is blocked, or None if it can be appended now."""
         if proposal_id == self.holder:
             return self._admit_holder(proposal_id, command)
         # The lock holder reserves primary keys through proposals whose ids begin with its token.
@@ -590,7 +590,7 @@ class LockManager:
             self._repeat_response(token, requester)
 
     def _sweep_holder(self, token: bytes, now: float) -> None:
-        """Ask the holder of a contended write lock to yield, or revoke the lock if it expired."""
+        """If the write lock is contended, revoke it if expired, or else ask the holder to yield."""
         requester = self._requester_by_token[token]
         is_contended = self._held_back_at_by_id or self._queue or now < self._paused_until
         if (

@@ -3,7 +3,7 @@
 DEFAULT_HOLD_LIMIT_S = 2.0
 """Default time limit for holding the write lock while other transactions are waiting."""
 ROW_LOCK_TIMEOUT_S = 8.0
-"""A transaction's row locks expire this long after the most recent row lock was granted."""
+"""Lifetime of a transaction's row locks, measured from when it last acquired a row lock."""
 LOCKING_TRANSACTIONS_MAX = 8192
 """Maximum number of transactions that hold or wait for locks, on the leader and on each node."""
 LOCKED_ROWS_MAX = 5000

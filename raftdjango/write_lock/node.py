@@ -102,7 +102,7 @@ class _PendingRequest:
     granted_at: float = 0.0
 
     def is_polled_by(self, params: LockRequest) -> bool:
-        """Return whether `params` polls this request instead of starting a new request.
+        """Return whether `params` is a poll for this request rather than a new request.
 
         Switching from NOWAIT to WAIT starts a new request, unless the lock is already granted.
         """
@@ -140,14 +140,17 @@ class _Transaction:
     row_lock_reports: list[LockMessage] = field(default_factory=list)
     """The RECLAIM messages that report the row locks to a new leader."""
     others_requested_rows: bool = False
-    """Whether other transactions have requested row locks, which ends local row locking."""
+    """Whether other transactions have requested row locks.
+
+    If so, this transaction can no longer lock rows without waiting for the leader's response.
+    """
     released_up_to: int = 0
-    """All write lock grants for requests up to this number have been released."""
+    """The request number up to which every grant of the write lock has been released."""
     keep_alive_timeout_s: float = 0.0
     """Maximum time between keep-alives while the write lock is contended. 0 means no limit."""
     keep_alive_at: float = 0.0
     caught_up_at: float = 0.0
-    """The time of the last keep-alive at which this node had applied every committed entry."""
+    """The last time that a keep-alive arrived while this node had no entries left to apply."""
     contended_at: float = float("-inf")
     waiter_holds_other_write_lock: bool = False
     confirmed_at: float = float("-inf")
@@ -215,7 +218,9 @@ class Locks:
     # -- Requests from application processes -----------------------------------------------------
 
     def acquire(self, params: LockRequest, *, deadline: float, reply: ReplyCallback) -> None:
-        """Request row locks, or the write lock if `params` has no rows. Call `answered` once.
+        """Request row locks, or the write lock if `params` has no rows.
+
+        The `answered` callback is called once, with the response.
 
         A request with `stall_timeout_ms` receives a response within `RESEND_INTERVAL_S`. If the
         lock has not been granted by then, the request stays queued and the client polls again.
@@ -316,7 +321,7 @@ class Locks:
     # -- Advancing a request ---------------------------------------------------------------------
 
     def _advance(self, token: bytes, transaction: _Transaction, request: _PendingRequest) -> None:
-        """Advance a request by sending it to the leader, delivering the grant or giving up."""
+        """Advance a request: send it to the leader, deliver the grant, or give up."""
         now = self._host.now()
         is_write_lock = not request.params.rows
         if self._is_draining and is_write_lock:
@@ -399,7 +404,7 @@ class Locks:
         return host.leader is not None and (is_backing_off or host.applied_index < awaited_index)
 
     def _has_grant_expired(self, request: _PendingRequest, now: float) -> bool:
-        # The longer timeout for a repeated request applies only while the client is still polling.
+        # A retried request gets the longer timeout only while the client is still polling.
         is_repeated = (
             bool(request.required_index) and now < request.reply_deadline + RESEND_INTERVAL_S
         )
@@ -488,7 +493,7 @@ class Locks:
         )
         if not request.params.rows:
             transaction.released_up_to = self._last_request_number
-        # If `stopping` is set, the client waits for the node to restart, as it does for proposals.
+        # As with proposals, `stopping` tells the client to wait for the node to restart.
         state = LockState(reason=self._describe_wait(request), stopping=self._is_draining)
         self._finish(token, transaction, state)
 
@@ -613,7 +618,7 @@ class Locks:
         token = message.token
         now = self._host.now()
         if message.request_number > request.number:
-            # The response is for a request that this node has dropped, or sent before a restart.
+            # This node has dropped the request, or has restarted since sending it.
             self._last_request_number = max(self._last_request_number, message.request_number)
             if transaction.write_lock_report is None:
                 transaction.released_up_to = self._last_request_number

@@ -72,7 +72,7 @@ class RowLocks:
         return list(self._row_count_by_table) if self.others_hold_rows(token) else []
 
     def blocking_rows(self, token: bytes, command: bytes) -> list[PackedRowId] | None:
-        """Return the rows written by the command that are locked by other transactions.
+        """Return the rows that the command writes and that other transactions have locked.
 
         Return None if the affected rows cannot be determined without applying the command.
         """
@@ -88,8 +88,8 @@ class RowLocks:
     ) -> tuple[RowsResult, tuple[int, ...]]:
         """Request additional row locks. The transaction must have no other request in the queue.
 
-        Return the result and, for NOWAIT and SKIP, the positions in `rows` of the rows that other
-        transactions hold or are waiting for.
+        Return the result and the positions in `rows` of any unavailable rows, that is, rows that
+        other transactions hold or are waiting for. Positions are only returned for NOWAIT and SKIP.
         """
         dependents = self._dependents(token)
         unavailable_positions: tuple[int, ...] = ()
@@ -166,7 +166,7 @@ class RowLocks:
         """Return whether the transaction can lock a row without waiting."""
         if row in self._holder_by_row:
             return self._holder_by_row[row] == token
-        # The transaction goes ahead of any waiters that are already waiting for it to finish.
+        # A transaction may skip ahead of the waiters that it is already blocking.
         return row not in self._waiters_by_row or self._waiters_by_row[row] <= dependents
 
     def _holders_and_waiters(

@@ -206,7 +206,7 @@ class Add(MemberChange):
 
 
 class Remove(MemberChange):
-    """Removes a member. For a machine that has not joined yet, revokes its permission to join."""
+    """Removes a member, or revokes a machine's permission to join if it has not joined yet."""
 
     name = "remove"
     help = "Permanently remove a member from the cluster."
@@ -295,7 +295,7 @@ class Replace(MemberChange):
             states = {row["id"]: row["state"] for row in current["members"]}
             return states.get(name) != MemberState.UP
 
-        # A machine that has just lost power is still reported as up for this long.
+        # After a machine loses power, it can take this long to be reported as down.
         detection_time_s = silence_timeout_s(get_settings().election_timeout_ms / 1000) + 0.5
         if name == status["node"] or not self.wait_for_status(alias, is_not_up, detection_time_s):
             raise OperationAborted(

@@ -121,7 +121,7 @@ class Dialog:
 
     style = no_style()
     is_stdout_reserved = False
-    """Whether a file is being written to standard output, so that messages must go elsewhere."""
+    """Whether a file is being written to standard output. If so, messages must go elsewhere."""
 
     def __init__(self) -> None:
         self.messages: list[str] = []
@@ -212,7 +212,7 @@ class Operation:
         self.run()
 
     def _warn_about_other_databases(self) -> None:
-        """Warn if the operation covers only the default database of a project that has several."""
+        """Warn if the project has several databases but the operation covers only the default."""
         database_count = len(replicated_aliases())
         command = self.command_for_all
         if database_count == 1 or command is None or self.options.verbosity < 1:

@@ -230,6 +230,6 @@ class RestorePrinter(SourcePrinter):
         if plan.has_other_nodes:
             self._dialog.say(
                 "The other machines will join the cluster when they start. If another machine "
-                "might start first, run this command there too, so that it waits for the restored "
-                "cluster instead of forming a new cluster."
+                "might start first, run this command there too, so that the machine waits for the "
+                "restored cluster instead of forming a new cluster."
             )

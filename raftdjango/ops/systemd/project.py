@@ -43,7 +43,7 @@ class Project:
     directory: Path
     nodes: list[str]
     data_directories: list[Path]
-    """The directories that contain the replicated databases and `DATA_DIR`."""
+    """`DATA_DIR` and the directories that contain the replicated databases."""
     commands: dict[str, list[str]] = field(default_factory=dict)
     """The command line for each service: `raftnode`, and optionally `web`, `celery` and `beat`."""
     environment: dict[str, str] = field(default_factory=dict)
@@ -116,7 +116,7 @@ def _node_ids(raft_settings: LenientSettings) -> list[str]:
 
 
 def _data_directories(raft_settings: LenientSettings) -> list[Path]:
-    """Return the directories that contain the replicated databases and `DATA_DIR`.
+    """Return `DATA_DIR` and the directories that contain the replicated databases.
 
     Nested directories are omitted, because a nested `DATA_DIR` does not exist until the raftnode
     creates it.

@@ -98,7 +98,7 @@ def parse_admin_format(text: str) -> ParsedTime:
 
 
 def _datetime_fields(numbers: set[int]) -> Iterator[tuple[int, int, int, int, int, int]]:
-    """Yield each (year, month, day, hour, minute, second) that accounts for all the numbers."""
+    """Yield each (year, month, day, hour, minute, second) tuple that uses all of `numbers`."""
     small_numbers = {number for number in numbers if number < 60} | {0}
     years = numbers - small_numbers
     hours = {number % 12 + offset for number in small_numbers for offset in (0, 12)}
@@ -255,7 +255,7 @@ def _field_orders(text: str, numbers: list[str], *, has_month_name: bool) -> lis
     """Return the possible orders of the numbers in a date, as strings of `strftime()` codes."""
     if has_month_name:
         orders = ["d", "dY", "Yd"]
-        # Accept a two-digit year only in forms such as 24-Dec-26. Otherwise, it could be an hour.
+        # Two digits could be an hour, so treat them as a year only in forms such as 24-Dec-26.
         if re.search(r"\d[/-]\w+[/-]\d", text):
             orders.append("dy")
         return orders

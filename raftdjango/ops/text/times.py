@@ -261,7 +261,7 @@ def _apply_abbreviation(
 ) -> list[list[datetime]]:
     """Return the occurrences in every time zone that an abbreviation could refer to.
 
-    Return an empty list if no zone uses the abbreviation on that day.
+    Return an empty list if no zone uses the abbreviation on the date being parsed.
     """
     exact_matches = []
     loose_matches = []

@@ -133,8 +133,8 @@ class TestFaults:
     @pytest.mark.parametrize(
         ("mistake", "said"),
         [
-            ({"host": "other.example"}, "not valid for '127.0.0.1'). Make a certificate for"),
-            ({"days": -0.5}, "certificate has expired). Renew it"),
+            ({"host": "other.example"}, "not valid for '127.0.0.1'). Issue a certificate for"),
+            ({"days": -0.5}, "certificate has expired). Renew the"),
         ],
         ids=["wrong-name", "expired"],
     )

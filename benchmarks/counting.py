@@ -18,7 +18,7 @@ from django.urls import ResolverMatch
 from raftdjango.client import callers
 from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.entries.locked_rows import is_write
-from raftdjango.node.status.activity.last_hour import HOUR_S, LastHour
+from raftdjango.node.status.activity.last_hour import HOUR_S, ActivityWindow
 from raftdjango.node.status.activity.meter import Meter
 from raftdjango.wire.application_pb2 import LockRequest, LockState, Request
 
@@ -60,7 +60,7 @@ def main() -> None:
     report("a single write, in its raftnode", single_write)
 
     now = [0.0]
-    hour = LastHour(lambda: now[0])
+    hour = ActivityWindow(lambda: now[0])
 
     def second() -> None:
         for number in range(CALLERS):

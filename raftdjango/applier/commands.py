@@ -18,13 +18,13 @@ from raftdjango.entries import (
     ChangeMember,
     Compare,
     FormCluster,
-    HandOver,
     KeyLease,
     MemberRole,
     MigrationLock,
     RaiseFormatVersion,
     Reject,
     Stage,
+    TransferLeadership,
     Unstage,
     member_name,
 )
@@ -69,7 +69,7 @@ def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
             # may already contain the rejected entry's changes.
             for member in body.lost:
                 _change_member(cursor, ChangeMember(member, role=MemberRole.LEAVING))
-        case _ if not isinstance(body, Barrier | HandOver | Compare):
+        case _ if not isinstance(body, Barrier | TransferLeadership | Compare):
             # This message may be included in the reason of a `Reject` entry.
             raise TypeError(f"{type(body).__name__} is no command.")
 

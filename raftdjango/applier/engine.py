@@ -42,9 +42,9 @@ from raftdjango.entries import (
     ChangeMember,
     Compare,
     FormCluster,
-    HandOver,
     Reject,
     Restore,
+    TransferLeadership,
 )
 from raftdjango.sql.computed_indexes import computed_indexes, is_index_mismatch, reindex
 from raftdjango.sql.pinning import Pinning
@@ -103,7 +103,7 @@ class Applier:
         self.members_changed = False
         """Whether an entry has changed the table of members. The caller resets the flag."""
         self.hand_over_to = ""
-        """The new leader requested by the latest `HandOver` entry. The caller resets this value."""
+        """The target of the latest `TransferLeadership` entry. The caller resets this value."""
         self.find_file: Callable[[bytes], Path | None] = lambda digest: None
         """Returns the path of the uploaded file for a `Restore` entry, or None if it is missing."""
         self.on_foreign_write: Callable[[], None] = lambda: None
@@ -427,7 +427,7 @@ class Applier:
             self._foreign_keys_on = on
 
     def _after_command(self, body: Body) -> None:
-        if isinstance(body, HandOver):
+        if isinstance(body, TransferLeadership):
             self.hand_over_to = body.to
         self.members_changed |= isinstance(
             body, FormCluster | BindIncarnation | ChangeMember | Reject

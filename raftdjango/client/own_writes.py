@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
 
-class Record(dict[str, int]):
+class WriteTracker(dict[str, int]):
     """Maps each alias to the log index of the last write within a `recording()` block."""
 
-    def __init__(self, outer: Record | None = None) -> None:
+    def __init__(self, outer: WriteTracker | None = None) -> None:
         super().__init__()
         self.outer = outer
         self.committed = False
@@ -34,7 +34,7 @@ class Record(dict[str, int]):
         return self.committed or bool(self.undecided)
 
 
-_current_record: ContextVar[Record | None] = ContextVar("raftdjango_record", default=None)
+_current_record: ContextVar[WriteTracker | None] = ContextVar("raftdjango_record", default=None)
 _last_writes: ContextVar[Mapping[str, int]] = ContextVar(
     "raftdjango_last_writes",
     default={},  # noqa: B039 - never mutated
@@ -46,9 +46,9 @@ asgiref propagates changes made in an awaited thread back to the caller.
 
 
 @contextmanager
-def recording() -> Iterator[Record]:
+def recording() -> Iterator[WriteTracker]:
     """Record all writes made in the block, including those in any threads and tasks it starts."""
-    record = Record(_current_record.get())
+    record = WriteTracker(_current_record.get())
     token = _current_record.set(record)
     try:
         yield record
@@ -66,7 +66,7 @@ def unrecorded() -> Iterator[None]:
         _current_record.reset(token)
 
 
-def _active_records() -> Iterator[Record]:
+def _active_records() -> Iterator[WriteTracker]:
     record = _current_record.get()
     while record is not None:
         yield record
@@ -88,7 +88,7 @@ def proposing(proposal_id: bytes) -> Iterator[None]:
     _mark_decided(records, proposal_id)
 
 
-def _mark_decided(records: list[Record], proposal_id: bytes) -> None:
+def _mark_decided(records: list[WriteTracker], proposal_id: bytes) -> None:
     for record in records:
         record.undecided.discard(proposal_id)
 

@@ -29,7 +29,6 @@ from raftdjango.entries.commands import (
     Command,
     Compare,
     FormCluster,
-    HandOver,
     KeyLease,
     MemberRole,
     MigrationLock,
@@ -40,6 +39,7 @@ from raftdjango.entries.commands import (
     Stage,
     Subscribe,
     Table,
+    TransferLeadership,
     Unstage,
     WriteSet,
 )
@@ -202,17 +202,6 @@ def _encode_non_write_set(body: Body, message: pb.Command) -> None:
         _encode_subscribe(body, message.subscribe)
     elif isinstance(body, Barrier):
         message.barrier.SetInParent()
-    elif isinstance(body, FormCluster):
-        form = message.form_cluster
-        form.SetInParent()
-        form.cluster_id = body.cluster_id
-        form.group = body.group
-        form.nodes.update(dict(body.nodes))
-    elif isinstance(body, BindIncarnation):
-        bind = message.bind_incarnation
-        bind.SetInParent()
-        bind.node_id = body.node_id
-        bind.incarnation = body.incarnation
     elif isinstance(body, MigrationLock):
         lock = message.migration_lock
         lock.SetInParent()
@@ -234,7 +223,18 @@ def _encode_subscribe(body: Subscribe, message: pb.Subscribe) -> None:
 
 def _encode_cluster_command(body: Body, message: pb.Command) -> None:
     """Encode a command that manages the cluster rather than the project's data."""
-    if isinstance(body, RaiseFormatVersion):
+    if isinstance(body, FormCluster):
+        form = message.form_cluster
+        form.SetInParent()
+        form.cluster_id = body.cluster_id
+        form.group = body.group
+        form.nodes.update(dict(body.nodes))
+    elif isinstance(body, BindIncarnation):
+        bind = message.bind_incarnation
+        bind.SetInParent()
+        bind.node_id = body.node_id
+        bind.incarnation = body.incarnation
+    elif isinstance(body, RaiseFormatVersion):
         message.raise_format_version.format_version = body.format_version
     elif isinstance(body, ChangeMember):
         change = message.change_member
@@ -242,20 +242,14 @@ def _encode_cluster_command(body: Body, message: pb.Command) -> None:
         change.url = body.url
         change.incarnation = body.incarnation
         change.role = int(body.role)  # type: ignore[assignment]
-    elif isinstance(body, HandOver):
-        message.hand_over.to = body.to
+    elif isinstance(body, TransferLeadership):
+        message.transfer_leadership.to = body.to
     elif isinstance(body, Restore):
         message.restore.digest = body.digest
     elif isinstance(body, Compare):
         message.compare.SetInParent()
     elif isinstance(body, Reject):
         message.reject.CopyFrom(pb.Reject(index=body.index, reason=body.reason, lost=body.lost))
-
-
-_BODIES_WITHOUT_FIELDS: dict[str | None, type[Barrier | Compare]] = {
-    "barrier": Barrier,
-    "compare": Compare,
-}
 
 
 def _decode_non_write_set(kind: str | None, message: pb.Command) -> Body:
@@ -273,8 +267,8 @@ def _decode_non_write_set(kind: str | None, message: pb.Command) -> Body:
         return Unstage(message.unstage.first, message.unstage.count)
     if kind == "subscribe":
         return _decode_subscribe(message.subscribe)
-    if kind in _BODIES_WITHOUT_FIELDS:
-        return _BODIES_WITHOUT_FIELDS[kind]()
+    if kind == "barrier":
+        return Barrier()
     if kind == "migration_lock":
         lock = message.migration_lock
         if lock.until_ms > INTEGER_MAX:
@@ -317,17 +311,23 @@ def _decode_cluster_command(kind: str | None, message: pb.Command) -> Body:
         return _decode_raise_format_version(message.raise_format_version.format_version)
     if kind == "change_member":
         return _decode_change_member(message.change_member)
-    if kind == "hand_over":
-        return HandOver(message.hand_over.to)
+    if kind == "transfer_leadership":
+        return TransferLeadership(message.transfer_leadership.to)
     if kind == "restore":
-        if len(message.restore.digest) != FILE_DIGEST_BYTES:
-            raise MalformedCommand("A restore command has an invalid file digest.")
-        return Restore(message.restore.digest)
+        return _decode_restore(message.restore)
+    if kind == "compare":
+        return Compare()
     if kind == "reject":
         return Reject(message.reject.index, message.reject.reason, tuple(message.reject.lost))
     raise MalformedCommand(
         "The command's body is missing or is unknown to this release of raftdjango."
     )
+
+
+def _decode_restore(message: pb.Restore) -> Restore:
+    if len(message.digest) != FILE_DIGEST_BYTES:
+        raise MalformedCommand("A restore command has an invalid file digest.")
+    return Restore(message.digest)
 
 
 def _decode_change_member(message: pb.ChangeMember) -> ChangeMember:
@@ -465,7 +465,9 @@ def _encode_plain_result(kind: ApplyResultKind, row_count: int) -> bytes:
     return message.SerializeToString(deterministic=True)
 
 
-_ROW_TAG = bytes([pb.ApplyResult.ROWS_FIELD_NUMBER << 3 | 2])
+_LENGTH_DELIMITED = 2
+"""The protobuf wire type of a bytes field, which occupies the low three bits of the field's tag."""
+_ROW_TAG = bytes([pb.ApplyResult.ROWS_FIELD_NUMBER << 3 | _LENGTH_DELIMITED])
 _ONE_ROW_PREFIX = _encode_plain_result(ApplyResultKind.APPLIED, 1) + _ROW_TAG
 """The encoded result of `create()` consists of this prefix, a length byte and the returned row."""
 _ONE_BYTE_VARINT_MAX = 127
@@ -480,6 +482,7 @@ def encode_apply_result(result: ApplyResult) -> bytes:
         if len(result.rows) == 1:
             packed_row = pack_row(result.rows[0])
             if len(packed_row) <= _ONE_BYTE_VARINT_MAX:
+                # Append the field by hand (tag, length, row), which is faster than protobuf.
                 return b"%b%b%c%b" % (plain, _ROW_TAG, len(packed_row), packed_row)
     return pb.ApplyResult(
         kind=int(result.kind),  # type: ignore[arg-type]
@@ -505,7 +508,8 @@ def decode_apply_result(data: bytes) -> ApplyResult:
     if (
         data.startswith(_ONE_ROW_PREFIX)
         and length_offset < len(data)
-        and data[length_offset] == len(data) - row_offset <= _ONE_BYTE_VARINT_MAX
+        and data[length_offset] <= _ONE_BYTE_VARINT_MAX
+        and data[length_offset] == len(data) - row_offset
     ):
         row = unpack_row(data[row_offset:])
         return ApplyResult(ApplyResultKind.APPLIED, row_count=1, rows=(row,))

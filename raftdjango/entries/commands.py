@@ -16,7 +16,7 @@ from raftdjango.sql.values import Row, Value
 FORMAT_VERSION = 9
 """The highest format version that this release supports (see docs/internals/formats.md)."""
 MEMBERS_FORMAT_VERSION = 3
-"""The format version that adds `ChangeMember`, `HandOver` and the member table's `role` column."""
+"""The format version that adds `ChangeMember`, `TransferLeadership` and the members' roles."""
 
 RESTORE_FORMAT_VERSION = 4
 """The format version that adds `Restore` and `Compare`."""
@@ -360,7 +360,7 @@ class ChangeMember:
 
 
 @immutable
-class HandOver:
+class TransferLeadership:
     """Ask the current leader to transfer leadership to the member `to`."""
 
     to: str
@@ -428,7 +428,7 @@ Body = (
     | MigrationLock
     | RaiseFormatVersion
     | ChangeMember
-    | HandOver
+    | TransferLeadership
     | Restore
     | Compare
     | Reject

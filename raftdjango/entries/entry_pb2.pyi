@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Command(_message.Message):
-    __slots__ = ("proposal_id", "expires_at_ms", "write_set", "key_lease", "barrier", "form_cluster", "bind_incarnation", "migration_lock", "raise_format_version", "change_member", "hand_over", "restore", "compare", "stage", "unstage", "reject", "subscribe")
+    __slots__ = ("proposal_id", "expires_at_ms", "write_set", "key_lease", "barrier", "form_cluster", "bind_incarnation", "migration_lock", "raise_format_version", "change_member", "transfer_leadership", "restore", "compare", "stage", "unstage", "reject", "subscribe")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_AT_MS_FIELD_NUMBER: _ClassVar[int]
     WRITE_SET_FIELD_NUMBER: _ClassVar[int]
@@ -19,7 +19,7 @@ class Command(_message.Message):
     MIGRATION_LOCK_FIELD_NUMBER: _ClassVar[int]
     RAISE_FORMAT_VERSION_FIELD_NUMBER: _ClassVar[int]
     CHANGE_MEMBER_FIELD_NUMBER: _ClassVar[int]
-    HAND_OVER_FIELD_NUMBER: _ClassVar[int]
+    TRANSFER_LEADERSHIP_FIELD_NUMBER: _ClassVar[int]
     RESTORE_FIELD_NUMBER: _ClassVar[int]
     COMPARE_FIELD_NUMBER: _ClassVar[int]
     STAGE_FIELD_NUMBER: _ClassVar[int]
@@ -36,14 +36,14 @@ class Command(_message.Message):
     migration_lock: MigrationLock
     raise_format_version: RaiseFormatVersion
     change_member: ChangeMember
-    hand_over: HandOver
+    transfer_leadership: TransferLeadership
     restore: Restore
     compare: Compare
     stage: Stage
     unstage: Unstage
     reject: Reject
     subscribe: Subscribe
-    def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_format_version: _Optional[_Union[RaiseFormatVersion, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., hand_over: _Optional[_Union[HandOver, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ..., stage: _Optional[_Union[Stage, _Mapping]] = ..., unstage: _Optional[_Union[Unstage, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ...) -> None: ...
+    def __init__(self, proposal_id: _Optional[bytes] = ..., expires_at_ms: _Optional[int] = ..., write_set: _Optional[_Union[WriteSet, _Mapping]] = ..., key_lease: _Optional[_Union[KeyLease, _Mapping]] = ..., barrier: _Optional[_Union[Barrier, _Mapping]] = ..., form_cluster: _Optional[_Union[FormCluster, _Mapping]] = ..., bind_incarnation: _Optional[_Union[BindIncarnation, _Mapping]] = ..., migration_lock: _Optional[_Union[MigrationLock, _Mapping]] = ..., raise_format_version: _Optional[_Union[RaiseFormatVersion, _Mapping]] = ..., change_member: _Optional[_Union[ChangeMember, _Mapping]] = ..., transfer_leadership: _Optional[_Union[TransferLeadership, _Mapping]] = ..., restore: _Optional[_Union[Restore, _Mapping]] = ..., compare: _Optional[_Union[Compare, _Mapping]] = ..., stage: _Optional[_Union[Stage, _Mapping]] = ..., unstage: _Optional[_Union[Unstage, _Mapping]] = ..., reject: _Optional[_Union[Reject, _Mapping]] = ..., subscribe: _Optional[_Union[Subscribe, _Mapping]] = ...) -> None: ...
 
 class WriteSet(_message.Message):
     __slots__ = ("schema_version", "foreign_keys_off", "tables", "operations", "expected_digest", "reads", "fence")
@@ -262,7 +262,7 @@ class ChangeMember(_message.Message):
     role: ChangeMember.Role
     def __init__(self, node_id: _Optional[str] = ..., url: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., role: _Optional[_Union[ChangeMember.Role, str]] = ...) -> None: ...
 
-class HandOver(_message.Message):
+class TransferLeadership(_message.Message):
     __slots__ = ("to",)
     TO_FIELD_NUMBER: _ClassVar[int]
     to: str

@@ -10,7 +10,7 @@ from django.http import HttpResponse, JsonResponse
 from django.template import TemplateDoesNotExist, loader
 from django.utils.translation import gettext
 
-from raftdjango.client.own_writes import Record, recording
+from raftdjango.client.own_writes import WriteTracker, recording
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -76,7 +76,7 @@ class ClusterErrorMiddleware(Middleware):
 
     def unavailable(self, request: HttpRequest, error: ReplicationError) -> HttpResponse:
         """Return the 503 response for a transient error. Override this method to customize it."""
-        writes: Record = getattr(request, WRITE_RECORD_ATTRIBUTE)
+        writes: WriteTracker = getattr(request, WRITE_RECORD_ATTRIBUTE)
         if writes.may_have_written:
             detail = gettext(
                 "Only some of your changes were saved. Check what was saved before trying again."

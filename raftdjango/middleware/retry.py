@@ -18,7 +18,7 @@ from django.db import connections
 from django.http import HttpResponse
 from django.http.request import UnreadablePostError
 
-from raftdjango.client.own_writes import Record, recording
+from raftdjango.client.own_writes import WriteTracker, recording
 from raftdjango.conf import replicated_aliases
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.base import Middleware
@@ -139,7 +139,7 @@ class RetryState:
         self.attempt = 0
         self.may_retry = False
         self.conflict: TransactionConflict | None = None
-        self.writes = Record()
+        self.writes = WriteTracker()
         setattr(request, STATE_ATTRIBUTE, self)
         self.saved_request = SavedRequest(request)
 
@@ -174,4 +174,4 @@ def _can_reread_body(state: RetryState) -> bool:
         return True
     # The body has been consumed, but saved form data can be used instead. This only works for POST
     # requests. For other methods, Django creates empty form data without parsing the body.
-    return request.method == "POST" and state.saved_request.has_forms
+    return request.method == "POST" and state.saved_request.has_form_data

@@ -68,7 +68,7 @@ class SavedRequest:
         return list(objects.values())
 
     @property
-    def has_forms(self) -> bool:
+    def has_form_data(self) -> bool:
         """Whether a copy of the parsed form data has been saved."""
         return bool(self._forms)
 

@@ -77,7 +77,7 @@ class InProcessLeader:
                         self.locks.sweep()
                     proposal.state = _ProposalState.WAITING
                     self._waiting_proposals[proposal_id] = proposal
-                    self.retry_held_back(proposal_id)
+                    self.append_held_back(proposal_id)
                     self._wait_until(lambda: proposal.state is not _ProposalState.WAITING)
                 self._wait_until(lambda: self._log[0] is proposal)
             return self._apply(command)
@@ -129,7 +129,7 @@ class InProcessLeader:
     def send_lock_message(self, to: str, message: LockMessage) -> None:
         """Do nothing, since there are no other nodes."""
 
-    def retry_held_back(self, proposal_id: bytes) -> None:
+    def append_held_back(self, proposal_id: bytes) -> None:
         """Append a waiting proposal unless it is still blocked by a lock."""
         proposal = self._waiting_proposals.get(proposal_id)
         if proposal is None:

@@ -62,7 +62,7 @@ class LockManagerHost(Protocol):
     def now(self) -> float:
         """Return the monotonic time in seconds."""
 
-    def retry_held_back(self, proposal_id: bytes) -> None:
+    def append_held_back(self, proposal_id: bytes) -> None:
         """Try again to append a proposal that was held back."""
 
     def reject_held_back(self, proposal_id: bytes) -> None:
@@ -479,7 +479,7 @@ class LockManager:
             self._retry_deferred()
         if self.holder is None:
             for proposal_id in list(self._held_back_at_by_id):
-                self._host.retry_held_back(proposal_id)
+                self._host.append_held_back(proposal_id)
         if self._has_changed:
             # Locks may have been released. Start over so that held-back writes go first.
             return

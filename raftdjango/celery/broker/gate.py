@@ -155,7 +155,7 @@ class Gate:
             self._holder.queues = []
         with self._lock:
             waiting = self._startable_requests()
-            busy = {held for held in waiting if held.state != State.TAKEN} | self._poll_running()
+            busy = {held for held in waiting if held.state != State.TAKEN} | self._reap_finished()
         if not waiting:
             return  # Don't query the pool size, which is unavailable once the pool has stopped.
         if not poison_check.is_in_progress(self._holder.messages()):
@@ -194,7 +194,7 @@ class Gate:
         """Return the ids in this worker's in-memory set of revoked tasks."""
         return [str(task_id) for task_id in state.revoked]
 
-    def _poll_running(self) -> set[HeldMessage]:
+    def _reap_finished(self) -> set[HeldMessage]:
         """Clean up after finished tasks, and return the messages whose tasks are still running."""
         running = set()
         for held, request in self._submitted.copy().items():

@@ -450,7 +450,7 @@ class Archiver(Component):
             return
         self._archive_ahead_since = 0.0
         is_leader_behind = state.role is Role.LEADER and state.core.commit_index < writer.index
-        writer.check_archive_ahead(has_all_entries=is_leader_behind and state.has_caught_up)
+        writer.fork_if_diverged(has_all_entries=is_leader_behind and state.has_caught_up)
         if is_leader_behind and writer.index > self._feed.last_index:
             # Append an entry. If the archive has a different entry at the same index, every node
             # will detect the mismatch and start a new timeline.

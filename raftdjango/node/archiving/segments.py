@@ -122,7 +122,7 @@ class SegmentWriter:
         self.end = max(segments, key=lambda segment: (segment.last, segment.machine), default=None)
         self.verified_index = min(self.verified_index, self.end.last if self.end else 0)
 
-    def check_archive_ahead(self, *, has_all_entries: bool) -> None:
+    def fork_if_diverged(self, *, has_all_entries: bool) -> None:
         """Determine why the archive is ahead of this node, and fork if the histories differ.
 
         Either this node is merely lagging, or its disk was reverted to an earlier state.

@@ -13,7 +13,13 @@ from django.utils.translation import gettext_lazy as _
 
 from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
 from raftdjango.conf import get_settings
-from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, HandOver, MemberRole, member_id
+from raftdjango.entries import (
+    MEMBERS_FORMAT_VERSION,
+    ChangeMember,
+    MemberRole,
+    TransferLeadership,
+    member_id,
+)
 from raftdjango.node.status.reports import silence_timeout_s
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -403,7 +409,7 @@ class Transfer(MemberChange):
                 % {"name": name}
             )
 
-        return PlannedChange(HandOver(row["member"]), await_result)
+        return PlannedChange(TransferLeadership(row["member"]), await_result)
 
 
 def _member_row(status: Status, name: str) -> MemberStatus:

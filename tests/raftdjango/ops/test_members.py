@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.entries import ChangeMember, HandOver, MemberRole
+from raftdjango.entries import ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.subcommands import members
 from tests.support.fake_status import (
@@ -161,7 +161,7 @@ def test_a_member_that_only_the_leader_hears_counts_for_the_majority(proposed: l
 
 def test_unfinished_transfer_or_removal_is_reported(proposed: list[Any]) -> None:
     assert "Timed out waiting for node n2" in error_message(cluster(), "transfer", "n2")
-    assert proposed == [HandOver("n2")]
+    assert proposed == [TransferLeadership("n2")]
     assert raftctl(cluster(), "remove", "n2") == "Node n2 is being removed."
 
 

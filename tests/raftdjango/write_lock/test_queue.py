@@ -9,7 +9,7 @@ import pytest
 
 from raftcore.messages import AppendEntries, TimeoutNow
 from raftdjango.applier import Locked
-from raftdjango.entries import Barrier, HandOver, KeyLease
+from raftdjango.entries import Barrier, KeyLease, TransferLeadership
 from raftdjango.node.limits import DRAIN_TIMEOUT_S, TRANSFER_TIMEOUT_S
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.raft.proposals import forwarded as forwards
@@ -280,7 +280,7 @@ def test_stopping_node_returns_a_grant_that_was_in_flight(cluster, n2, n3):
 
 def test_a_handover_waits_for_the_holder(cluster, n2, n3):
     n2.take(b"t")
-    n3.write(b"transfer", HandOver("n3"))
+    n3.write(b"transfer", TransferLeadership("n3"))
     cluster.pass_time(1)
     assert (n2.keep_alive(b"t").should_yield, cluster.leader()) == (True, "n1")
     n2.write(b"t")
@@ -291,7 +291,7 @@ def test_a_handover_waits_for_the_holder(cluster, n2, n3):
 def test_handover_admits_writes_but_delays_grants_until_it_fails(cluster, n2, n3):
     cluster.network.lose(lambda sender, to, item: type(item) is TimeoutNow)
     n2.take(b"first")
-    n3.write(b"transfer", HandOver("n3"))
+    n3.write(b"transfer", TransferLeadership("n3"))
     n3.take(b"second")
     n3.write(b"w")
     n2.end(b"first")

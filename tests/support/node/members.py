@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest import mock
 
-from raftdjango.entries import ApplyResultKind, ChangeMember, HandOver, MemberRole
+from raftdjango.entries import ApplyResultKind, ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.subcommands import SUBCOMMANDS, members
 from raftdjango.ops.subcommands.operation import Dialog
@@ -74,7 +74,7 @@ def remove(cluster, name):
 
 def transfer(cluster, name):
     """Do through n1 what `raftctl transfer` does."""
-    change(cluster, "n1", HandOver(member_id(cluster, name)))
+    change(cluster, "n1", TransferLeadership(member_id(cluster, name)))
     wait_until(lambda: cluster.leader() == name, f"{name} to lead")
 
 

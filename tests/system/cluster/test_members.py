@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-from raftdjango.entries import HandOver
+from raftdjango.entries import TransferLeadership
 from tests.support.harness import STEADY, Cluster, free_ports
 from tests.support.node.nodes import command, member
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -78,7 +78,7 @@ def test_member_works_with_only_outgoing_connections(bare_cluster: Cluster) -> N
             return True
         # The leader withdraws its offer after an election timeout, so it may have to be repeated.
         with closing(cluster.client("n3")) as client:
-            client.propose(*command(HandOver(name), client=client), timeout_s=TIMEOUT_S)
+            client.propose(*command(TransferLeadership(name), client=client), timeout_s=TIMEOUT_S)
         return False
 
     for leader in ("n1", "n2"):

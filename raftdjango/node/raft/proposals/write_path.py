@@ -91,7 +91,7 @@ class WritePath:
 
     # -- The interface that `Locks` uses -------------------------------------------------------
 
-    def retry_held_back(self, proposal_id: bytes) -> None:
+    def append_held_back(self, proposal_id: bytes) -> None:
         """Retry a proposal that was blocked by a lock."""
         self.forwards.retry(proposal_id)
         self.proposals.dispatch(proposal_id)

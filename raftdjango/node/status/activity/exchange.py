@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raftdjango.entries import member_name
 from raftdjango.node.context import Component
 from raftdjango.node.link.calls import GetActivity
-from raftdjango.node.status.activity.last_hour import LastHour
+from raftdjango.node.status.activity.last_hour import ActivityWindow
 from raftdjango.node.status.activity.meter import Meter
 from raftdjango.node.tasks import run_periodically
 from raftdjango.wire.peer_pb2 import Activity
@@ -49,7 +49,9 @@ class ActivityExchange(Component):
         self._state = state
         self._locks = locks
         self.meter = Meter(state.now)
-        self._last_hour: LastHour = previous._last_hour if previous else LastHour(state.now)
+        self._last_hour: ActivityWindow = (
+            previous._last_hour if previous else ActivityWindow(state.now)
+        )
         self._last_election_term: int = previous._last_election_term if previous else state.term
         if previous is not None:
             self.meter.totals = previous.meter.totals

@@ -96,7 +96,7 @@ class _TimeSeries(Generic[T]):
         return self.values[-1]
 
 
-class LastHour:
+class ActivityWindow:
     """The last hour's chart data and per-caller statistics. Use only on the event loop."""
 
     def __init__(self, now: Callable[[], float]) -> None:

@@ -113,7 +113,7 @@ def test_another_history_gets_a_timeline_of_its_own(archive, last):
     Node(archive, "n1").sees(9).writes()
     for name in ("n1", "n2"):
         rolled_back = Node(archive, name, forks_at=5).sees(last)
-        rolled_back.check_archive_ahead(has_all_entries=False)
+        rolled_back.fork_if_diverged(has_all_entries=False)
         rolled_back.writes()
     found = written(archive)
     assert found["aa-1"] == [(1, 9, "n1")]
@@ -124,7 +124,7 @@ def test_another_history_gets_a_timeline_of_its_own(archive, last):
 def test_a_node_that_only_lags_stays_in_the_timeline(archive):
     Node(archive, "n1").sees(9).writes()
     two = Node(archive, "n2").sees(4)
-    two.check_archive_ahead(has_all_entries=True)
+    two.fork_if_diverged(has_all_entries=True)
     assert two.timeline.name == "aa-1"
 
 

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.entries import ChangeMember, HandOver, MemberRole
+from raftdjango.entries import ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.guards.history import extend, first_difference
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
@@ -112,7 +112,7 @@ def test_lost_writes_are_not_overwritten_before_resynced_leader_compares_histori
     await_compaction(cluster, "n2", "n3", beyond=30)
     ask(cluster, "n3", Resync(), through="n2")
     wait_until(lambda: (s := cluster.status("n3")).get("from_copy") and s["ready"], "the copy")
-    change(cluster, "n2", HandOver("n3"))
+    change(cluster, "n2", TransferLeadership("n3"))
     wait_until(lambda: cluster.leader() == "n3", "n3 to lead")
 
     def is_lost(sender, to, item):

@@ -590,7 +590,7 @@ class LockManager:
             self._repeat_response(token, requester)
 
     def _sweep_holder(self, token: bytes, now: float) -> None:
-        """If the write lock is contended, revoke it if expired, or else ask the holder to yield."""
+        """Under contention, revoke an expired write lock, or ask its holder to yield."""
         requester = self._requester_by_token[token]
         is_contended = self._held_back_at_by_id or self._queue or now < self._paused_until
         if (

@@ -181,7 +181,7 @@ class LockedConnection(sqlite3.Connection):
             if token.kind is TokenKind.WORD:
                 return (
                     f"The function {token.unquoted}() is defined by the application and is not "
-                    "available to raftnodes. Use it only in queries, and store its result in a "
+                    "available to raftnodes. Compute the value in Python and store it in a "
                     "column."
                 )
         return None

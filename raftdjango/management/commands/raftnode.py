@@ -52,7 +52,7 @@ class Command(OperatorCommand):
             type=_parse_url,
             metavar="URL",
             help="Runs as a replica instead of a member. The replica receives data from the node "
-            "at this URL, or from another node while that node is unavailable. Can be used "
+            "at this URL, or from another node while the URL is unreachable. Can be used "
             "multiple times.",
         )
         parser.add_argument(

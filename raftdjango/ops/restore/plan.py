@@ -67,7 +67,7 @@ NO_DATABASE = Path(":memory:")
 
 @dataclass(frozen=True)
 class Replacement:
-    """A checked file that is ready to replace one database."""
+    """A verified file that is ready to replace one database."""
 
     preview: DatabasePreview
     pending: PendingRestore

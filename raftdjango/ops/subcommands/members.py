@@ -433,7 +433,7 @@ def _removal_problem(status: Status, name: str) -> str | None:
     members = status["members"]
     other_voters = sorted(row["id"] for row in members if row["voter"] and row["id"] != name)
     if not other_voters:
-        message = gettext("Node %(name)s is the only voter. Add another voter before removing it.")
+        message = gettext("Node %(name)s is the only voter. Add another voter first.")
         return message % {"name": name}
     rows = {row["id"]: row for row in members}
     unavailable = [voter for voter in other_voters if not _can_acknowledge_entries(rows[voter])]

@@ -34,8 +34,8 @@ def test_backup_download_advice_names_the_database() -> None:
 
 def test_migrate_advice_after_adopt_names_the_database() -> None:
     with mock.patch.object(Restore, "run"):
-        assert raftctl("adopt", "a.sqlite3").endswith("manage.py migrate.\n")
-        assert raftctl("adopt", "a.sqlite3", "--database=other").endswith("--database other.\n")
+        assert "'manage.py migrate'" in raftctl("adopt", "a.sqlite3")
+        assert "migrate --database other'" in raftctl("adopt", "a.sqlite3", "--database=other")
 
 
 def test_advice_for_an_unreadable_database_names_the_database() -> None:

@@ -59,7 +59,7 @@ def test_advice_resolves_empty_cluster_and_shared_archive_problems(tmp_path):
 
         new.start()
         advice = await_problem(ProblemKind.ARCHIVE_HAS_THE_SITE, lambda: new.status("n1"))
-        new.raftctl("n1", *re.search(r"raftctl (restore .*?)\. ", advice)[1].split(), "--yes")
+        new.raftctl("n1", *re.search(r"raftctl (restore .*?)'", advice)[1].split(), "--yes")
         assert not problem(new, "has no data"), "it advises a second restore"
         assert new.worker("n1").call("items") == {"real": 0}
 

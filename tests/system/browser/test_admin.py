@@ -148,7 +148,7 @@ def test_every_machine_shows_the_same_status_without_javascript(
             lambda name=name: plain.goto(sites.page(name)) and HEALTHY in plain.content(), "health"
         )
         assert plain.locator(".raft-member.raft-up").count() == 3
-        assert plain.locator(".raft-member >> text=leader").count() == 1
+        assert plain.locator(".raft-member .raft-leader >> text=leader").count() == 1
         assert "this machine" in member(plain, name).inner_text()
         assert plain.is_visible("text=Reload")
 

@@ -181,7 +181,7 @@ def test_migrate_reports_an_uncertain_outcome_if_its_raftnode_stays_down(cluster
     held = hold_appliers(cluster, migrating, "0002", SHORT_LEASE_MS)
     cluster.kill(away)
     with pytest.raises(
-        WorkerError, match=r"CommandError: .*No raftnode is listening.*\n.*still apply"
+        WorkerError, match=r"CommandError: .*No raftnode is listening.*\n.*may still be committed"
     ):
         migrating.result()
     for gate in held:

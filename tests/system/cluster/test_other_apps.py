@@ -229,7 +229,7 @@ def test_a_data_migration_runs_once_although_an_app_has_its_own_migrate(tmp_path
         def all_started():
             logs = Path(__file__).parents[3].glob("n?/migrate.log")
             texts = [log.read_text() for log in logs]
-            return sum("Running migrations" in text or "waiting" in text for text in texts) == 3
+            return sum("Running migrations" in text or "Waiting" in text for text in texts) == 3
 
         class Migration(migrations.Migration):
             dependencies = [("early_shop", "0001_price")]

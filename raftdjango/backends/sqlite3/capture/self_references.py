@@ -140,7 +140,7 @@ class _Merger:
         return first_index
 
     def _merge(self, update: _Update, start: int) -> None:
-        """Merge an update and the steps that it caused into a single update.
+        """Merge an update and the cascaded updates that it caused into a single update.
 
         Reordering the updates would not be enough. If foreign key actions are enabled when the
         entry is applied, the first update would already perform the second.

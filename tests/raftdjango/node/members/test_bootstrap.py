@@ -219,7 +219,7 @@ def test_two_wiped_nodes_form_no_second_cluster(cluster):
     wipe(cluster, "n2", "n3")
     wait_until(lambda: cluster.status("n1")["leader"] is None, "the leader's loss")
     for name in ("n2", "n3"):
-        await_log(cluster.start(name), name, f"n1 reports that cluster {before} exists")
+        await_log(cluster.start(name), name, f"n1 reports that cluster {before} already exists")
     cluster.pass_time(10)
     assert [cluster_id(cluster, name) for name in cluster.names] == [before, "", ""]
 

@@ -189,7 +189,7 @@ def test_corrupt_download_is_logged_and_next_peer_is_asked(cluster, notes):
 def test_node_waits_for_a_peer_and_can_be_stopped_meanwhile(cluster, notes):
     cluster.kill()
     cluster.start("n3")
-    await_reason(cluster, "n3", "request to n1, n2 failed: not reachable")
+    await_reason(cluster, "n3", "request to n1, n2 failed. The node is not reachable")
     assert "Could not download a snapshot from n2" in cluster.log_of("n3")
     cluster.stop("n3")
     cluster.start()

@@ -103,7 +103,7 @@ def test_consistent_read_waits_for_the_first_snapshot(cluster):
 
 def test_lost_or_corrupt_database_is_downloaded_again(cluster):
     cluster.database("r1").unlink()
-    await_copy(cluster, "database file was deleted or replaced")
+    await_copy(cluster, "The database file was deleted or replaced")
     cluster.kill("r1")
     damage.checkpoint(cluster.database("r1"))
     damage.overwrite_page(cluster.database("r1"), 1)

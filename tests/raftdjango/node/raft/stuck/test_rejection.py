@@ -98,7 +98,7 @@ def test_an_operator_rejects_an_endless_entry(cluster):
     )
     shown = format_stuck_entry(entry, ())
     assert f"Entry {index} (tables: note):\n  n1 is still applying the entry" in shown
-    with pytest.raises(OperationAborted, match=f"stuck on entry {index}, not on {index + 1}"):
+    with pytest.raises(OperationAborted, match=f"stuck on entry {index}, not on entry {index + 1}"):
         raftctl_reject(cluster, "n3", index + 1)
     raftctl_reject(cluster, "n3", index)
     behind.result()

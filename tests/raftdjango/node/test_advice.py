@@ -405,7 +405,7 @@ def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
 
         def advised():
             summary = site.status("n1").get("health", {}).get("summary", "")
-            return re.search(r"move (\S+) and (\S+) away.*raftctl (adopt) FILE", summary)
+            return re.search(r"move (\S+) and (\S+) elsewhere.*raftctl (adopt) FILE", summary)
 
         *paths, verb = wait_until(advised, "the advice").groups()
         assert site.stop("n1") == 0

@@ -98,7 +98,7 @@ def test_a_node_whose_disk_is_full_lags_for_all_including_itself(cluster):
     lag = cluster.status(leader)["commit_index"] - cluster.status(full)["applied_index"]
     assert lag >= 17
 
-    all_say(cluster, f"Degraded: {full} is not ready: the disk is full")
+    all_say(cluster, f"Degraded: {full} is not ready. The disk is full")
     for name in cluster.names:
         wait_until(lambda: member(cluster.status(name), full)["lag"] == lag, "the lag")  # noqa: B023
 

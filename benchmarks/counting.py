@@ -18,9 +18,9 @@ from django.urls import ResolverMatch
 from raftdjango.client import callers
 from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.entries.locked_rows import is_write
-from raftdjango.node.status.activity.last_hour import HOUR_S, LastHour
+from raftdjango.node.status.activity.last_hour import HOUR_S, ActivityWindow
 from raftdjango.node.status.activity.meter import Meter
-from raftdjango.wire.worker_pb2 import LockRequest, LockState, Request
+from raftdjango.wire.application_pb2 import LockRequest, LockState, Request
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,20 +38,20 @@ def main() -> None:
     request = HttpRequest()
     request.method = "POST"
     request.resolver_match = ResolverMatch(main, (), {}, route="events/<int:pk>/book/")
-    callers.running.set(request)
+    callers.current_caller.set(request)
     meter, granted, frame = Meter(time.monotonic), LockState(granted=True), Request()
     take = LockRequest(proposal_id=bytes(16), holder="process 7", caller=callers.current())
     command = encode_command(Command(bytes(16), 10**9, WriteSet(1, ())))
 
     def single_write() -> None:
         asked_at = time.monotonic()
-        if not frame.notes and is_write(command):
+        if not frame.lock_events and is_write(command):
             meter.on_commit(asked_at)
 
     def transaction() -> None:
-        if not frame.notes:
+        if not frame.lock_events:
             meter.on_lock_request(take)
-        meter.on_lock_answer(take.proposal_id, granted)
+        meter.on_lock_response(take.proposal_id, granted)
         meter.on_end(take.proposal_id)
         single_write()
 
@@ -60,17 +60,17 @@ def main() -> None:
     report("a single write, in its raftnode", single_write)
 
     now = [0.0]
-    hour = LastHour(lambda: now[0])
+    hour = ActivityWindow(lambda: now[0])
 
     def second() -> None:
         for number in range(CALLERS):
             take.caller = f"view {number}"
             transaction()
-        hour.add(meter.take())
+        hour.add(meter.take_report())
         now[0] += 1
 
     report(f"{CALLERS} transactions of different views, and their report", second, HOUR_S // 9)
-    report("the last hour of those, for the admin page", lambda: json.dumps(hour.facts()), 20)
+    report("the last hour of those, for the admin page", lambda: json.dumps(hour.to_json()), 20)
 
 
 if __name__ == "__main__":

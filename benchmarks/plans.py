@@ -36,7 +36,7 @@ WAYS: dict[str, dict[str, dict[str, Any]]] = {
     "create": {"unexecuted": {}, "rows": NEVER_BLIND},
     "save": {"by key": {}, "by condition": NO_KEY, "rows": NEVER_BLIND},
     "delete": {"counted": {}, "rows": NEVER_BLIND},
-    "insert": {"pieces": {}, "rows": {f"{BACKEND}.large_inserts.PIECES_MIN": 10**9}},
+    "insert": {"pieces": {}, "rows": {f"{BACKEND}.large_inserts.CHUNKS_MIN": 10**9}},
 }
 """For each kind of write its ways, and what the caller patches to take them."""
 CASES = [
@@ -97,7 +97,7 @@ def write(kind: str, way: str) -> list[float]:
         def call(*args: Any, **kwargs: Any) -> Any:
             requests.append(name)
             if lock.hold is not None:  # The last request of a holder releases the lock.
-                held_s[lock.hold] = time.monotonic() - lock.hold.since
+                held_s[lock.hold] = time.monotonic() - lock.hold.granted_at
             return method(*args, **kwargs)
 
         return call
@@ -109,7 +109,7 @@ def write(kind: str, way: str) -> list[float]:
             patches.enter_context(
                 mock.patch.object(client, name, noting(name, getattr(client, name)))
             )
-        patches.enter_context(mock.patch.object(lock, "end", noting("", lock.end)))
+        patches.enter_context(mock.patch.object(lock, "release_all", noting("", lock.release_all)))
         began, cpu = time.perf_counter(), time.process_time()
         for call in _calls:
             call()
@@ -169,9 +169,9 @@ def main() -> None:
     options = parser.parse_args()
     os.environ["BENCH_SCRIPTS"] = "benchmarks.plans"
     with ExitStack() as stack:
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftdjango-bench-"))
         network = stack.enter_context(closing(Network()))
-        cluster = stack.enter_context(RaftDjango(Path(folder)).cluster)
+        cluster = stack.enter_context(RaftDjango(Path(directory)).cluster)
         for name in cluster.names:
             port = cluster.urls[name].rpartition(":")[2]
             cluster.listen[name] = f"{HOST}:{port}"

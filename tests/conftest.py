@@ -35,7 +35,7 @@ SKIP_NOTHING = bool(os.environ.get("RAFTDJANGO_SKIP_NOTHING"))
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """What is collected stays to the end, so the garbage collector need not scan it."""
+    """Pause the garbage collector during collection, since the collected objects stay alive."""
     gc.disable()
     try:
         return (yield)
@@ -66,7 +66,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None]:
-    """A model that stays in Django's registry fails whichever later test reads all tables."""
+    """Fail a test that leaves a model in Django's registry, where it would break later tests."""
     yield
     left = [
         models.pop(name).__qualname__
@@ -87,9 +87,11 @@ def pytest_runtest_makereport(
         report.outcome = "failed"
         report.longrepr = f"skipped, which this run does not allow: {reason}"
     if report.failed:
-        folders = {getattr(each, "folder", None) for each in getattr(item, "funcargs", {}).values()}
+        directories = {
+            getattr(each, "directory", None) for each in getattr(item, "funcargs", {}).values()
+        }
         for log in sorted(
-            log for each in folders if isinstance(each, Path) for log in each.glob("*/*.log")
+            log for each in directories if isinstance(each, Path) for log in each.glob("*/*.log")
         ):
             report.sections.append((str(log), log.read_text(errors="replace")[-2000:]))
     return report

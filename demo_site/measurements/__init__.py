@@ -1,1 +1,1 @@
-"""Events and measurements like InfluxDB and Sky: batches go in, and counts and means come out."""
+"""A time series store, similar to InfluxDB or Sky, with batch uploads and aggregate queries."""

@@ -1,4 +1,7 @@
-"""Executes the commands that are not write-sets, and keeps the cluster's id, level and members."""
+"""Executes commands other than write-sets.
+
+This includes maintaining the cluster's id, format version and table of members.
+"""
 
 from __future__ import annotations
 
@@ -7,26 +10,26 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import key_leases, migration_lock, staging
 from raftdjango.applier.errors import Rejected
 from raftdjango.entries import (
-    MEMBERS_LEVEL,
+    MEMBERS_FORMAT_VERSION,
+    ApplyResult,
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     ChangeMember,
     Compare,
     FormCluster,
-    HandOver,
     KeyLease,
     MemberRole,
     MigrationLock,
-    RaiseLevel,
+    RaiseFormatVersion,
     Reject,
     Stage,
+    TransferLeadership,
     Unstage,
-    Verdict,
-    VerdictKind,
     member_name,
 )
 from raftdjango.sql.schema import read_table
-from raftdjango.system_tables.schema import LEVEL_ROW, LOCK, MEMBER, STATE
+from raftdjango.system_tables.schema import FORMAT_VERSION_ROW, LOCK, MEMBER, STATE
 
 if TYPE_CHECKING:
     import sqlite3
@@ -35,8 +38,8 @@ if TYPE_CHECKING:
     from raftdjango.entries import Body
 
 
-def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: int) -> Verdict:
-    """Execute a command and return its verdict, or raise `Rejected`."""
+def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: int) -> ApplyResult:
+    """Execute a command and return its apply result, or raise `Rejected`."""
     match body:
         case KeyLease():
             return key_leases.lease(cursor, schema, body)
@@ -48,7 +51,7 @@ def execute(cursor: sqlite3.Cursor, schema: SchemaCache, body: Body, time_ms: in
             staging.unstage(cursor, body)
         case _:
             _execute_cluster_command(cursor, body)
-    return Verdict(VerdictKind.APPLIED)
+    return ApplyResult(ApplyResultKind.APPLIED)
 
 
 def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
@@ -57,39 +60,45 @@ def _execute_cluster_command(cursor: sqlite3.Cursor, body: Body) -> None:
             _form_cluster(cursor, body)
         case BindIncarnation():
             _bind_incarnation(cursor, body)
-        case RaiseLevel():
-            raise_level(cursor, body)
+        case RaiseFormatVersion():
+            raise_format_version(cursor, body)
         case ChangeMember():
             _change_member(cursor, body)
         case Reject():
-            # A lost member may have applied the rejected entry, so it must never come back.
+            # A member that was declared lost must never rejoin the cluster, because its database
+            # may already contain the rejected entry's changes.
             for member in body.lost:
                 _change_member(cursor, ChangeMember(member, role=MemberRole.LEAVING))
-        case _ if not isinstance(body, Barrier | HandOver | Compare):
+        case _ if not isinstance(body, Barrier | TransferLeadership | Compare):
+            # This message may be included in the reason of a `Reject` entry.
             raise TypeError(f"{type(body).__name__} is no command.")
 
 
 def _form_cluster(cursor: sqlite3.Cursor, command: FormCluster) -> None:
-    """Store the cluster's id and first members. A second such command has no effect."""
-    changed = cursor.execute(
+    """Store the cluster's id and initial members, unless the cluster is already formed."""
+    updated_count = cursor.execute(
         f"UPDATE main.{STATE} SET cluster_id = ?, group_name = ? WHERE cluster_id IS NULL",
         (command.cluster_id, command.group),
     ).rowcount
-    if changed:
+    if updated_count:
         cursor.executemany(
             f"INSERT OR IGNORE INTO main.{MEMBER} (node_id, url) VALUES (?, ?)", command.nodes
         )
 
 
-def raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
-    """Store the cluster's level, and add to the system tables what that level needs."""
+def raise_format_version(cursor: sqlite3.Cursor, command: RaiseFormatVersion) -> None:
+    """Store the cluster's format version and upgrade the system tables to match it."""
     cursor.execute(
         f"INSERT INTO main.{LOCK} (name, holder, until_ms) VALUES (?, x'', ?) ON CONFLICT (name)"
         " DO UPDATE SET until_ms = max(until_ms, excluded.until_ms)",
-        (LEVEL_ROW, command.level),
+        (FORMAT_VERSION_ROW, command.format_version),
     )
-    members = read_table(cursor.connection, MEMBER)
-    if command.level >= MEMBERS_LEVEL and members and "role" not in members.column_names:
+    member_table = read_table(cursor.connection, MEMBER)
+    if (
+        command.format_version >= MEMBERS_FORMAT_VERSION
+        and member_table
+        and "role" not in member_table.column_names
+    ):
         voter = int(MemberRole.VOTER)
         cursor.execute(
             f"ALTER TABLE main.{MEMBER} ADD COLUMN role INTEGER NOT NULL DEFAULT {voter}"
@@ -99,18 +108,19 @@ def raise_level(cursor: sqlite3.Cursor, command: RaiseLevel) -> None:
 def _change_member(cursor: sqlite3.Cursor, command: ChangeMember) -> None:
     """Add, update or remove a member.
 
-    A new member displaces older ones of the same name: it is the same machine with a new disk.
+    Adding a member marks existing members with the same name as leaving, because the new member is
+    the same machine with a new disk.
     """
     if command.role is MemberRole.GONE:
         cursor.execute(f"DELETE FROM main.{MEMBER} WHERE node_id = ?", (command.node_id,))
         return
-    changed = cursor.execute(
+    updated_count = cursor.execute(
         f"UPDATE main.{MEMBER} SET url = ifnull(nullif(?, ''), url),"
         " incarnation = ifnull(incarnation, nullif(?, x'')), role = ifnull(nullif(?, 0), role)"
         " WHERE node_id = ?",
         (command.url, command.incarnation, command.role, command.node_id),
     ).rowcount
-    if not changed:
+    if not updated_count:
         name = member_name(command.node_id)
         cursor.execute(
             f"UPDATE main.{MEMBER} SET role = ?"
@@ -136,10 +146,16 @@ def _bind_incarnation(cursor: sqlite3.Cursor, command: BindIncarnation) -> None:
         " DO UPDATE SET incarnation = excluded.incarnation WHERE incarnation IS NULL",
         (command.node_id, command.incarnation),
     )
-    ((bound,),) = cursor.execute(
+    ((bound_incarnation,),) = cursor.execute(
         f"SELECT incarnation FROM main.{MEMBER} WHERE node_id = ?", (command.node_id,)
     ).fetchall()
-    if bound != command.incarnation:
+    if bound_incarnation != command.incarnation:
         raise Rejected(
-            Verdict(VerdictKind.CONFLICT, table=MEMBER, key=(command.node_id,), message="bound")
+            ApplyResult(
+                # This text is stored in apply results. Rewording it would make nodes diverge.
+                ApplyResultKind.CONFLICT,
+                table=MEMBER,
+                key=(command.node_id,),
+                message="bound",
+            )
         )

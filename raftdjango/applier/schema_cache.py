@@ -6,7 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftdjango.entries.commands import EXACT_LEVEL
+from raftdjango.entries.commands import EXACT_FORMAT_VERSION
 from raftdjango.sql import schema
 from raftdjango.sql.quoting import quote
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ResolvedForeignKey:
-    """A foreign key whose parent key has been looked up, with the queries that check one value.
+    """A foreign key with its parent key resolved, and the queries that check a single value.
 
-    Its column names have gone through `SchemaCache.fold()`.
+    The column names are normalized with `SchemaCache.fold()`.
     """
 
     child: str
@@ -30,66 +30,71 @@ class ResolvedForeignKey:
     parent_columns: tuple[str, ...]
     on_delete: str
     on_update: str
-    error: str
-    """SQLite's error message if the parent table or its key does not exist, otherwise empty."""
+    error: str | None
+    """SQLite's error message for a missing parent table or key, or None if both exist."""
     parent_exists_sql: str
     child_exists_sql: str
     child_where: str
-    """The condition that selects the children of the parent key given as parameters."""
+    """The SQL condition that selects a parent row's children. Its parameters are the parent key."""
 
 
 class SchemaCache:
-    """The schema of one connection, read on demand."""
+    """A lazily loaded cache of the schema that one connection sees."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self.connection = connection
         self.generation = 0
-        """A counter that every `clear()` raises, so that dependent caches notice it."""
-        self.level = 1
-        """The cluster's level."""
+        """A counter that `clear()` increments to invalidate dependent caches."""
+        self.format_version = 1
+        """The cluster's format version."""
         self.is_exact = False
-        """Whether the cluster has reached `EXACT_LEVEL`."""
+        """Whether the cluster has reached `EXACT_FORMAT_VERSION`."""
         self.is_loaded = False
         """Whether the foreign keys of all tables have been read."""
-        self._cookie = -1
-        self._outgoing: dict[str, list[ResolvedForeignKey]] = {}
-        self._incoming: dict[str, list[ResolvedForeignKey]] = {}
-        self._tables: dict[str, TableDefinition | None] = {}
+        self._schema_cookie = -1
+        self._outgoing_by_table: dict[str, list[ResolvedForeignKey]] = {}
+        self._incoming_by_table: dict[str, list[ResolvedForeignKey]] = {}
+        self._definitions_by_name: dict[str, TableDefinition | None] = {}
         self._has_sequences: bool | None = None
         self._tables_with_triggers: frozenset[str] | None = None
 
-    def set_level(self, level: int) -> None:
-        """Follow the rules of this cluster level from now on."""
-        self.level = level
-        if self.is_exact is not (level >= EXACT_LEVEL):
+    def set_format_version(self, format_version: int) -> None:
+        """Switch to the rules of the given format version."""
+        self.format_version = format_version
+        if self.is_exact is not (format_version >= EXACT_FORMAT_VERSION):
             self.is_exact = not self.is_exact
             self.clear()
 
     def fold(self, name: str) -> str:
-        """Return a name in the form for comparing. Levels below `EXACT_LEVEL` also fold "Ä"."""
+        """Return a name in case-folded form, for comparisons.
+
+        SQLite folds only ASCII letters. Format versions below `EXACT_FORMAT_VERSION` also fold
+        other letters, such as "Ä".
+        """
         return schema.fold_case(name) if self.is_exact else name.lower()
 
     def refresh(self) -> None:
         """Clear the cache if any connection has changed the schema since the last call."""
         ((cookie,),) = schema.fetch_all(self.connection, "PRAGMA main.schema_version")
-        if cookie != self._cookie:
+        if cookie != self._schema_cookie:
             self.clear()
-            self._cookie = cookie
+            self._schema_cookie = cookie
 
     def clear(self) -> None:
-        """Forget everything that was read."""
-        self._cookie = -1
+        """Discard all cached schema information."""
+        self._schema_cookie = -1
         self.generation += 1
         self.is_loaded = False
-        self._tables.clear()
-        self._has_sequences = self._tables_with_triggers = None
+        self._definitions_by_name.clear()
+        self._has_sequences = None
+        self._tables_with_triggers = None
 
     def table(self, name: str) -> TableDefinition | None:
         """Return the definition of a table, or None if there is no such table."""
-        folded = self.fold(name)
-        if folded not in self._tables:
-            self._tables[folded] = schema.read_table(self.connection, name)
-        return self._tables[folded]
+        folded_name = self.fold(name)
+        if folded_name not in self._definitions_by_name:
+            self._definitions_by_name[folded_name] = schema.read_table(self.connection, name)
+        return self._definitions_by_name[folded_name]
 
     @property
     def has_sequences(self) -> bool:
@@ -102,72 +107,78 @@ class SchemaCache:
         """Return whether the table has triggers."""
         if self._tables_with_triggers is None:
             triggers = schema.objects(self.connection, "trigger")
-            self._tables_with_triggers = frozenset(self.fold(each.table) for each in triggers)
+            self._tables_with_triggers = frozenset(self.fold(trigger.table) for trigger in triggers)
         return self.fold(name) in self._tables_with_triggers
 
     def has_regexp(self, name: str) -> bool:
         """Return whether a constraint or index of the table may use a regular expression."""
-        declared = schema.objects_of(self.connection, name)
-        return any("regexp" in (each.sql or "").lower() for each in declared)
+        schema_objects = schema.objects_of(self.connection, name)
+        return any(
+            "regexp" in (schema_object.sql or "").lower() for schema_object in schema_objects
+        )
 
     def outgoing(self, name: str) -> Sequence[ResolvedForeignKey]:
         """Return the foreign keys in which the table is the child."""
         self._load_foreign_keys()
-        return self._outgoing.get(self.fold(name), ())
+        return self._outgoing_by_table.get(self.fold(name), ())
 
     def incoming(self, name: str) -> Sequence[ResolvedForeignKey]:
         """Return the foreign keys in which the table is the parent."""
         self._load_foreign_keys()
-        return self._incoming.get(self.fold(name), ())
+        return self._incoming_by_table.get(self.fold(name), ())
 
     def has_update_actions(self) -> bool:
         """Return whether any foreign key changes its children when the parent's key changes."""
         self._load_foreign_keys()
         return any(
             key.on_update in schema.ROW_CHANGING_ACTIONS
-            for keys in self._outgoing.values()
+            for keys in self._outgoing_by_table.values()
             for key in keys
         )
 
     def _load_foreign_keys(self) -> None:
         if self.is_loaded:
             return
-        self._outgoing, self._incoming = defaultdict(list), defaultdict(list)
-        for key in map(self._resolve, schema.foreign_keys(self.connection)):
-            self._outgoing[self.fold(key.child)].append(key)
-            self._incoming[self.fold(key.parent)].append(key)
+        self._outgoing_by_table = defaultdict(list)
+        self._incoming_by_table = defaultdict(list)
+        for foreign_key in map(self._resolve, schema.foreign_keys(self.connection)):
+            self._outgoing_by_table[self.fold(foreign_key.child)].append(foreign_key)
+            self._incoming_by_table[self.fold(foreign_key.parent)].append(foreign_key)
         self.is_loaded = True
 
-    def _resolve(self, key: ForeignKey) -> ResolvedForeignKey:
-        columns = tuple(map(self.fold, key.columns))
-        parent = self.table(key.parent)
-        implied = parent.key_names if parent else key.columns
-        parent_columns = tuple(map(self.fold, key.parent_columns or implied))
+    def _resolve(self, foreign_key: ForeignKey) -> ResolvedForeignKey:
+        columns = tuple(map(self.fold, foreign_key.columns))
+        parent = self.table(foreign_key.parent)
+        implied_columns = parent.key_names if parent else foreign_key.columns
+        parent_columns = tuple(map(self.fold, foreign_key.parent_columns or implied_columns))
         collations = self._collations(parent, parent_columns) if parent else None
-        error = ""
+        # Both messages are stored in apply results. Rewording them would make nodes diverge.
+        error = None
         if parent is None:
-            error = f"no such table: main.{key.parent}"
-        elif collations is None or len(parent_columns) != len(columns):
-            error = f'foreign key mismatch - "{key.child}" referencing "{key.parent}"'
-        if error or collations is None:
+            error = f"no such table: main.{foreign_key.parent}"
             collations = ("BINARY",) * len(columns)
-        name = parent.name if parent else key.parent
+        elif collations is None or len(parent_columns) != len(columns):
+            error = (
+                f'foreign key mismatch - "{foreign_key.child}" referencing "{foreign_key.parent}"'
+            )
+            collations = ("BINARY",) * len(columns)
+        parent_name = parent.name if parent else foreign_key.parent
         parent_where = " AND ".join(f"{quote(column)} = ?" for column in parent_columns)
-        # The parent's collation decides which rows refer to it, even if the child declares another.
-        child_where = " AND ".join(
-            f"{quote(column)} = ? COLLATE {quote(collation)}"
-            for column, collation in zip(columns, collations, strict=True)
-        )
+        child_where = _child_condition(columns, collations)
         return ResolvedForeignKey(
-            child=key.child,
+            child=foreign_key.child,
             columns=columns,
-            parent=name,
+            parent=parent_name,
             parent_columns=parent_columns,
-            on_delete=key.on_delete,
-            on_update=key.on_update,
+            on_delete=foreign_key.on_delete,
+            on_update=foreign_key.on_update,
             error=error,
-            parent_exists_sql=f"SELECT 1 FROM main.{quote(name)} WHERE {parent_where} LIMIT 1",
-            child_exists_sql=f"SELECT 1 FROM main.{quote(key.child)} WHERE {child_where} LIMIT 1",
+            parent_exists_sql=(
+                f"SELECT 1 FROM main.{quote(parent_name)} WHERE {parent_where} LIMIT 1"
+            ),
+            child_exists_sql=(
+                f"SELECT 1 FROM main.{quote(foreign_key.child)} WHERE {child_where} LIMIT 1"
+            ),
             child_where=child_where,
         )
 
@@ -182,3 +193,14 @@ class SchemaCache:
         if set(columns) == set(map(self.fold, parent.key_names)):
             return ("BINARY",) * len(columns)
         return None
+
+
+def _child_condition(columns: tuple[str, ...], collations: tuple[str, ...]) -> str:
+    """Return the SQL condition that matches the child rows of a parent key.
+
+    The parent key's collations apply, even if the child columns declare different collations.
+    """
+    return " AND ".join(
+        f"{quote(column)} = ? COLLATE {quote(collation)}"
+        for column, collation in zip(columns, collations, strict=True)
+    )

@@ -1,8 +1,8 @@
-"""Keeps a time zone that is missing on this machine from becoming a verdict.
+"""Prevents a time zone that is missing on this machine from affecting an apply result.
 
-Indexes, constraints and generated columns may call Django's SQL functions for dates, which read the
-machine's time zone files. SQLite reports any exception of a function as an error of the statement.
-This node would then reject an entry that the other nodes have applied.
+Indexes, constraints and generated columns may call Django's SQL date functions, which read the
+machine's time zone files. SQLite reports any exception in a function as an ordinary statement
+error. Without this module, the node would reject an entry that the other nodes have applied.
 """
 
 from __future__ import annotations
@@ -21,43 +21,50 @@ if TYPE_CHECKING:
 
 
 class TimeZoneErrors:
-    """Wraps Django's date functions on a connection, and records their failures to read a zone."""
+    """Wraps Django's date functions on a connection and records failures to load a time zone."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._errors: list[Exception] = []
 
-        def create(name: str, count: int, function: Callable[..., Any], **options: Any) -> None:
+        def create_wrapped_function(
+            name: str, argument_count: int, function: Callable[..., Any], **options: Any
+        ) -> None:
             if name.startswith(("django_date", "django_time_")):
                 connection.create_function(
-                    name, count, _recording_errors(function, self._errors), **options
+                    name, argument_count, _with_error_recording(function, self._errors), **options
                 )
 
         django_sqlite3.register_functions(  # type: ignore[attr-defined]
             SimpleNamespace(
-                create_function=create, create_aggregate=lambda *_: None, execute=connection.execute
+                create_function=create_wrapped_function,
+                create_aggregate=lambda *_: None,
+                execute=connection.execute,
             )
         )
 
     def clear(self) -> None:
-        """Forget the recorded failures, after a rollback."""
+        """Discard the recorded failures after a rollback."""
         self._errors.clear()
 
     def check(self) -> None:
         """Raise `EnvironmentFault` if a time zone could not be read in the open transaction."""
         if self._errors:
             error = self._errors[0]
+            # This message may be included in the reason of a `Reject` entry.
             raise EnvironmentFault(
-                "A time zone that the schema names cannot be read here: "
+                "This machine cannot load a time zone that is used in the schema: "
                 f"{error}. Is tzdata installed?"
             ) from error
 
 
-def _recording_errors(function: Callable[..., Any], errors: list[Exception]) -> Callable[..., Any]:
-    def call(*arguments: Any) -> Any:
+def _with_error_recording(
+    function: Callable[..., Any], errors: list[Exception]
+) -> Callable[..., Any]:
+    def wrapper(*arguments: Any) -> Any:
         try:
             return function(*arguments)
         except (OSError, ZoneInfoNotFoundError) as error:
             errors.append(error)
             raise
 
-    return call
+    return wrapper

@@ -1,14 +1,18 @@
-"""The errors of reading and writing an archive."""
+"""Exceptions raised while reading or writing an archive."""
 
 from __future__ import annotations
 
-from raftdjango.fileio.places import FileMissing, PlaceError
+from raftdjango.fileio.locations import FileMissing, LocationError
 
-ArchiveError = PlaceError
-"""The archive cannot do what was asked. No caller cares whether it or its place has failed."""
-PieceMissing = FileMissing
-"""A file that was listed is no longer there."""
+ArchiveError = LocationError
+"""An archive operation failed.
+
+This is an alias of `LocationError`, because callers handle archive errors and storage errors in the
+same way.
+"""
+ArchiveFileMissing = FileMissing
+"""A file that appeared in a directory listing no longer exists."""
 
 
-class PieceDamaged(ArchiveError):
-    """A file does not have the content that its name promises."""
+class ArchiveFileCorrupt(ArchiveError):
+    """An archive file cannot be decoded, or does not match the checksum or range in its name."""

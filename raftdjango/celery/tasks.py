@@ -12,7 +12,7 @@ from raftdjango.conf import database_path, get_settings, group_of, replicated_al
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups import backup
-from raftdjango.ops.health.audit_trail import note_backup
+from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.restore import rehearsal
 from raftdjango.ops.restore.nightly_files import nightly_files
@@ -24,13 +24,16 @@ TIMEOUT_S = 30.0
 
 
 class DatabasesDiffer(Exception):
-    """The members' databases are not equal, or could not all be compared."""
+    """The members' databases have diverged, or some of them could not be compared."""
 
 
 @shared_task
 def back_up(folder: str, keep: int = 14) -> list[str]:
-    """Back up each replicated database, check that the file is restorable, and delete old ones."""
-    written = []
+    """Back up each replicated database, check that the backup is restorable, and prune old backups.
+
+    Return the paths of the new backups.
+    """
+    backup_paths = []
     for alias in backup.backup_order():
         backup.check_not_diverged(alias, timeout_s=TIMEOUT_S)
         name = group_of(alias)
@@ -38,26 +41,30 @@ def back_up(folder: str, keep: int = 14) -> list[str]:
         index = backup.back_up(database_path(alias), target, no_progress)
         with begin_restore(alias, timeout_s=TIMEOUT_S) as restore:
             restore.prepare(target, no_progress)
-        note_backup(alias, index, str(target), asked_by="the nightly maintenance")
-        written.append(str(target))
+        record_backup(alias, index, str(target), asked_by="the nightly maintenance")
+        backup_paths.append(str(target))
         # Old backups are deleted only after a new one is known to be restorable.
-        for old in nightly_files(Path(folder), name)[:-keep]:
-            old.unlink()
-    return written
+        for old_backup in nightly_files(Path(folder), name)[:-keep]:
+            old_backup.unlink()
+    return backup_paths
 
 
 @shared_task
 def rehearse() -> dict[str, int]:
-    """Rehearse a restore from the archive, if there is one. Return the index reached by alias."""
+    """Rehearse a restore from the archive, if one is configured.
+
+    Return a mapping of each database alias to the log index that was restored.
+    """
     return rehearsal.rehearse_all() if get_settings().archive else {}
 
 
 @shared_task
 def verify() -> dict[str, int]:
-    """Compare the members' databases, and return the log index of the comparison by alias.
+    """Compare the members' databases, and return the log index of each comparison, by alias.
 
-    Raise `DatabasesDiffer` unless all are known to be equal. A replica cannot ask the members
-    for their results; one that differs leaves service by itself.
+    Raise `DatabasesDiffer` unless all databases are confirmed to be identical. On a replica, only
+    start the comparison, because a replica can't request the members' results. A replica that has
+    diverged takes itself out of service.
     """
     if is_replica(get_settings().data_dir):
         return {alias: begin_verify(alias, timeout_s=TIMEOUT_S) for alias in replicated_aliases()}
@@ -65,13 +72,22 @@ def verify() -> dict[str, int]:
     problems = []
     for alias in replicated_aliases():
         indexes[alias], comparisons = compare_members(alias, timeout_s=TIMEOUT_S)
-        for node, differing_tables, error in comparisons:
-            if differing_tables:
-                problems.append(f"{node} differs in {', '.join(differing_tables)} of {alias}")
+        for node, diverged_tables, error in comparisons:
+            if diverged_tables:
+                problems.append(
+                    f"The database {alias!r} has diverged on node {node} in these tables: "
+                    f"{', '.join(diverged_tables)}."
+                )
             elif error:
-                problems.append(f"{node} could not be compared in {alias}: {error}")
+                # Text from the OS or from a 0.4 node might lack a final period.
+                problems.append(
+                    f"The database {alias!r} could not be compared on node {node}: "
+                    f"{error.removesuffix('.')}."
+                )
     if problems:
-        raise DatabasesDiffer(f"{'; '.join(problems)}. See: manage.py raftctl verify --all")
+        raise DatabasesDiffer(
+            f"{' '.join(problems)} For details, run: manage.py raftctl verify --all"
+        )
     return indexes
 
 

@@ -1,6 +1,6 @@
-"""A worker's connection to the worker socket, which sends and receives frames and blocks.
+"""A blocking connection to the application socket that exchanges length-prefixed frames.
 
-Every failure raises `ConnectionLost`. `SocketClient` decides what that means for a proposal.
+Every failure raises `ConnectionLost`. `SocketClient` decides how a failure affects a proposal.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import DecodeError
 
-from raftdjango.fileio.unix import IS_UNIX, NEEDS_UNIX
-from raftdjango.wire import worker_pb2
+from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
+from raftdjango.wire import application_pb2
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 HEADER_BYTES = 4
-ANSWER_BYTES_MAX = 512 * 1024 * 1024
+RESPONSE_BYTES_MAX = 512 * 1024 * 1024
 RECEIVE_BYTES = 16 * 1024
 TIMEOUT_STEP_S = 0.1
-"""Timeouts are rounded up to this step, because each change of the timeout is a system call."""
+"""Socket timeouts are rounded up to a multiple of this value to avoid a system call per request."""
 
 
 class ConnectionLost(Exception):
-    """The raftnode cannot be reached, has closed the connection, or did not answer in time."""
+    """The raftnode cannot be reached, has closed the connection, or did not respond in time."""
 
 
 class Stream:
@@ -36,7 +36,7 @@ class Stream:
     def __init__(self, path: Path, deadline: float) -> None:
         """Connect to the socket at `path`, or raise `ConnectionLost`."""
         if not IS_UNIX:
-            raise ConnectionLost(NEEDS_UNIX)
+            raise ConnectionLost(UNIX_REQUIRED)
         self._pid = os.getpid()
         self._sequence = 0
         self._buffer = bytearray()
@@ -47,25 +47,26 @@ class Stream:
             self._socket.connect(os.fspath(path))
         except OSError as error:
             self._socket.close()
-            raise ConnectionLost(str(error)) from error
-        # eventlet removes `poll`. Python's own `select` would fail from the 1,024th open file on.
+            raise _connection_error(error) from error
+        # Prefer `poll`, because Python's `select` fails for file descriptors of 1024 and above.
+        # `poll` is unavailable under eventlet.
         self._poll = select.poll() if hasattr(select, "poll") else None
         if self._poll is not None:
             self._poll.register(self._socket, select.POLLIN)
 
     @property
-    def is_ours(self) -> bool:
-        """Whether this process opened the connection. A forked child must not use it."""
+    def belongs_to_this_process(self) -> bool:
+        """Whether this process opened the connection. A forked child must not reuse it."""
         return self._pid == os.getpid()
 
     @property
     def is_open(self) -> bool:
-        """Whether the raftnode still seems to be there.
+        """Whether the connection to the raftnode still appears to be open.
 
-        The client checks this before it sends a proposal. Otherwise the first proposal after a
-        restart of the node would count as possibly accepted.
+        The client checks this before it sends a proposal. Otherwise, the first proposal after a
+        raftnode restart would have to be treated as possibly accepted.
         """
-        # No answer is due, so anything readable is the end of the stream or a last refusal.
+        # No response is outstanding, so a readable socket means EOF or a final error message.
         if self._poll is None:
             return not select.select([self._socket], [], [], 0)[0]
         return not self._poll.poll(0)
@@ -74,8 +75,10 @@ class Stream:
         """Close this process's end of the connection."""
         self._socket.close()
 
-    def ask(self, request: worker_pb2.Request, deadline: float) -> worker_pb2.Answer:
-        """Send one request and wait for its answer."""
+    def round_trip(
+        self, request: application_pb2.Request, deadline: float
+    ) -> application_pb2.Response:
+        """Send one request and wait for its response."""
         self._sequence += 1
         request.sequence = self._sequence
         data = request.SerializeToString()
@@ -84,43 +87,43 @@ class Stream:
             self._socket.sendall(len(data).to_bytes(HEADER_BYTES, "big") + data)
         except TimeoutError as error:
             _reraise_if_from_signal(error)
-            raise ConnectionLost("the raftnode does not take the request") from error
+            raise ConnectionLost("Timed out sending the request to the raftnode.") from error
         except OSError as error:
-            # The node may have sent a refusal before it closed, which says more than this error.
-            return self._parting_answer(error)
-        return self.next_answer(deadline)
+            # The node may have sent a more informative error before it closed the connection.
+            return self._final_response(error)
+        return self.next_response(deadline)
 
-    def next_answer(self, deadline: float) -> worker_pb2.Answer:
-        """Wait for the next answer to the last request."""
+    def next_response(self, deadline: float) -> application_pb2.Response:
+        """Wait for the next response to the most recent request."""
         while True:
-            answer = self._receive(deadline)
-            if answer.sequence in (self._sequence, 0):
-                return answer
+            response = self._receive(deadline)
+            if response.sequence in (self._sequence, 0):
+                return response
 
-    def _parting_answer(self, error: OSError) -> worker_pb2.Answer:
+    def _final_response(self, error: OSError) -> application_pb2.Response:
         try:
             return self._receive(time.monotonic() + 1.0)
         except ConnectionLost:
-            raise ConnectionLost(str(error)) from error
+            raise _connection_error(error) from error
 
-    def _receive(self, deadline: float) -> worker_pb2.Answer:
+    def _receive(self, deadline: float) -> application_pb2.Response:
         buffer = self._buffer
         if not buffer:
             data = self._read(RECEIVE_BYTES, deadline)
             if int.from_bytes(data[:HEADER_BYTES], "big") == len(data) - HEADER_BYTES:
-                # The usual case is exactly one whole answer.
-                return _parse_answer(data[HEADER_BYTES:])
+                # Fast path: the data is exactly one complete response.
+                return _parse_response(data[HEADER_BYTES:])
             buffer += data
         size = -1
         while True:
             if size < 0 and len(buffer) >= HEADER_BYTES:
                 size = int.from_bytes(buffer[:HEADER_BYTES], "big")
-                if size > ANSWER_BYTES_MAX:
-                    raise ConnectionLost(f"an answer of {size} bytes")
+                if size > RESPONSE_BYTES_MAX:
+                    raise ConnectionLost(f"The raftnode's response is too large ({size} bytes).")
             if 0 <= size <= len(buffer) - HEADER_BYTES:
                 frame = bytes(buffer[HEADER_BYTES : HEADER_BYTES + size])
                 del buffer[: HEADER_BYTES + size]
-                return _parse_answer(frame)
+                return _parse_response(frame)
             buffer += self._read(max(RECEIVE_BYTES, min(size, 1024 * 1024)), deadline)
 
     def _read(self, count: int, deadline: float) -> bytes:
@@ -129,15 +132,15 @@ class Stream:
             data = self._socket.recv(count)
         except TimeoutError as error:
             _reraise_if_from_signal(error)
-            raise ConnectionLost("the raftnode did not answer in time") from error
+            raise ConnectionLost("The raftnode did not respond in time.") from error
         except OSError as error:
-            raise ConnectionLost(str(error)) from error
+            raise _connection_error(error) from error
         if not data:
-            raise ConnectionLost("the raftnode closed the connection")
+            raise ConnectionLost("The raftnode closed the connection.")
         return data
 
     def _set_timeout(self, deadline: float) -> None:
-        """Make the next socket call time out at the deadline, or at most one step later."""
+        """Set the socket timeout to the time until the deadline, rounded up to `TIMEOUT_STEP_S`."""
         # A timeout of zero would make the socket non-blocking.
         steps = max(int((deadline - time.monotonic()) / TIMEOUT_STEP_S) + 1, 1)
         if steps != self._timeout_steps:
@@ -145,17 +148,21 @@ class Stream:
             self._socket.settimeout(steps * TIMEOUT_STEP_S)
 
 
-def _reraise_if_from_signal(error: TimeoutError) -> None:
-    """Raise the error again if it came from a signal handler and not from the socket.
+def _connection_error(error: OSError) -> ConnectionLost:
+    return ConnectionLost(f"The connection to the raftnode failed: {error}.")
 
-    A handler that enforces a time limit may raise `TimeoutError` too, but with another text.
+
+def _reraise_if_from_signal(error: TimeoutError) -> None:
+    """Re-raise the error if it was raised by a signal handler rather than by the socket.
+
+    A handler that enforces a time limit may also raise `TimeoutError`, with a different message.
     """
     if error.args != ("timed out",):
         raise error
 
 
-def _parse_answer(frame: bytes) -> worker_pb2.Answer:
+def _parse_response(frame: bytes) -> application_pb2.Response:
     try:
-        return worker_pb2.Answer.FromString(frame)
+        return application_pb2.Response.FromString(frame)
     except DecodeError as error:
-        raise ConnectionLost("an answer that cannot be read") from error
+        raise ConnectionLost("The raftnode's response could not be decoded.") from error

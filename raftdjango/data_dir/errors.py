@@ -1,4 +1,4 @@
-"""The errors raised when a data directory cannot be used. Their messages are for the operator."""
+"""Exceptions raised when a data directory cannot be used. Their messages are shown to operators."""
 
 from __future__ import annotations
 
@@ -10,32 +10,38 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-class StartRefused(Exception):
-    """The raftnode cannot start. The message says what is wrong and what to do about it."""
+class StartupError(Exception):
+    """Raised when the raftnode cannot start. The message explains the problem and how to fix it."""
 
 
-class NeedsCopy(StartRefused):
-    """A group's database has to be replaced with a snapshot from another node.
+class SnapshotNeeded(StartupError):
+    """Raised when a group's database must be replaced with a snapshot from another node.
 
-    The operator sees the message only if the node knows no other member to ask for a snapshot.
+    The message is shown only if the node knows of no other member that could provide a snapshot.
     """
 
-    def __init__(self, why: str, index_min: int = 0, text: str = "") -> None:
-        super().__init__(text or f"This node cannot go on: {why}.")
-        self.why = why
-        """What is wrong, as a clause about the node."""
+    def __init__(self, reason: str, index_min: int = 0, text: str = "") -> None:
+        super().__init__(text or f"This node cannot continue. {reason}")
+        self.reason = reason
+        """A short description of the problem, as a complete sentence."""
         self.index_min = index_min
-        """The oldest applied index from which the log can continue a database."""
+        """The lowest applied index that a snapshot can have without leaving a gap in the log."""
 
 
-class LogLost(NeedsCopy):
-    """The log or the identity is corrupt, so this node may have forgotten votes and entries."""
+class LogLost(SnapshotNeeded):
+    """Raised when the log or identity file is lost or corrupt.
 
-    def __init__(self, why: str, group_dir: Path) -> None:
+    The node may have lost its record of the votes it cast and the entries it acknowledged.
+    """
+
+    def __init__(self, reason: str, group_dir: Path) -> None:
         super().__init__(
-            why,
-            text=f"This node cannot go on: {why}. No other member is known that could give it a copy, "
-            "so its files were left as they are. To go on from what they hold, run: manage.py "
-            f"raftctl recover. If that cannot read the log, move {group_dir / layout.LOG_DIR} away first. "
-            "If the cluster has other members, just add them to RAFTDJANGO['NODES'].",
+            reason,
+            text=(
+                f"This node cannot continue. {reason} No other member is available to provide a "
+                "snapshot, so this node's files were left unchanged. If the cluster has other "
+                "members, add them to RAFTDJANGO['NODES']. Otherwise, to continue with the data "
+                "on this machine, run 'manage.py raftctl recover'. If that command cannot read "
+                f"the log, move {group_dir / layout.LOG_DIR} elsewhere and try again."
+            ),
         )

@@ -1,24 +1,26 @@
-"""The contents of log entries, and their encoding as bytes.
+"""The contents of log entries and their binary encoding.
 
-Workers (`raftdjango.backends`) make the entries, and the applier (`raftdjango.applier`) applies
-them. This package uses neither Django nor a database.
+Application processes create entries (see `raftdjango.backends`), and the applier applies them (see
+`raftdjango.applier`). This package does not depend on Django or on a database.
 """
 
 from __future__ import annotations
 
 from raftdjango.entries.codec import (
+    decode_apply_result,
     decode_command,
-    decode_verdict,
+    encode_apply_result,
     encode_command,
-    encode_verdict,
 )
 from raftdjango.entries.commands import (
-    EVENTS_LEVEL,
-    LEVEL,
-    MEMBERS_LEVEL,
-    REJECT_LEVEL,
-    RESTORE_LEVEL,
-    WHERE_LEVEL,
+    EVENTS_FORMAT_VERSION,
+    FORMAT_VERSION,
+    MEMBERS_FORMAT_VERSION,
+    REJECT_FORMAT_VERSION,
+    RESTORE_FORMAT_VERSION,
+    WHERE_FORMAT_VERSION,
+    ApplyResult,
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     BlindDelete,
@@ -31,7 +33,6 @@ from raftdjango.entries.commands import (
     Compare,
     Delete,
     FormCluster,
-    HandOver,
     Insert,
     InsertStaged,
     KeyLease,
@@ -40,7 +41,7 @@ from raftdjango.entries.commands import (
     Operation,
     Pins,
     Query,
-    RaiseLevel,
+    RaiseFormatVersion,
     Reads,
     Reject,
     Restore,
@@ -48,27 +49,28 @@ from raftdjango.entries.commands import (
     Statement,
     Subscribe,
     Table,
+    TransferLeadership,
     Unstage,
     Update,
     ValidatedRead,
-    Verdict,
-    VerdictKind,
     WriteSet,
     member_id,
     member_name,
 )
 from raftdjango.entries.errors import MalformedCommand
-from raftdjango.entries.locked_rows import LockedRow, Wanted
+from raftdjango.entries.locked_rows import LockedRow, WaitPolicy
 from raftdjango.entries.rows import pack_row, row_digest, unpack_row
 from raftdjango.sql.values import Row, Value
 
 __all__ = [
-    "EVENTS_LEVEL",
-    "LEVEL",
-    "MEMBERS_LEVEL",
-    "REJECT_LEVEL",
-    "RESTORE_LEVEL",
-    "WHERE_LEVEL",
+    "EVENTS_FORMAT_VERSION",
+    "FORMAT_VERSION",
+    "MEMBERS_FORMAT_VERSION",
+    "REJECT_FORMAT_VERSION",
+    "RESTORE_FORMAT_VERSION",
+    "WHERE_FORMAT_VERSION",
+    "ApplyResult",
+    "ApplyResultKind",
     "Barrier",
     "BindIncarnation",
     "BlindDelete",
@@ -81,7 +83,6 @@ __all__ = [
     "Compare",
     "Delete",
     "FormCluster",
-    "HandOver",
     "Insert",
     "InsertStaged",
     "KeyLease",
@@ -92,7 +93,7 @@ __all__ = [
     "Operation",
     "Pins",
     "Query",
-    "RaiseLevel",
+    "RaiseFormatVersion",
     "Reads",
     "Reject",
     "Restore",
@@ -101,18 +102,17 @@ __all__ = [
     "Statement",
     "Subscribe",
     "Table",
+    "TransferLeadership",
     "Unstage",
     "Update",
     "ValidatedRead",
     "Value",
-    "Verdict",
-    "VerdictKind",
-    "Wanted",
+    "WaitPolicy",
     "WriteSet",
+    "decode_apply_result",
     "decode_command",
-    "decode_verdict",
+    "encode_apply_result",
     "encode_command",
-    "encode_verdict",
     "member_id",
     "member_name",
     "pack_row",

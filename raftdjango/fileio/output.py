@@ -1,7 +1,7 @@
-"""Keeps the output of other code out of a command's standard output.
+"""Prevents unrelated code from writing to a management command's standard output.
 
-The file descriptor itself is redirected, so this also covers logging handlers that already have
-`sys.stdout`, C libraries and child processes.
+The redirection is done at the file descriptor level, so it also applies to C libraries, child
+processes, and logging handlers that already hold a reference to `sys.stdout`.
 """
 
 from __future__ import annotations
@@ -13,30 +13,31 @@ from typing import TextIO
 STDOUT = 1
 STDERR = 2
 
-_reserved: list[TextIO] = []
-"""The real standard output, while it is reserved."""
+_reserved_streams: list[TextIO] = []
+"""Holds the original standard output stream while the redirection is active."""
 
 
 def command_output() -> TextIO:
     """Return the stream to which a command writes its result."""
-    return _reserved[0] if _reserved else sys.stdout
+    return _reserved_streams[0] if _reserved_streams else sys.stdout
 
 
 def reserve_output() -> None:
-    """Send everything to standard error that is not written to `command_output()`.
+    """Redirect standard output to standard error, except for writes to `command_output()`.
 
-    That includes earlier output which is still in the buffer of `sys.stdout`.
+    Any output that is still buffered in `sys.stdout` is redirected too.
     """
     if sys.__stdout__ is None or sys.__stderr__ is None:
-        return  # The process was started without these streams.
-    encoding, errors = sys.__stdout__.encoding, sys.__stdout__.errors
-    _reserved.append(os.fdopen(os.dup(STDOUT), "w", encoding=encoding, errors=errors))
+        return  # The process was started without standard output or standard error.
+    encoding = sys.__stdout__.encoding
+    errors = sys.__stdout__.errors
+    _reserved_streams.append(os.fdopen(os.dup(STDOUT), "w", encoding=encoding, errors=errors))
     os.dup2(STDERR, STDOUT)
 
 
 def release_output() -> None:
     """Undo `reserve_output()`."""
-    if _reserved:
+    if _reserved_streams:
         sys.stdout.flush()
-        with _reserved.pop() as stream:
+        with _reserved_streams.pop() as stream:
             os.dup2(stream.fileno(), STDOUT)

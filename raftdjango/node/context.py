@@ -1,7 +1,12 @@
-"""What the parts of a group plug into, on a member and on a replica.
+"""The shared state of a group, and the base class for its components, on members and replicas.
 
-A part gets the `Context`, and the parts of lower layers that it uses. It reaches higher layers only
-through the context: it sets a problem, or asks to have the group reopened.
+Each component receives the `Context` and the lower-layer components that it uses. A component
+communicates with higher layers only through the context, by setting a problem or by requesting
+that the group be reopened.
+
+All operator-facing text in the context must consist of complete sentences.
+This applies to the details of problems, to `corruption`, to `wait_reason` and to the reason in
+`snapshot_needed`. The docstring of `problems/__init__.py` explains how to combine such texts.
 """
 
 from __future__ import annotations
@@ -12,7 +17,7 @@ import os
 import time
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.node.problems import Kind, Problems
+from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.tasks import Tasks
 from raftdjango.wire.peer_pb2 import History
 
@@ -21,166 +26,182 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.conf import Settings
-    from raftdjango.node.errors import NeedsCopy
+    from raftdjango.node.errors import SnapshotNeeded
     from raftdjango.wire.status import Status
 
     Handlers = Mapping[type, Callable[..., Any]]
 
 logger = logging.getLogger("raftdjango.node")
 
-OUTAGE_ELECTIONS = 4
-"""Writes wait for a leader for at least so many election timeouts."""
+OUTAGE_ELECTION_TIMEOUTS = 4
+"""Minimum time that a write waits for a leader, as a multiple of the election timeout."""
 
 
 class Process:
-    """What all groups of a raftnode share."""
+    """The state that all groups of a raftnode share."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.id = os.urandom(16).hex()
-        """What tells the members whether it is this raftnode that answers at an address."""
+        """A random id that lets members check which raftnode is listening at an address."""
         self.failure = ""
-        """Why the node had to stop; empty unless it has failed."""
+        """The reason why the node had to stop, or "" if it has not failed."""
         self.stop = asyncio.Event()
-        self.hurry = asyncio.Event()
-        """Set when the stop must not wait for pending writes."""
-        self.serving: dict[str, Callable[[], set[str] | None]] = {}
-        """For each group of a member, what names the other machines that serve it, once formed."""
+        self.stop_now = asyncio.Event()
+        """Set when the node must stop without waiting for pending writes."""
+        self.serving_machines: dict[str, Callable[[], set[str] | None]] = {}
+        """Maps each group name to a callback, on members only. The callback returns the other
+        machines that are serving the group, or None if the cluster has not formed yet."""
 
     def request_stop(self) -> None:
-        """Ask for a clean stop. A second call makes the node stop at once."""
+        """Request a clean stop. A second call makes the node stop immediately."""
         if self.stop.is_set():
-            self.hurry.set()
+            self.stop_now.set()
         self.stop.set()
 
-    def fail(self, why: str) -> None:
-        """End the raftnode at once."""
+    def fail(self, reason: str) -> None:
+        """Stop the raftnode immediately. Only the first reason is recorded and logged."""
         if not self.failure:
-            self.failure = why
-            logger.critical("%s", why)
+            self.failure = reason
+            logger.critical("%s", reason)
         self.stop.set()
-        self.hurry.set()
+        self.stop_now.set()
 
 
 class Context:
-    """The state of one group that several of its parts read. Only the event loop changes it."""
+    """The state shared by the components of one group. Modify it only on the event loop."""
 
     def __init__(self, process: Process, name: str, database: Path) -> None:
-        self.process, self.settings = process, process.settings
+        self.process = process
+        self.settings = process.settings
         self.name = name
         """The name of the group."""
         self.machine = self.settings.node_id
-        """This node's name as operators know it."""
+        """The name of this node, as shown to operators."""
         self.database = database
-        self.folder = self.settings.group_dir(name)
-        self.folders = self.settings.data_dir, database.resolve().parent
-        """The folders that the group writes to."""
+        self.directory = self.settings.group_dir(name)
+        self.directories = self.settings.data_dir, database.resolve().parent
+        """The directories that the group writes to."""
         self.problems = Problems(self.machine, name)
         self.tasks = Tasks()
-        """What runs until the database is closed."""
+        """The tasks that run until the database is closed."""
         self.applied_index = 0
-        """The last applied entry that the event loop has heard of."""
-        self.level = 1
-        """The cluster's level as of `applied_index`."""
+        """The index of the last entry that was reported to the event loop as applied."""
+        self.format_version = 1
+        """The cluster's format version as of `applied_index`."""
         self.cluster_id = b""
-        """Empty until the cluster has formed."""
+        """The id of the cluster, which is empty until the cluster has formed."""
         self.history = History()
-        """The terms of the committed entries. Only a member that is open knows them."""
+        """The terms of the committed entries. Only set on a member whose database is open."""
         self.leaderless_since: float | None = self.now()
-        """The monotonic time since which no leader is known, or None while one is."""
-        elections_s = OUTAGE_ELECTIONS * self.settings.election_timeout_ms / 1000
-        self.outage_s = max(self.settings.commit_timeout_s / 2, elections_s)
-        """How long without a leader counts as an outage, which no election would explain."""
+        """The monotonic time at which the node became leaderless, or None if it has a leader."""
+        election_wait_s = OUTAGE_ELECTION_TIMEOUTS * self.settings.election_timeout_ms / 1000
+        self.outage_threshold_s = max(self.settings.commit_timeout_s / 2, election_wait_s)
+        """Time after which a missing leader counts as an outage rather than a normal election."""
         self.stopping = False
-        self.problems.watch(Kind.STOPPING, lambda: "stopping" if self.stopping else "")
-        self.damage = ""
-        """What is wrong with the database's file, once that is certain. A copy gets a new file."""
+        self.problems.watch(ProblemKind.STOPPING, self._describe_stopping)
+        self.corruption = ""
+        """A description of confirmed corruption in the database file, or "". While this is set,
+        a snapshot is installed as a new file and the corrupt file is quarantined."""
         self.stale_indexes: set[str] = set()
-        """The indexes that a check has found not to match their tables, until they are rebuilt."""
-        self.waits_for = ""
-        """Why this node has no copy or no place yet, as the end of a line."""
-        self.copied_bytes: tuple[int, int] | None = None
-        """How much of a copy is here, and its size, which is 0 while another node makes it."""
+        """The indexes that do not match their tables and have not been rebuilt yet."""
+        self.wait_reason = ""
+        """The reason why the node is still waiting to join or to receive a snapshot, or ""."""
+        self.download_progress: tuple[int, int] | None = None
+        """The received and total bytes of the snapshot being downloaded. The total is 0 while the
+        other node is still creating the snapshot."""
         self.must_reopen = asyncio.Event()
-        self.need: NeedsCopy | None = None
-        """Why the database has to be replaced when the group is reopened."""
+        self.snapshot_needed: SnapshotNeeded | None = None
+        """Set if the database must be replaced with a snapshot when the group is reopened."""
 
-    def reopen(self, need: NeedsCopy | None = None) -> None:
-        """Have the group closed and opened again, with a copy of the database if it needs one.
+    def reopen(self, snapshot_needed: SnapshotNeeded | None = None) -> None:
+        """Request that the group be closed and reopened, optionally from a snapshot.
 
-        The first request counts. The opening finds again what a later one would have mended.
+        Only the first request takes effect. Later requests can be ignored because opening the
+        database detects any problem that remains.
         """
         if not self.must_reopen.is_set():
-            self.need = need
+            self.snapshot_needed = snapshot_needed
             self.must_reopen.set()
 
-    async def depend_on(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Do work without which the group cannot go on. Its error ends the raftnode."""
+    async def run_essential(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run work that the group depends on, and stop the raftnode if the work raises an error."""
         try:
             await work()
         except Exception as error:
-            logger.exception("Group %s met an unexpected error.", self.name)
-            self.process.fail(f"Group {self.name} cannot go on: {error}")
+            logger.exception("Group %s encountered an unexpected error.", self.name)
+            self.process.fail(f"Group {self.name} cannot continue: {error}")
 
     @property
     def is_alone(self) -> bool:
-        """Whether no other node has the database."""
+        """Whether this is the only node that has the database."""
         return False
 
     @property
-    def another_serves(self) -> bool:
-        """Whether another machine is ready in all groups, or lacks only a leader."""
+    def another_machine_serves(self) -> bool:
+        """Whether another machine is ready in all groups, or would be if it had a leader."""
         return True
 
     def now(self) -> float:
-        """Return the monotonic time in seconds, in which all deadlines are given."""
+        """Return the monotonic time in seconds. All deadlines use this clock."""
         return time.monotonic()
 
+    def _describe_stopping(self) -> str:
+        return "The raftnode is stopping." if self.stopping else ""
 
-class Part:
-    """One job of a group, which lasts from the opening of its database to the closing."""
+
+class Component:
+    """Base class for a group's components, which exist for as long as the database is open."""
 
     def handlers(self) -> Handlers:
-        """Return this part's handler for each type of message or call that it takes.
+        """Return this component's handler for each type of message or call that it accepts.
 
-        That of a message gets the sender's member id and the message. That of a call is a
-        coroutine that returns the answer: see `link/calls.py`.
+        A message handler receives the sender's member id and the message. A call handler is a
+        coroutine function that returns the response (see `link/calls.py`).
         """
         return {}
 
     async def run(self) -> None:
-        """Do the part's own work. Closing the database cancels it, and its error ends the node."""
+        """Run the component's background work until the database is closed.
+
+        An exception from this method stops the raftnode.
+        """
 
     def status(self) -> Status:
-        """Return the part's piece of the status."""
+        """Return the component's section of the status."""
         return {}
 
     async def close(self) -> None:
-        """Release what the part holds. Its tasks have ended, and the log is still open."""
+        """Release resources. This runs after all tasks finish and before the log is closed."""
 
 
-class Parts:
-    """The parts of an open group. They start in the order given, and are closed in that order."""
+class Components:
+    """The components of an open group. They are started and closed in the order given."""
 
-    def __init__(self, context: Context, *parts: Part | None) -> None:
-        self._context, self._tasks = context, context.tasks
-        self._parts = [part for part in parts if part is not None]
-        self.handlers = {key: each for part in self._parts for key, each in part.handlers().items()}
+    def __init__(self, context: Context, *components: Component | None) -> None:
+        self._context = context
+        self._tasks = context.tasks
+        self._components = [component for component in components if component is not None]
+        self.handlers = {
+            message_type: handler
+            for component in self._components
+            for message_type, handler in component.handlers().items()
+        }
 
     def start(self) -> None:
-        """Run each part."""
-        for part in self._parts:
-            self._tasks.start(self._context.depend_on(part.run))
+        """Start the background work of each component."""
+        for component in self._components:
+            self._tasks.start(self._context.run_essential(component.run))
 
     def status(self) -> Status:
-        """Return the pieces of all parts."""
+        """Return the combined status sections of all components."""
         status: Status = {}
-        for part in self._parts:
-            status.update(part.status())
+        for component in self._components:
+            status.update(component.status())
         return status
 
     async def close(self) -> None:
-        """End the parts' tasks, and close each part."""
+        """Cancel the group's tasks, and then close each component."""
         await self._tasks.close()
-        for part in self._parts:
-            await part.close()
+        for component in self._components:
+            await component.close()

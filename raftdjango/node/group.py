@@ -1,6 +1,7 @@
-"""The parts of one open database on a member, and the order in which they hear of events.
+"""Builds the components of a member's open database and passes events to them in a fixed order.
 
-The decisions are made in the parts. Each gets the `GroupState` and the parts below it that it uses.
+This module contains only the wiring; the components make all decisions. Each component receives the
+`GroupState` and the lower-layer components that it uses.
 """
 
 from __future__ import annotations
@@ -10,18 +11,18 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Role
 from raftdjango.node.archiving.archiver import Archiver
-from raftdjango.node.archiving.feed import Feed, remove_notes
-from raftdjango.node.context import Parts
-from raftdjango.node.database.copies import Copies
+from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
+from raftdjango.node.context import Components
 from raftdjango.node.database.local import LocalDatabase
+from raftdjango.node.database.snapshots import SnapshotServer
 from raftdjango.node.database.uploads import UploadedFiles, Uploads
-from raftdjango.node.guards.lost_writes import LostWrites
-from raftdjango.node.guards.other_clusters import OtherClusters
+from raftdjango.node.guards.lost_writes import LostWritesGuard
+from raftdjango.node.guards.split_brain import SplitBrainGuard
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.members.bootstrap import Bootstrap
 from raftdjango.node.members.changes import MembershipChanges
-from raftdjango.node.members.facts import Facts
 from raftdjango.node.members.healing import Healer
+from raftdjango.node.members.info_exchange import InfoExchange
 from raftdjango.node.members.join_requests import JoinRequests
 from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.raft.replication import Replication
@@ -31,9 +32,9 @@ from raftdjango.node.status.activity.exchange import ActivityExchange
 from raftdjango.node.status.clocks import member_clocks
 from raftdjango.node.status.member import RaftStatus
 from raftdjango.node.status.readiness import Readiness
-from raftdjango.node.status.reports import REPORT_S, MemberReports
-from raftdjango.node.status.slowness import Slowness
-from raftdjango.node.tasks import every
+from raftdjango.node.status.reports import REPORT_INTERVAL_S, MemberReports
+from raftdjango.node.status.slowness import SlownessMonitor
+from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
     import asyncio
@@ -41,63 +42,67 @@ if TYPE_CHECKING:
 
     from raftcore.types import Entry
     from raftdjango.node.database.applier_runner import AppliedBatch
-    from raftdjango.node.link.lanes import ConnectionTurns
+    from raftdjango.node.link.lanes import ConnectionLimits
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
-    from raftdjango.node.status.machine import MachineFacts
+    from raftdjango.node.status.machine import MachineInfo
     from raftdjango.wire.status import Status
 
-READY_S = 0.2
-"""How often readiness is checked when no event calls for it."""
+READINESS_CHECK_INTERVAL_S = 0.2
+"""Interval between periodic readiness checks. Some events trigger an additional check."""
 
 
 @dataclass(slots=True)
-class Lasting:
-    """What a group hands on to the one that replaces it."""
+class RetainedState:
+    """The state that is kept when a group is closed and reopened."""
 
-    machine: MachineFacts
-    turns: ConnectionTurns
+    machine: MachineInfo
+    connection_limits: ConnectionLimits
     audit_trail: AuditTrailKeeper
     first_ready: asyncio.Event
-    worker_socket: Sized
+    app_socket: Sized
     wants_to_join: bool
     activity: ActivityExchange | None = None
     passed_index: int | None = None
-    is_from_copy: bool = False
-    """Whether another member's copy has replaced the database since the last closing."""
+    is_from_snapshot: bool = False
+    """Whether a snapshot has replaced the database since the group was last closed."""
     healed: str = ""
-    """What this raftnode has last healed in the group, and where it keeps the damaged files."""
+    """A description of the most recent healing, including where the corrupt files are kept."""
 
 
 class Group:
-    """Runs from its creation until `close`. Used only on the event loop."""
+    """An open database on a member. Use this class only on the event loop."""
 
-    def __init__(self, state: GroupState, lasting: Lasting) -> None:
-        self.state, self._lasting, opened = state, lasting, state.opened
-        self._audit_trail = lasting.audit_trail
+    def __init__(self, state: GroupState, retained: RetainedState) -> None:
+        self.state = state
+        self._retained = retained
+        opened = state.opened
+        self._audit_trail = retained.audit_trail
         self._is_clean_stop = False
         self.database = database = LocalDatabase(state, opened.connection, opened.applier, self)
-        self.raft = raft = Replication(state, database, self, lasting.turns)
+        self.raft = raft = Replication(state, database, self, retained.connection_limits)
         self._bootstrap = Bootstrap(state, raft)
-        self.rejection = Rejection(state, raft, database, lasting.passed_index)
+        self.rejection = Rejection(state, raft, database, retained.passed_index)
         self._healer = Healer(state, database, self.rejection)
         self.comparer = MemberComparer(state, database, self._healer, raft.proposals)
-        self._healer.is_shared = self.comparer.is_shared_by_damaged_members
-        self._feed = self._archiver = None
-        if lasting.is_from_copy or not state.settings.archive:
-            remove_notes(state.folder)
+        self._healer.is_corruption_shared = self.comparer.is_corruption_shared
+        self._feed: Feed | None = None
+        self._archiver: Archiver | None = None
+        if retained.is_from_snapshot or not state.settings.archive:
+            remove_entry_metadata(state.directory)
         if state.settings.archive:
             self._feed = Feed(state, lambda: member_clocks(state.peers))
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
-        self.activity = ActivityExchange(state, raft.locks, lasting.activity)
-        self._readiness = Readiness(state, lasting.first_ready)
-        lost_writes, turns = LostWrites(state, self.comparer.resync), raft.locks.turns
+        self.activity = ActivityExchange(state, raft.locks, retained.activity)
+        self._readiness = Readiness(state, retained.first_ready)
+        lost_writes = LostWritesGuard(state, self.comparer.resync)
+        fairness = raft.locks.fairness
         self._reports = MemberReports(
-            state, lasting.machine, lasting.audit_trail, lost_writes, turns
+            state, retained.machine, retained.audit_trail, lost_writes, fairness
         )
         self.replicas = MemberSource(self, self.comparer)
         self.source = self.replicas.source
-        self._parts = Parts(
+        self._components = Components(
             state,
             self.rejection,
             self._healer,
@@ -107,52 +112,54 @@ class Group:
             raft.compaction,
             raft,
             self._bootstrap,
-            Facts(state, raft),
+            InfoExchange(state, raft),
             JoinRequests(state, raft.proposals),
             MembershipChanges(state, raft),
-            OtherClusters(state, wants_to_join=lasting.wants_to_join),
+            SplitBrainGuard(state, wants_to_join=retained.wants_to_join),
             self.comparer,
             lost_writes,
-            Copies(state, state.core),
-            Uploads(UploadedFiles(state.folder, state.database), opened.applier),
+            SnapshotServer(state, state.core),
+            Uploads(UploadedFiles(state.directory, state.database), opened.applier),
             self.replicas,
             self.activity,
             RaftStatus(state, raft, database),
-            Slowness(state, database, turns),
+            SlownessMonitor(state, database, fairness),
             self._readiness,
             self._reports,
         )
-        state.handlers = {**self._parts.handlers, GetStatus: self._give_status}
-        if lasting.is_from_copy:
-            self._audit_trail.note("resync", f"{state.machine} copied another member's database.")
-        self._parts.start()
-        state.tasks.start(every(READY_S, self._check_readiness))
-        state.tasks.start(every(REPORT_S, self._report))
+        state.handlers = {**self._components.handlers, GetStatus: self._handle_get_status}
+        if retained.is_from_snapshot:
+            self._audit_trail.record(
+                "resync", f"{state.machine} resynced its database from another member."
+            )
+        self._components.start()
+        state.tasks.start(run_periodically(READINESS_CHECK_INTERVAL_S, self._check_readiness))
+        state.tasks.start(run_periodically(REPORT_INTERVAL_S, self._send_reports))
 
     async def drain(self) -> None:
-        """Let pending writes finish, hand leadership over, and archive the last entries."""
+        """Let pending writes finish, transfer leadership, and archive the last entries."""
         await self.raft.drain()
         if self._archiver is not None:
             await self._archiver.finish()
         self._is_clean_stop = True
 
     async def close(self) -> None:
-        """Stop all parts at once and close the files. Nothing that is durable is lost."""
+        """Stop all components immediately and close the files. No durable data is lost."""
         self.raft.stop()
         self.source.close()
         self.database.runner.stop()
         self._audit_trail.save()
-        await self._parts.close()
-        lasting = self._lasting
-        lasting.activity, lasting.passed_index = self.activity, self.rejection.passed_index
-        lasting.is_from_copy = False
+        await self._components.close()
+        self._retained.activity = self.activity
+        self._retained.passed_index = self.rejection.passed_index
+        self._retained.is_from_snapshot = False
         self.state.opened.close(
             is_clean_stop=self._is_clean_stop,
             is_applying=self.database.is_in_use,
             is_writing=self.raft.is_log_in_use,
         )
 
-    # -- events of the write path --------------------------------------------------------------
+    # -- Events of the write path --------------------------------------------------------------
 
     def on_persist(self, entries: Sequence[Entry]) -> None:
         self._bootstrap.on_persist(entries)
@@ -160,55 +167,57 @@ class Group:
     def on_applied(self, batch: AppliedBatch) -> None:
         state = self.state
         state.applied_index = batch.last_index
-        state.opened.marks.note_applied(batch.last_index)
+        state.opened.watermarks.record_applied_index(batch.last_index)
         if self._feed is not None:
             self._feed.on_applied(batch)
         self.replicas.on_applied(batch)
         if batch.members:
-            before = state.roster.rows
+            previous_rows = state.roster.rows
             self._bootstrap.on_members(batch.cluster_id, batch.members, batch.last_index)
-            self._audit_trail.on_members(before, state.roster.rows)
-            if state.roster.evicted:
-                state.process.fail(state.roster.evicted)
+            self._audit_trail.on_members(previous_rows, state.roster.rows)
+            if state.roster.eviction_reason:
+                state.process.fail(state.roster.eviction_reason)
         self.raft.on_applied(batch)
 
     def on_applier_fault(self, error: BaseException) -> None:
-        if not self.state.tasks.is_closed:  # Otherwise the closing has interrupted it.
+        # Closing the group interrupts the applier, and the resulting error is not a fault.
+        if not self.state.tasks.is_closed:
             self._healer.on_applier_fault(error)
 
     def on_leader(self) -> None:
         state = self.state
         if state.role is Role.LEADER:
-            self._audit_trail.note(
+            self._audit_trail.record(
                 "election", f"{state.machine} became leader in term {state.term}."
             )
         self.activity.on_leader()
-        self._bootstrap.lead()
+        self._bootstrap.propose_if_leader()
 
     def on_caught_up(self) -> None:
         self._check_readiness()
 
-    # -- the status ----------------------------------------------------------------------------
+    # -- The status ----------------------------------------------------------------------------
 
     def status(self) -> Status:
-        """Return what `raftctl status --json` prints."""
-        status = self._parts.status()
+        """Return the group's status, as printed by `raftctl status --json`."""
+        status = self._components.status()
         status.setdefault("archive", None)
-        status["healed"], status["from_copy"] = self._lasting.healed, self._lasting.is_from_copy
-        status["queues"]["connections"] = len(self._lasting.worker_socket)
+        status["healed"] = self._retained.healed
+        status["from_copy"] = self._retained.is_from_snapshot
+        status["queues"]["connections"] = len(self._retained.app_socket)
         self._reports.describe(status)
         return status
 
-    async def _give_status(self, call: GetStatus, caller: object) -> Status:
+    async def _handle_get_status(self, call: GetStatus, caller: object) -> Status:
         return self.status()
 
     def _check_readiness(self) -> None:
         if self._readiness.has_changed():
-            self._report()
+            self._send_reports()
 
-    def _report(self) -> None:
+    def _send_reports(self) -> None:
         status = self.status()
-        self._audit_trail.look(status)
+        self._audit_trail.observe_status(status)
         self._audit_trail.save()
-        self.activity.note_lags(status)
+        self.activity.record_lags(status)
         self._reports.send(status, self.replicas.report(status))

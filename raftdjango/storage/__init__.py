@@ -1,4 +1,4 @@
-"""Keeps uploaded files in a replicated database, so that they survive the loss of a machine."""
+"""A storage backend that keeps uploads in a replicated database to protect against machine loss."""
 
 from raftdjango.storage.backend import ReplicatedStorage
 from raftdjango.storage.views import serve

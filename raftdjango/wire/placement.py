@@ -1,4 +1,4 @@
-"""The leader's answer to a proposal: its place in the log, or the reason why it has none."""
+"""The result of trying to append a proposal: a log position, or the reason for the failure."""
 
 from __future__ import annotations
 
@@ -6,14 +6,20 @@ from enum import Enum
 
 
 class NotAppended(Enum):
-    """The reason why the leader did not append a proposal, named as in `ForwardAnswer.Result`."""
+    """The reason why the leader did not append a proposal.
+
+    The member names must match those of `ForwardResponse.Result`.
+    """
 
     BUSY = "busy"
     TRANSFERRING = "transferring"
     TOO_LARGE = "too large"
     NOT_LEADER = "not leader"
     HELD = "held"
-    """The leader keeps the proposal until a lock is free. This reason is never sent to a peer."""
+    """The leader is holding back the proposal until a lock is released.
+
+    This value is never sent to peers.
+    """
     LOCKED = "locked"
 
 

@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from raftdjango.client.interface import not_reached
-from raftdjango.node.problems import Kind, Problems
-from raftdjango.node.status.condition import LAG_ENTRIES_MAX, condition_of
-from raftdjango.node.status.reports import unreported
-from raftdjango.node.status.summary import down, summarize
+from raftdjango.client.interface import unavailable_error
+from raftdjango.node.problems import ProblemKind, Problems
+from raftdjango.node.status.condition import LAG_ENTRIES_MAX, evaluate_condition
+from raftdjango.node.status.reports import unreported_row
+from raftdjango.node.status.summary import down_health, summarize
 from raftdjango.ops.health import status as status_module
 from raftdjango.wire.status import MemberState
 
@@ -75,14 +75,14 @@ CLOSED_STATUS: dict[str, Any] = {
     "expected": {},
     "ready": False,
     "not_ready_reason": "it reopens its database",
-    "health": down("n1 is not ready: it reopens its database"),
+    "health": down_health("n1 is not ready: it reopens its database"),
 }
-"""What a member says while its database is closed."""
-WARNINGS = {"stuck_warning": Kind.STUCK_ENTRY, "disk_low": Kind.DISK_LOW}
-"""The keys under which a fake status has the texts of its node's warnings."""
+"""The status of a member whose database is closed."""
+WARNINGS = {"stuck_warning": ProblemKind.STUCK_ENTRY, "disk_low": ProblemKind.DISK_LOW}
+"""Maps the keys of warning texts in a fake status to their kinds of problem."""
 
 
-def not_ready(kind: Kind, text: str) -> dict[str, Any]:
+def not_ready(kind: ProblemKind, text: str) -> dict[str, Any]:
     """Return the keys by which a fake status says that its node is not ready."""
     return {"not_ready_reason": text, "reason_code": kind.name.lower()}
 
@@ -91,11 +91,11 @@ def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, A
     """Return the keys of its own row that a node with this status would report."""
     text, code = status.get("not_ready_reason", ""), status.get("reason_code", "")
     record = Problems(status["node"], "default").record
-    reason = record(Kind[code.upper()], text) if text else None
+    reason = record(ProblemKind[code.upper()], text) if text else None
     warnings = [record(kind, status[key]) for key, kind in WARNINGS.items() if key in status]
-    state, reported = condition_of(reason, warnings, is_behind=is_behind)
+    state, reported = evaluate_condition(reason, warnings, is_behind=is_behind)
     problems = [problem.to_member_json() for problem in reported]
-    return unreported(state) | {"reason": text, "reason_code": code, "problems": problems}
+    return unreported_row(state) | {"reason": text, "reason_code": code, "problems": problems}
 
 
 def with_health(status: dict[str, Any]) -> dict[str, Any]:
@@ -108,12 +108,12 @@ def with_health(status: dict[str, Any]) -> dict[str, Any]:
         if row["id"] == status["node"]:
             facts = own_facts(status)
         elif heard_ms is None:
-            facts = unreported(MemberState.UNKNOWN)
+            facts = unreported_row(MemberState.UNKNOWN)
         elif heard_ms >= 3000:
-            facts = unreported(MemberState.DOWN)
+            facts = unreported_row(MemberState.DOWN)
         else:
             is_behind = (row["lag"] or 0) > LAG_ENTRIES_MAX
-            facts = unreported(MemberState.BEHIND if is_behind else MemberState.UP)
+            facts = unreported_row(MemberState.BEHIND if is_behind else MemberState.UP)
         return {**facts, "heard_ms": heard_ms, **row}
 
     members = [described(row) for row in status["members"]]
@@ -129,7 +129,7 @@ class FakeClient:
 
     def status(self, *, timeout_s: float) -> dict[str, Any]:
         if self._status is None:
-            raise not_reached("no raftnode answers at /x/node.sock", has_remedy=False)
+            raise unavailable_error("no raftnode answers at /x/node.sock", has_remedy=False)
         return with_health(self._status)
 
 

@@ -1,4 +1,4 @@
-"""Generate the protobuf modules beside their schemas: `python -m tests.support.protobuf [--check]`."""
+"""Generate the protobuf modules: `python -m tests.support.protobuf [--check]`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def schemas() -> list[Path]:
 
 
 def generate(target: Path) -> list[Path]:
-    """Generate into `target`; the files made, relative to it."""
+    """Generate the modules in `target`, and return their paths relative to it."""
     names = [str(path) for path in schemas()]
     subprocess.run(
         [
@@ -35,13 +35,13 @@ def generate(target: Path) -> list[Path]:
 
 def stale() -> list[Path]:
     """Generated files that differ from what their schema would give."""
-    with tempfile.TemporaryDirectory() as folder:
-        made = generate(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        made = generate(Path(directory))
         return [
             path
             for path in made
             if not (ROOT / path).exists()
-            or (ROOT / path).read_bytes() != (Path(folder) / path).read_bytes()
+            or (ROOT / path).read_bytes() != (Path(directory) / path).read_bytes()
         ]
 
 

@@ -1,12 +1,12 @@
-"""Sends the rows of a large insert in pieces, so that other writes get in between.
+"""Replicate a large insert in chunks, so that other writes can be committed in between.
 
-Each piece is an entry that stages rows on every node (`applier/staging.py`). The write-set then
-names the pieces, and SQLite copies all their rows into the table, or none. Afterwards the worker
-has the pieces deleted.
+Each chunk is a log entry that stages rows on every node (`applier/staging.py`). The final write-set
+references the chunks, and SQLite copies all of their rows into the table atomically. The
+application process then proposes deleting the staged chunks.
 
-Only a transaction that has read nothing and only inserts is sent this way, since constraints alone
-decide whether it may commit. It reserves its keys and gives the write lock back before it sends the
-first piece.
+Only a transaction that inserts rows without reading anything is replicated this way, because
+constraints alone determine whether it can commit. The transaction reserves its primary keys and
+releases the write lock before it sends the first chunk.
 """
 
 from __future__ import annotations
@@ -19,16 +19,24 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from django.db import DatabaseError
 
-from raftdjango.backends.sqlite3.blind.by_key import read_insert
+from raftdjango.backends.sqlite3.blind.by_key import parse_insert
 from raftdjango.backends.sqlite3.capture.triggers import RAW_TEXT
 from raftdjango.client import proposal_ids
 from raftdjango.conf import get_settings
-from raftdjango.entries import Insert, InsertStaged, Stage, Unstage, VerdictKind, WriteSet, pack_row
-from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_LEVEL
-from raftdjango.entries.packed import gather
+from raftdjango.entries import (
+    ApplyResultKind,
+    Insert,
+    InsertStaged,
+    Stage,
+    Unstage,
+    WriteSet,
+    pack_row,
+)
+from raftdjango.entries.commands import STAGED_BYTES_MAX, STAGED_COLUMNS_MAX, STAGED_FORMAT_VERSION
+from raftdjango.entries.packed import collect_operations
 from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
-from raftdjango.sql.classify import Kind
+from raftdjango.sql.classify import StatementKind
 from raftdjango.sql.values import size_of
 
 if TYPE_CHECKING:
@@ -41,121 +49,151 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.proposer import Proposer
     from raftdjango.entries import Operation, Row
 
-PIECE_BYTES, PIECE_ROWS = 2 * 1024 * 1024, 10_000
-"""A piece ends with the row that reaches this many bytes, or this many rows."""
-PIECES_MIN = 3
-"""Rows that would fill fewer pieces stay in the write-set, since staging writes each row twice."""
-UNSTAGED_AT_ONCE = 3
-"""One entry deletes so many pieces, since deleting is quicker than storing."""
-UNSTAGE_S = 5.0
-"""How long a worker waits for its pieces to be deleted. The applier prunes any that are left."""
+CHUNK_BYTES = 2 * 1024 * 1024
+"""Target size of a chunk. A chunk may exceed this size by up to one row."""
+CHUNK_ROWS = 10_000
+"""Maximum number of rows in a chunk."""
+CHUNKS_MIN = 3
+"""Minimum number of chunks that makes staging worthwhile. Staging writes each row twice."""
+UNSTAGE_BATCH_CHUNKS = 3
+"""Number of chunks to delete per log entry. Deleting a chunk is faster than storing it."""
+UNSTAGE_TIMEOUT_S = 5.0
+"""Timeout for deleting staged chunks. The applier eventually prunes any chunks that remain."""
 
 
-def is_large(rows: int, size: int) -> bool:
-    """Return whether so many rows, of `size` bytes together, may fill enough pieces."""
-    return rows >= PIECES_MIN and max(rows / PIECE_ROWS, size / PIECE_BYTES) > PIECES_MIN - 1
+def is_large(row_count: int, size: int) -> bool:
+    """Return whether `row_count` rows totaling `size` bytes may fill `CHUNKS_MIN` chunks."""
+    if row_count < CHUNKS_MIN:
+        return False
+    return max(row_count / CHUNK_ROWS, size / CHUNK_BYTES) > CHUNKS_MIN - 1
 
 
-def fits(
+def should_stage(
     local: LocalTransaction,
     proposer: Proposer,
     statements: Sequence[UserStatement | HistoryStep],
     journal: Journal,
 ) -> bool:
-    """Return whether the transaction is large, has read nothing, and only inserts."""
-    rows = journal.length
-    if rows < PIECES_MIN or proposer.fence:
-        return False  # A migration's lock may run out between the pieces.
-    size = 0
-    for each in statements:
-        if each.kind in {Kind.SAVEPOINT, Kind.RELEASE}:
-            continue
-        insert = read_insert(each.sql) if type(each.params) is tuple else None
-        spec = None if insert is None else local.spec(insert.table)
-        if insert is None or spec is None or spec.resolves_conflicts:
-            return False
-        if spec.name.lower() in local.capture.project.tables:
-            return False
-        rows, size = rows - insert.rows, size + size_of(each.params)
+    """Return whether the transaction is large, only inserts rows, and has not read anything."""
+    if journal.length < CHUNKS_MIN:
+        return False
+    if proposer.fence:
+        return False  # The migration lock could expire between two chunks.
+    totals = _measure_inserts(local, statements)
+    if totals is None:
+        return False
+    row_count, size = totals
+    if row_count != journal.length:
+        return False  # A failed INSERT counts as a read, because it reveals a conflicting row.
     return (
-        not rows  # A failed INSERT is a read: it has shown that a row is in the way.
-        and is_large(journal.length, size)
+        is_large(row_count, size)
         and (None, RAW_TEXT) not in journal.origins()
         and size < STAGED_BYTES_MAX
         and local.capture.foreign_keys_enabled()
-        and proposer.client.level() >= STAGED_LEVEL
+        and proposer.client.format_version() >= STAGED_FORMAT_VERSION
     )
 
 
-class Piece(NamedTuple):
-    """The rows of one `Stage`. They stay encoded until it is sent, which takes less memory."""
+def _measure_inserts(
+    local: LocalTransaction, statements: Sequence[UserStatement | HistoryStep]
+) -> tuple[int, int] | None:
+    """Return the total row count and size of the INSERTs, or None if they cannot all be staged."""
+    row_count = 0
+    size = 0
+    for statement in statements:
+        if statement.kind in {StatementKind.SAVEPOINT, StatementKind.RELEASE}:
+            continue
+        insert = parse_insert(statement.sql) if type(statement.params) is tuple else None
+        if insert is None:
+            return None
+        spec = local.spec(insert.table)
+        if spec is None or spec.resolves_conflicts:
+            return None
+        if spec.name.lower() in local.capture.project.tables:
+            return None
+        row_count += insert.row_count
+        size += size_of(statement.params)
+    return row_count, size
 
-    first: int
-    length: int
+
+class InsertChunk(NamedTuple):
+    """The rows of one `Stage` command. To save memory, they stay encoded until they are sent."""
+
+    first_row_id: int
+    """The id under which the first row is staged. The other rows have consecutive ids."""
+    row_count: int
     data: bytes
 
 
 @contextmanager
 def staged(proposer: Proposer, inserts: Sequence[Operation]) -> Iterator[Sequence[Operation]]:
-    """Keep the rows staged on every node, and yield the operations that insert them."""
-    # TRANSACTION_BYTES_MAX limits all rows together, so this raises before a piece is sent.
+    """Stage the rows on every node, yield the operations that insert them, and then clean up."""
+    # TRANSACTION_BYTES_MAX applies to the whole transaction. Encode all rows to enforce that limit
+    # before any chunk is sent.
     proposer.encode(WriteSet(0, inserts), proposal_ids.next())
-    pieces: list[Piece] = []
-    rest = gather(_split(cast("Sequence[Insert]", inserts), pieces), proposer.client.level())
+    chunks: list[InsertChunk] = []
+    operations = collect_operations(
+        _split(cast("Sequence[Insert]", inserts), chunks), proposer.client.format_version()
+    )
     try:
-        stage(proposer, pieces)
-        yield rest
+        stage(proposer, chunks)
+        yield operations
     finally:
-        unstage(proposer, pieces)
+        unstage(proposer, chunks)
 
 
-def _split(inserts: Sequence[Insert], pieces: list[Piece]) -> Iterator[Operation]:
-    """Fill `pieces`, and yield the operations of the write-set that names them."""
-    first = secrets.randbits(62)
-    for table, run in groupby(inserts, attrgetter("table")):
-        cut = list(_cut((each.row for each in run), first))
-        if len(cut) < PIECES_MIN or len(table.columns) > STAGED_COLUMNS_MAX:
-            for piece in cut:
-                yield from (Insert(table, row) for row in iterate_rows(piece.data, COLUMNS_MAX))
+def _split(inserts: Sequence[Insert], chunks: list[InsertChunk]) -> Iterator[Operation]:
+    """Append the chunks to be staged to `chunks`, and yield the final write-set's operations."""
+    first_row_id = secrets.randbits(62)
+    for table, table_inserts in groupby(inserts, attrgetter("table")):
+        table_chunks = list(_make_chunks((insert.row for insert in table_inserts), first_row_id))
+        if len(table_chunks) < CHUNKS_MIN or len(table.columns) > STAGED_COLUMNS_MAX:
+            for chunk in table_chunks:
+                yield from (Insert(table, row) for row in iterate_rows(chunk.data, COLUMNS_MAX))
         else:
-            pieces += cut
-            count = sum(piece.length for piece in cut)
-            # One statement copies all pieces. With one each, SQLite would journal the index pages
-            # each time.
-            yield InsertStaged(table, first, count)
-            first += count
+            chunks += table_chunks
+            row_count = sum(chunk.row_count for chunk in table_chunks)
+            # Copy all chunks with a single statement. With one statement per chunk, SQLite would
+            # journal the index pages again for each chunk.
+            yield InsertStaged(table, first_row_id, row_count)
+            first_row_id += row_count
 
 
-def _cut(rows: Iterable[Row], first: int) -> Iterator[Piece]:
-    data, length = bytearray(), 0
+def _make_chunks(rows: Iterable[Row], first_row_id: int) -> Iterator[InsertChunk]:
+    data = bytearray()
+    row_count = 0
     for row in rows:
         data += pack_row(row)
-        length += 1
-        if len(data) >= PIECE_BYTES or length == PIECE_ROWS:
-            yield Piece(first, length, bytes(data))
-            data, first, length = bytearray(), first + length, 0
-    if length:
-        yield Piece(first, length, bytes(data))
+        row_count += 1
+        if len(data) >= CHUNK_BYTES or row_count == CHUNK_ROWS:
+            yield InsertChunk(first_row_id, row_count, bytes(data))
+            first_row_id += row_count
+            data = bytearray()
+            row_count = 0
+    if row_count:
+        yield InsertChunk(first_row_id, row_count, bytes(data))
 
 
-def stage(proposer: Proposer, pieces: Sequence[Piece]) -> None:
-    """Have every node store the pieces. If this raises, the transaction has written nothing."""
-    for number, piece in enumerate(pieces, 1):
-        body = Stage(piece.first, unpack_rows(piece.data, STAGED_COLUMNS_MAX))
+def stage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
+    """Stage the chunks on every node. If this fails, the transaction has not written anything."""
+    for number, chunk in enumerate(chunks, 1):
+        body = Stage(chunk.first_row_id, unpack_rows(chunk.data, STAGED_COLUMNS_MAX))
         try:
-            verdict = proposer.propose_aside(body, get_settings().commit_timeout_s)
+            result = proposer.propose_auxiliary(body, get_settings().commit_timeout_s)
         except CommitUncertain as error:
             raise ClusterUnavailable(
-                f"Nothing was written: the cluster did not confirm piece {number} of {len(pieces)} of a "
-                "large transaction in time. Check `manage.py raftctl status`, then run it again."
+                f"Nothing was written: The cluster did not confirm chunk {number} of "
+                f"{len(chunks)} of a large transaction before the timeout. Run 'manage.py raftctl "
+                "status' to check the cluster, then retry the transaction."
             ) from error
-        if verdict.kind is not VerdictKind.APPLIED:
-            raise TransactionConflict(verdict.message)
+        if result.kind is not ApplyResultKind.APPLIED:
+            raise TransactionConflict(result.message)
 
 
-def unstage(proposer: Proposer, pieces: Sequence[Piece]) -> None:
-    """Have the pieces deleted. Errors are ignored, so that none hides the commit's own outcome."""
+def unstage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
+    """Delete the staged chunks. Errors are ignored so that they don't mask the commit's outcome."""
     with suppress(DatabaseError):
-        for at in range(0, len(pieces), UNSTAGED_AT_ONCE):
-            count = sum(piece.length for piece in pieces[at : at + UNSTAGED_AT_ONCE])
-            proposer.propose_aside(Unstage(pieces[at].first, count), UNSTAGE_S)
+        for start in range(0, len(chunks), UNSTAGE_BATCH_CHUNKS):
+            batch = chunks[start : start + UNSTAGE_BATCH_CHUNKS]
+            row_count = sum(chunk.row_count for chunk in batch)
+            proposer.propose_auxiliary(Unstage(batch[0].first_row_id, row_count), UNSTAGE_TIMEOUT_S)

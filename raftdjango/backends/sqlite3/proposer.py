@@ -1,4 +1,4 @@
-"""Sends a connection's commands to the log through its raftnode, and waits for their verdicts."""
+"""Proposes a connection's commands through the local raftnode, and waits for the outcomes."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from raftdjango.backends.sqlite3.fresh_reads import note_fresh
+from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
 from raftdjango.client import proposal_ids
-from raftdjango.client.own_writes import note_commit, note_write, proposing
+from raftdjango.client.own_writes import proposing, record_commit, record_write
 from raftdjango.conf import get_settings
-from raftdjango.entries import Command, VerdictKind, WriteSet, encode_command
+from raftdjango.entries import ApplyResultKind, Command, WriteSet, encode_command
 from raftdjango.exceptions import TransactionTooLarge
 
 if TYPE_CHECKING:
@@ -18,42 +18,48 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.client import NodeClient, Outcome
-    from raftdjango.entries import Body, Verdict
+    from raftdjango.entries import ApplyResult, Body
 
-LEVEL_WAIT_S, LEVEL_POLL_S = 3.0, 0.25
-"""A new cluster learns within the first time which format level all its nodes support."""
+FORMAT_VERSION_TIMEOUT_S = 3.0
+"""Time that a new cluster may need to determine which format version all its nodes support."""
+FORMAT_VERSION_POLL_INTERVAL_S = 0.25
+
+
+def _expiry_time_ms(client: NodeClient, timeout_s: float) -> int:
+    """Return the expiry time for a new command: the cluster time plus twice the timeout."""
+    return client.cluster_time_ms() + int(2 * 1000 * timeout_s)
 
 
 class Proposer:
-    """Proposes the commands of one connection. It outlasts reconnections."""
+    """Proposes the commands of one connection. This object survives reconnections."""
 
     def __init__(self, django: DjangoState, new_client: Callable[[], NodeClient]) -> None:
         self._django = django
         self._new_client = new_client
         self._client: NodeClient | None = None
         self.last_index = 0
-        """The log index of the last write-set that this connection has proposed."""
-        self.commits = 0
-        """How many write-sets of this connection have been applied."""
+        """The log index of the last write-set that this connection proposed."""
+        self.commit_count = 0
+        """The number of write-sets from this connection that were applied successfully."""
         self.fence = b""
-        """The holder of the migration lock while this connection migrates. Write-sets name it."""
+        """The fencing token of the migration lock, added to each write-set during a migration."""
         self.is_proposing = False
-        """Whether the connection is waiting for a verdict. Any thread may read this."""
+        """Whether the connection is waiting for an apply result. Any thread may read this flag."""
 
     @property
     def client(self) -> NodeClient:
-        """The raftnode's client. It is made late, since a process that only reads needs none."""
+        """The raftnode client. It is created lazily, since read-only processes do not need it."""
         if self._client is None:
             self._client = self._new_client()
         return self._client
 
     def disconnect(self) -> None:
-        """Close the client's connection to the raftnode. The next call opens one again."""
+        """Disconnect from the raftnode. The client reconnects on its next request."""
         if self._client is not None:
             self._client.close()
 
     def forget_client(self) -> None:
-        """Drop the client without closing it, so that the next call makes another."""
+        """Discard the client without closing it. A new client is created on the next request."""
         self._client = None
 
     def propose(
@@ -61,17 +67,17 @@ class Proposer:
         body: Body,
         proposal_id: bytes = b"",
         *,
-        may_send_back: bool = False,
+        fail_if_locked: bool = False,
         timeout_s: float | None = None,
     ) -> Outcome:
         """Propose a command, and wait until this machine has applied it.
 
-        With `may_send_back` this raises `LockedOut` if another transaction's lock is in the way.
-        Without `timeout_s` it waits for as long as the local applier works towards the entry.
+        If `fail_if_locked` is set, raise `LockedOut` when another transaction's lock blocks the
+        command. If `timeout_s` is None, keep waiting as long as the local applier makes progress.
         """
         proposal_id = proposal_id or proposal_ids.next()
         command = self.encode(body, proposal_id)
-        asked_at = time.monotonic()
+        requested_at = time.monotonic()
         with proposing(proposal_id):
             self.is_proposing = True
             try:
@@ -79,58 +85,65 @@ class Proposer:
                     proposal_id,
                     command,
                     timeout_s=timeout_s or get_settings().commit_timeout_s,
-                    may_send_back=may_send_back,
-                    patient=timeout_s is None,
+                    fail_if_locked=fail_if_locked,
+                    wait_while_applying=timeout_s is None,
                 )
             finally:
                 self.is_proposing = False
-            if is_applied := outcome.verdict.kind is VerdictKind.APPLIED:
-                note_commit()
+            is_applied = outcome.apply_result.kind is ApplyResultKind.APPLIED
+            if is_applied:
+                record_commit()
         if isinstance(body, WriteSet):
-            self.note_write_set(outcome.log_index, asked_at, is_applied=is_applied)
+            self.record_write_set(outcome.log_index, requested_at, is_applied=is_applied)
         return outcome
 
-    def propose_aside(self, body: Body, timeout_s: float, *, token: bytes = b"") -> Verdict:
-        """Propose a command that only prepares a commit, and so is no write of the request.
+    def propose_auxiliary(self, body: Body, timeout_s: float, *, token: bytes = b"") -> ApplyResult:
+        """Propose a command that only prepares a commit and does not count as a write.
 
-        With the `token` of the write lock's holder, it passes that lock and leaves it in place.
+        If `token` identifies the holder of the write lock, the command can proceed while the lock
+        is held and does not release the lock.
         """
-        client, proposal_id = self.client, token + proposal_ids.next()
-        command = Command(proposal_id, client.cluster_time_ms() + int(timeout_s * 2000), body)
-        return client.propose(proposal_id, encode_command(command), timeout_s=timeout_s).verdict
+        client = self.client
+        proposal_id = token + proposal_ids.next()
+        command = Command(proposal_id, _expiry_time_ms(client, timeout_s), body)
+        outcome = client.propose(proposal_id, encode_command(command), timeout_s=timeout_s)
+        return outcome.apply_result
 
-    def note_write_set(self, index: int, asked_at: float, *, is_applied: bool) -> None:
-        """Record that this machine has passed the entry of a write-set proposed at `asked_at`."""
+    def record_write_set(self, index: int, requested_at: float, *, is_applied: bool) -> None:
+        """Record that this machine has processed a write-set proposed at `requested_at`."""
         self.last_index = index
-        note_fresh(self._django.path, asked_at, index)
-        note_write(self._django.alias, index)
-        self.commits += is_applied
+        record_sync_point(self._django.path, requested_at, index)
+        record_write(self._django.alias, index)
+        if is_applied:
+            self.commit_count += 1
 
     def encode(self, body: Body, proposal_id: bytes) -> bytes:
-        """Return the command as the log stores it, or raise `TransactionTooLarge`."""
+        """Encode a command for the log. Raise `TransactionTooLarge` if it exceeds the limit."""
         client = self.client
         if isinstance(body, WriteSet) and self.fence:
             body = replace(body, fence=self.fence)
-        expires_at_ms = client.cluster_time_ms() + int(get_settings().commit_timeout_s * 2000)
-        command = encode_command(Command(proposal_id, expires_at_ms, body), level=client.level())
+        expires_at_ms = _expiry_time_ms(client, get_settings().commit_timeout_s)
+        command = encode_command(
+            Command(proposal_id, expires_at_ms, body), format_version=client.format_version()
+        )
         if len(command) > client.transaction_bytes_max:
             raise TransactionTooLarge(
-                f"The transaction comes to {len(command):,} bytes and "
-                f"RAFTDJANGO['TRANSACTION_BYTES_MAX'] is {client.transaction_bytes_max:,}. "
-                "Nothing was written. Split it into several."
+                f"The transaction ({len(command):,} bytes) exceeds "
+                f"RAFTDJANGO['TRANSACTION_BYTES_MAX'] ({client.transaction_bytes_max:,} bytes). "
+                "Nothing was written. Split the work into smaller transactions."
             )
         return command
 
     def refresh(self, timeout_s: float) -> int:
-        """Wait until this machine has applied all that is committed now, and return that index."""
-        asked_at = time.monotonic()
+        """Wait until this machine has applied all commits so far, and return the commit index."""
+        requested_at = time.monotonic()
         index = self.client.refresh(timeout_s=timeout_s)
-        note_fresh(self._django.path, asked_at, index)
+        record_sync_point(self._django.path, requested_at, index)
         return index
 
-    def await_level(self, level: int) -> None:
-        """Give a cluster that has just been bootstrapped a moment to reach this format level."""
-        deadline = time.monotonic() + LEVEL_WAIT_S
-        while self.client.level() < level and time.monotonic() < deadline:
-            time.sleep(LEVEL_POLL_S)
+    def wait_for_format_version(self, format_version: int) -> None:
+        """Wait briefly for a newly bootstrapped cluster to reach the given format version."""
+        deadline = time.monotonic() + FORMAT_VERSION_TIMEOUT_S
+        while self.client.format_version() < format_version and time.monotonic() < deadline:
+            time.sleep(FORMAT_VERSION_POLL_INTERVAL_S)
             self.refresh(get_settings().commit_timeout_s)

@@ -1,7 +1,9 @@
-"""What a running member does about a database that is damaged or was deleted.
+"""Handles a database that becomes corrupt or is deleted while a member is running.
 
-It leaves service, but goes on voting and storing entries while it fetches a copy. The only member
-of a cluster has nobody to ask: it saves what it still has open, or tells the operator what to do.
+The member goes out of service, but continues to vote and store entries while it downloads a
+snapshot. In a single-node cluster, no snapshot is available. The node then recreates a deleted
+database from the files that are still open, or gives the operator recovery instructions if the
+database is corrupt.
 """
 
 from __future__ import annotations
@@ -16,15 +18,15 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import open_database
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.lost_database import is_nearly_empty
-from raftdjango.data_dir.damage_report import drop_damage_report, report_damage
-from raftdjango.node.database.aside import is_lost, set_database_aside
-from raftdjango.node.database.damage import BEING_CHECKED, DamageWatch, inode
-from raftdjango.node.database.examining import Damaged
+from raftdjango.data_dir.corruption_report import remove_corruption_report, report_corruption
+from raftdjango.node.database.corruption import BEING_CHECKED, CorruptionMonitor, inode
+from raftdjango.node.database.integrity_check import CorruptionFound
+from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stale_indexes import mark_all_stale
-from raftdjango.node.errors import DatabaseDamaged
-from raftdjango.node.problems import Kind
+from raftdjango.node.errors import DatabaseCorrupt
+from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import offload
-from raftdjango.sql.integrity import describe, index_named_in, may_be_damage
+from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -36,143 +38,176 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-TAKES_A_COPY = "it takes a copy from another member"
 
+class Healer(CorruptionMonitor):
+    """Monitors a member's database and distinguishes corruption from other applier errors."""
 
-class Healer(DamageWatch):
-    """Watches the database of a member, and sorts damage out from the applier's other errors."""
-
-    is_shared: Callable[[Damaged], Awaitable[bool]]
-    """Returns whether a majority has left service with this finding. The group sets it."""
+    is_corruption_shared: Callable[[CorruptionFound], Awaitable[bool]]
+    """A callback, set by the group, that returns whether a majority of the members is out of
+    service with the same corruption."""
 
     def __init__(self, state: GroupState, database: LocalDatabase, rejection: Rejection) -> None:
         super().__init__(state)
-        self._state, self._database, self._rejection = state, database, rejection
+        self._state = state
+        self._database = database
+        self._rejection = rejection
         self._applier_error: BaseException | None = None
-        self._rescue: asyncio.Task[None] | None = None
+        self._recreate_task: asyncio.Task[None] | None = None
         self._compared_finding = ""
-        """The finding for which this node has proposed a comparison."""
+        """The integrity check finding for which this node has already proposed a comparison."""
 
     async def close(self) -> None:
-        """Wait until a deleted database has been written anew."""
-        if self._rescue is not None:
-            await asyncio.wait([self._rescue])
+        """If a deleted database is being recreated, wait until the new file is complete."""
+        if self._recreate_task is not None:
+            await asyncio.wait([self._recreate_task])
 
     def on_applier_fault(self, error: BaseException) -> None:
-        """Handle the error that has stopped the applier."""
-        if self._state.damage or self.notice_loss():
+        """Handle an error that has stopped the applier."""
+        if self._state.corruption or self.detect_lost_files():
             return
-        if may_be_damage(error):
+        if may_be_corruption(error):
             self._applier_error = error
-            self._state.problems[Kind.DAMAGED] = f"{BEING_CHECKED} ({describe(error)})"
-            report_damage(self._state.folder)
+            self._state.problems[ProblemKind.DAMAGED] = (
+                f"{BEING_CHECKED} SQLite reported: {describe_corruption(error)}."
+            )
+            report_corruption(self._state.directory)
             self._begin_check()
         else:
             self._rejection.on_applier_fault(error)
 
-    def notice_loss(self) -> bool:
-        if self._rescue is not None or (path := self._lost_file()) is None:
-            return self._rescue is not None
-        why, state = f"its database file {path} was deleted or emptied", self._state
-        if not state.opened.identity.cluster_id:  # The file had no data yet.
+    def detect_lost_files(self) -> bool:
+        if self._recreate_task is not None:
+            return True
+        path = self._find_lost_file()
+        if path is None:
+            return False
+        state = self._state
+        reason = f"The database file {path} was deleted or emptied."
+        if not state.opened.identity.cluster_id:  # The database contained no data yet.
             state.reopen()
         elif state.is_alone and not self._tasks.is_closed:
-            # A stop must not cancel this, since the data exists nowhere else.
-            self._rescue = asyncio.create_task(self._write_anew(why))
+            # Create the task outside the group so that a shutdown does not cancel it. The task must
+            # finish because the data exists nowhere else.
+            self._recreate_task = asyncio.create_task(self._recreate_database(reason))
         else:
-            self._on_found(why)
+            self._mark_corrupt(reason)
         return True
 
-    def _heal(self, why: str) -> None:
+    def _heal(self, reason: str) -> None:
         state = self._state
         if state.is_alone:
-            # Without the report, a restart brings back what still works.
-            drop_damage_report(state.folder)
-            state.problems[Kind.DAMAGED] = f"{why}. {DatabaseDamaged.remedy(self._path)}"
+            # Remove the corruption report so that a restart can put the intact parts of the
+            # database back into service.
+            remove_corruption_report(state.directory)
+            state.problems[ProblemKind.DAMAGED] = join_sentences(
+                reason, DatabaseCorrupt.remedy(self._path)
+            )
         else:
-            state.problems[Kind.DAMAGED] = f"{why}; {TAKES_A_COPY}"
-            state.take_copy(why)
+            state.problems[ProblemKind.DAMAGED] = join_sentences(
+                reason, "The node will download a snapshot from another member."
+            )
+            state.request_snapshot(reason)
 
-    def _look(self) -> None:
-        if self._state.damage and not self._state.is_alone:  # It may have had no peer at first.
-            self._heal(self._state.damage)
-        super()._look()
+    def _tick(self) -> None:
+        # The node may have been the only member when the corruption was first detected.
+        if self._state.corruption and not self._state.is_alone:
+            self._heal(self._state.corruption)
+        super()._tick()
 
-    def _on_finding(self, finding: str) -> None:
-        """Let a comparison judge a mismatch in an index, which the other members may have too.
+    def _on_check_failed(self, finding: str) -> None:
+        """Handle corruption that was found by an integrity check.
 
-        The report of damage stays, so the file is checked again. If the comparison has not
-        settled the matter by then, or if the applier has stopped, the node leaves service.
+        The other members may have the same mismatch between an index and its table, so such a
+        finding triggers a comparison first. The corruption report is kept, so the database will be
+        checked again. The node goes out of service if the mismatch still exists at that point, or
+        if the applier has stopped.
         """
-        index = index_named_in(finding)
+        index_name = index_named_in(finding)
         can_compare = self._applier_error is None and finding != self._compared_finding
-        if not index or self._state.is_alone or index in self._database.applier.unbuilt_indexes:
-            self.on_damage(finding)
-        elif can_compare and self.compare():
+        if (
+            not index_name
+            or self._state.is_alone
+            or index_name in self._database.applier.rebuild_errors_by_index
+        ):
+            self.on_corruption(finding)
+        elif can_compare and self.propose_comparison():
             self._compared_finding = finding
         else:
-            self._tasks.start(self._rebuild_or_heal(Damaged(finding)))
+            self._tasks.start(self._rebuild_or_heal(CorruptionFound(finding)))
 
-    async def _rebuild_or_heal(self, damage: Damaged) -> None:
-        """Rebuild the indexes if a majority has the same mismatch, and otherwise take a snapshot.
+    async def _rebuild_or_heal(self, corruption: CorruptionFound) -> None:
+        """Rebuild the indexes if a majority has the same mismatch. Otherwise, request a snapshot.
 
-        Each member publishes its finding before it asks for those of the others, and keeps it
-        while it waits for a snapshot. So if all members have the mismatch, at least the last to
-        find it sees a majority. The earlier ones then get their snapshots from that member.
+        Each member publishes its finding before it queries the other members, and continues to
+        publish the finding while it waits for a snapshot. If all members have the mismatch, the
+        last member to detect it is therefore certain to see a majority. That member rebuilds its
+        indexes and can then provide snapshots to the other members.
         """
         state = self._state
-        state.problems[Kind.DAMAGED] = str(damage)
-        if not await self.is_shared(damage):
-            self.on_damage(damage.finding)
+        # Other members search this message for their own finding (see `majority.py`).
+        state.problems[ProblemKind.DAMAGED] = corruption.message
+        if not await self.is_corruption_shared(corruption):
+            self.on_corruption(corruption.finding)
             return
-        if state.damage or state.must_reopen.is_set():
+        if state.corruption or state.must_reopen.is_set():
             return
         try:
-            mark_all_stale(state.folder)
+            mark_all_stale(state.directory)
         except OSError as error:
             logger.warning("Group %s cannot rebuild its indexes: %s", state.name, error)
-            self.on_damage(damage.finding)
+            self.on_corruption(corruption.finding)
             return
         logger.warning(
-            "Group %s: most members have the same mismatch (%s), so all indexes are rebuilt.",
+            "Group %s: Most members have the same index mismatch (%s), so all indexes will be "
+            "rebuilt.",
             state.name,
-            damage.finding,
+            corruption.finding,
         )
-        drop_damage_report(state.folder)
+        remove_corruption_report(state.directory)
         state.reopen()
 
-    def _on_sound(self) -> None:
-        super()._on_sound()
+    def _on_no_corruption(self) -> None:
+        super()._on_no_corruption()
         self._compared_finding = ""
-        error, self._applier_error = self._applier_error, None
+        error = self._applier_error
+        self._applier_error = None
         if error is not None:
-            self._state.problems[Kind.DAMAGED] = ""
+            self._state.problems[ProblemKind.DAMAGED] = ""
             self._rejection.on_applier_fault(error)
 
-    def _lost_file(self) -> Path | None:
-        path = self._path
-        if is_lost(path) or inode(path) != self._files[path]:
-            # If a person has put another database there, that person decides: see `file_check.py`.
-            return path if is_nearly_empty(path) else None
-        return next((each for each, was in self._files.items() if inode(each) != was), None)
+    def _find_lost_file(self) -> Path | None:
+        """Return the path of a database file that was deleted or emptied, or None."""
+        database = self._path
+        if is_lost(database) or inode(database) != self._inodes_by_path[database]:
+            # If an operator has replaced the file with another database, do not overwrite it
+            # automatically (see `file_check.py`).
+            return database if is_nearly_empty(database) else None
+        for path, original_inode in self._inodes_by_path.items():
+            if inode(path) != original_inode:
+                return path
+        return None
 
-    async def _write_anew(self, why: str) -> None:
-        """Save the only node's database from the deleted files, which the applier has open."""
+    async def _recreate_database(self, reason: str) -> None:
+        """Recreate a single-node cluster's database from the deleted files that are still open."""
         state = self._state
-        remedy = "it writes the file anew from the one that it still has open"
-        state.problems[Kind.DAMAGED] = f"{why}; {remedy}"
+        state.problems[ProblemKind.DAMAGED] = join_sentences(
+            reason, "The node is recreating the database from its open file handles."
+        )
         self._database.runner.stop()
         try:
             await offload(self._copy_open_database)
         except (sqlite3.Error, OSError) as error:
-            self._on_found(f"{why}, and could not be written anew ({error})")
+            self._mark_corrupt(
+                join_sentences(reason, f"The database could not be recreated: {error}")
+            )
         else:
-            report_damage(state.folder)  # An emptied file reads as zeros.
+            # Request an integrity check, because the pages of a truncated file are read as zeros.
+            report_corruption(state.directory)
             state.reopen()
 
     def _copy_open_database(self) -> None:
         self._database.runner.join(None)
         self._database.applier.finish_checkpoint()
-        set_database_aside(self._path)
-        with closing(open_database(self._path)) as new:
-            copy_into(new, self._database.connection, math.inf)
+        quarantine_database(self._path)
+        with closing(open_database(self._path)) as destination:
+            copy_into(destination, self._database.connection, math.inf)

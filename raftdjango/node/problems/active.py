@@ -1,7 +1,7 @@
 """The problems that one database currently has on this node.
 
-A part of the raftnode that detects a problem only describes it. Code that wants to use the database
-asks `Problems.blocking`, so neither side has to know about the other.
+A component that detects a problem only records a description of it. Code that needs the database
+calls `Problems.blocking` to check for problems, so it does not depend on the detecting component.
 """
 
 from __future__ import annotations
@@ -9,61 +9,62 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING
 
-from raftdjango.node.problems.kinds import Blocks, Kind, Severity
+from raftdjango.node.problems.kinds import Blocks, ProblemKind, Severity
 from raftdjango.node.problems.record import Problem
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_WARNINGS = tuple(
+_WARNING_KINDS = tuple(
     kind
-    for kind in Kind
+    for kind in ProblemKind
     if Blocks.READINESS not in kind.row.blocks and kind.row.severity is not Severity.HIDDEN
 )
 
 
 class Problems:
-    """Maps each kind of problem to its detail, which is "" while the node does not have it.
+    """Maps each kind of problem to its detail, or to "" if the node does not have the problem.
 
-    Only the event loop may change the problems. Other threads may ask what blocks `COPIES` or
-    `ARCHIVE`.
+    A detail consists of one or more complete sentences. Only the event loop may change the
+    problems. Other threads may check whether `SNAPSHOTS` or `ARCHIVE` is blocked.
     """
 
     def __init__(self, machine: str, database: str) -> None:
         self._machine = machine
         self._database = database
-        self._details: dict[Kind, str] = {}
-        self._watches: dict[Kind, Callable[[], str]] = {}
+        self._detail_by_kind: dict[ProblemKind, str] = {}
+        self._watch_by_kind: dict[ProblemKind, Callable[[], str]] = {}
         self.on_leaving_service: Callable[[Problem], None] = lambda problem: None
-        """Called when a problem that blocks `SERVICE` is set, or its detail changes."""
+        """Called when a problem that blocks `SERVICE` is set or its detail changes."""
 
-    def __getitem__(self, kind: Kind) -> str:
+    def __getitem__(self, kind: ProblemKind) -> str:
         """Return the detail of a problem, or "" if the node does not have the problem."""
-        if watch := self._watches.get(kind):
+        if watch := self._watch_by_kind.get(kind):
             return watch()
-        return self._details.get(kind, "")
+        return self._detail_by_kind.get(kind, "")
 
-    def __setitem__(self, kind: Kind, detail: str) -> None:
-        """Raise a problem or change its detail. An empty detail clears the problem."""
-        is_new = detail and detail != self._details.get(kind)
-        self._details[kind] = detail
+    def __setitem__(self, kind: ProblemKind, detail: str) -> None:
+        """Set a problem or change its detail. An empty detail clears the problem."""
+        is_new = bool(detail) and detail != self._detail_by_kind.get(kind)
+        self._detail_by_kind[kind] = detail
         if is_new and Blocks.SERVICE in kind.row.blocks:
             self.on_leaving_service(self.record(kind, detail))
 
-    def watch(self, kind: Kind, describe: Callable[[], str]) -> None:
-        """Call `describe` for the detail whenever it is needed, instead of storing the detail.
+    def watch(self, kind: ProblemKind, describe: Callable[[], str]) -> None:
+        """Register a function that computes the detail of a problem on demand.
 
-        Use this for a problem that no event announces, such as a timeout. A problem that blocks
-        `SERVICE` has to be set instead, because a watch never calls `on_leaving_service`.
+        Use this for a problem, such as a timeout, that is not triggered by an event. A problem that
+        blocks `SERVICE` must be set explicitly, because a problem computed on demand never triggers
+        `on_leaving_service`.
         """
-        self._watches[kind] = describe
+        self._watch_by_kind[kind] = describe
 
-    def record(self, kind: Kind, detail: str) -> Problem:
-        """Return the record of a problem with this database on this machine."""
+    def record(self, kind: ProblemKind, detail: str) -> Problem:
+        """Return a `Problem` for this database and this machine."""
         return Problem.create(kind, detail, machine=self._machine, database=self._database)
 
     def first(self, activity: Blocks) -> Problem | None:
-        """Return the first problem in the table that blocks this activity."""
+        """Return the first active problem (in enum order) that blocks the activity, or None."""
         for kind in _kinds_that_block(activity):
             if detail := self[kind]:
                 return self.record(kind, detail)
@@ -77,10 +78,10 @@ class Problems:
         return ""
 
     def warnings(self) -> list[Problem]:
-        """Return the problems that the node reports although they do not block readiness."""
-        return [self.record(kind, detail) for kind in _WARNINGS if (detail := self[kind])]
+        """Return the active problems that are shown to the operator but do not block readiness."""
+        return [self.record(kind, detail) for kind in _WARNING_KINDS if (detail := self[kind])]
 
 
 @cache
-def _kinds_that_block(activity: Blocks) -> tuple[Kind, ...]:
-    return tuple(kind for kind in Kind if kind.row.blocks & activity)
+def _kinds_that_block(activity: Blocks) -> tuple[ProblemKind, ...]:
+    return tuple(kind for kind in ProblemKind if kind.row.blocks & activity)

@@ -1,7 +1,8 @@
-"""A replica's database: opens it, applies its source's entries to it, and replaces it.
+"""Open a replica's database, apply entries to it, and replace it with a snapshot when necessary.
 
-Whatever is wrong, a new copy mends it. Only if the cluster has lost entries may the old file have
-something that the cluster lacks, and then it is kept.
+Any problem with a replica's database can be repaired by installing a new snapshot. If the cluster
+has lost entries, the old file may hold the only copy of some data, so the file is quarantined
+instead of being overwritten.
 """
 
 from __future__ import annotations
@@ -14,16 +15,17 @@ from typing import TYPE_CHECKING
 
 from raftcore.types import Entry, EntryKind
 from raftdjango.applier import Applier, EnvironmentFault, open_database
-from raftdjango.applier.restoring import FileMissing
+from raftdjango.applier.restoring import RestoreFileMissing
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, read_marker, write_marker
 from raftdjango.fileio.space import is_full
-from raftdjango.node.database.aside import is_lost, set_database_aside
-from raftdjango.node.database.damage import DamageWatch
+from raftdjango.node.database.corruption import CorruptionMonitor
 from raftdjango.node.database.installing import install
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S, LocalDatabase
-from raftdjango.node.errors import NeedsCopy, StartRefused
+from raftdjango.node.database.quarantine import is_lost, quarantine_database
+from raftdjango.node.errors import SnapshotNeeded, StartupError
+from raftdjango.node.problems import with_reason
 from raftdjango.node.replica.applied import position_of
-from raftdjango.sql.integrity import describe, may_be_damage
+from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import AppliedState, last_proposal, read_state
 from raftdjango.wire.replica_pb2 import Position
@@ -37,112 +39,124 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.node")
 
-MARK_BYTES = 128
-"""So many of the first bytes of a command include its proposal id."""
+COMMAND_EXCERPT_BYTES = 128
+"""Number of leading bytes of an encoded command that are sure to include its proposal id."""
 
 
 class ReplicaDatabase(LocalDatabase):
     """The open database of a replica."""
 
     def __init__(
-        self, state: ReplicaState, on_entries: Callable[[Sequence[FeedEntry]], None]
+        self, state: ReplicaState, on_entries_applied: Callable[[Sequence[FeedEntry]], None]
     ) -> None:
-        """Open the file, or raise `NeedsCopy` or `StartRefused`. `on_entries` gets applied ones."""
-        self._state, self._on_entries = state, on_entries
+        """Open the database file, or raise `SnapshotNeeded` or `StartupError`."""
+        self._state = state
+        self._on_entries_applied = on_entries_applied
         if is_lost(state.database):
-            raise NeedsCopy("its database is missing")
+            raise SnapshotNeeded("The database file is missing.")
         with ExitStack() as on_error:
             try:
                 connection = on_error.enter_context(closing(open_database(state.database)))
                 applied = read_state(connection) or AppliedState()
                 index = applied.applied_index
-                self.mark = last_proposal(connection) if index else (0, b"")
-                """What tells `received` from another entry at its position: see `Follow.mark`."""
+                self.last_command = last_proposal(connection) if index else (0, b"")
+                """The index and an excerpt of the last command. The source uses this pair to detect
+                diverged histories (see `Follow.mark`)."""
             except (sqlite3.Error, EnvironmentFault, UnicodeDecodeError) as error:
-                if not may_be_damage(error):
-                    why = f"Database file {state.database} cannot be used: {error}"
-                    raise StartRefused(why) from error
-                state.damage = f"its database is damaged ({describe(error)})"
-                raise NeedsCopy(state.damage) from error
+                if not may_be_corruption(error):
+                    message = f"Cannot open the database file {state.database}: {error}"
+                    raise StartupError(message) from error
+                state.corruption = f"The database is corrupt ({describe_corruption(error)})."
+                raise SnapshotNeeded(state.corruption) from error
             state.cluster_id = applied.cluster_id or b""
             self.received = Position(
                 index=index, term=applied.applied_term, cluster_ms=applied.time_ms
             )
-            """The last entry that the database shows, or that waits for the applier."""
-            state.note_applied(self.received, applied.level)
-            if why := read_marker(state.folder).differs if index else "its database is empty":
-                raise NeedsCopy(why)
+            """The position of the last entry that has been applied or queued for the applier."""
+            state.record_applied(self.received, applied.format_version)
+            if not index:
+                raise SnapshotNeeded("The database is empty.")
+            if divergence := read_marker(state.directory).differs:
+                raise SnapshotNeeded(divergence)
             applier = Applier(connection, lock_timeout_s=APPLIER_LOCK_TIMEOUT_S)
             applier.prepare()
-            state.note_members(read_members(connection))
+            state.record_members(read_members(connection))
             on_error.pop_all()
-        state.begin_anew()
+        state.reset_after_open()
         super().__init__(state, connection, applier, self)
-        self.watch = DamageWatch(state)
-        self._unapplied: deque[FeedEntry] = deque()
+        self.corruption_monitor = CorruptionMonitor(state)
+        self._unapplied_entries: deque[FeedEntry] = deque()
 
     async def close(self) -> None:
         await super().close()
         if not self.is_in_use:
             self.connection.close()
 
-    def put(self, entries: Sequence[FeedEntry]) -> None:
-        """Apply those of the entries that follow `received`."""
-        entries = [each for each in entries if each.index > self.received.index]
+    def enqueue(self, entries: Sequence[FeedEntry]) -> None:
+        """Queue entries for the applier, skipping any that have already been received."""
+        entries = [entry for entry in entries if entry.index > self.received.index]
         if not entries or self._state.must_reopen.is_set():
             return
-        for each in entries:
-            if each.command:
-                self.mark = each.index, each.command[:MARK_BYTES]
-            if each.rejection:
-                self.applier.gate.reject(each.index, each.rejection)
+        for entry in entries:
+            if entry.command:
+                self.last_command = entry.index, entry.command[:COMMAND_EXCERPT_BYTES]
+            if entry.rejection:
+                self.applier.gate.reject(entry.index, entry.rejection)
         self.received = position_of(entries[-1])
-        self._unapplied += entries
-        self.runner.put([_log_entry(each) for each in entries])
+        self._unapplied_entries += entries
+        self.runner.put([_to_log_entry(entry) for entry in entries])
 
     def on_applied(self, batch: AppliedBatch) -> None:
         state = self._state
-        if state.must_reopen.is_set() or self.runner.has_ended:
+        if state.must_reopen.is_set() or self.runner.is_stopped:
             return
-        entries = [self._unapplied.popleft() for _ in batch.applied]
+        entries = [self._unapplied_entries.popleft() for _ in batch.applied]
         for entry, applied in zip(entries, batch.applied, strict=True):
-            if entry.verdict and not entry.has_effect_of(applied.recorded):
+            if entry.apply_result and not entry.has_same_effect(applied.recorded):
                 self.runner.stop()
-                state.differs(f"its database gives entry {entry.index} another verdict")
+                state.mark_diverged(
+                    f"Entry {entry.index} produced a different result on this replica than on its "
+                    "source."
+                )
                 return
-        state.note_applied(position_of(entries[-1]), batch.level)
+        state.record_applied(position_of(entries[-1]), batch.format_version)
         if batch.members:
-            state.note_members(batch.members)
-        self._on_entries(entries)
+            state.record_members(batch.members)
+        self._on_entries_applied(entries)
 
     def on_applier_fault(self, error: BaseException) -> None:
         state = self._state
         if state.must_reopen.is_set() or state.tasks.is_closed:
             return
-        if isinstance(error, FileMissing):
-            state.reopen(NeedsCopy("the cluster's database was restored"))
+        if isinstance(error, RestoreFileMissing):
+            state.reopen(SnapshotNeeded("The cluster's database was restored."))
         elif is_full(error, state.database.parent):
-            state.fault = f"the disk of {state.database} is full"
+            state.fault = f"The disk that contains {state.database} is full."
             state.reopen()
-        elif not self.watch.notice_loss():
-            why = f"its applier has stopped: {str(error).rstrip('.')}"
-            state.damage = why if may_be_damage(error) else ""
-            state.reopen(NeedsCopy(why))
+        elif not self.corruption_monitor.detect_lost_files():
+            reason = with_reason("The replica failed to apply an entry.", str(error))
+            state.corruption = reason if may_be_corruption(error) else ""
+            state.reopen(SnapshotNeeded(reason))
 
 
 def replace_database(state: ReplicaState) -> None:
-    """Put the downloaded copy in the place of the closed database. This blocks."""
-    if read_marker(state.folder).has_forked:
-        # A new file also makes workers forget the log indexes that they have seen in this one.
-        if former := set_database_aside(state.database, "former"):
-            logger.warning("%s is kept: it may have writes that the cluster has lost.", former)
-        write_marker(state.folder, DivergenceMarker())
+    """Replace the closed database with the downloaded snapshot. This function blocks."""
+    if read_marker(state.directory).has_forked:
+        # Switching to a new file also makes application processes discard the log indexes that they
+        # saw in the old file.
+        if former_path := quarantine_database(state.database, "former"):
+            logger.warning(
+                "The previous database was moved to %s because it may contain writes that are "
+                "missing from the cluster.",
+                former_path,
+            )
+        write_marker(state.directory, DivergenceMarker())
         state.applied_index = 0
-    if damaged := install(state):
-        logger.warning("The damaged database is kept as %s.", damaged)
-    write_marker(state.folder, DivergenceMarker())
+    if corrupt_path := install(state):
+        logger.warning("The corrupt database was moved to %s.", corrupt_path)
+    write_marker(state.directory, DivergenceMarker())
 
 
-def _log_entry(entry: FeedEntry) -> Entry:
+def _to_log_entry(entry: FeedEntry) -> Entry:
     kind = EntryKind.NOOP if entry.command is None else EntryKind.COMMAND
     return Entry(entry.index, entry.term, kind, entry.cluster_ms, entry.command or b"")

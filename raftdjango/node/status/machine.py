@@ -1,4 +1,4 @@
-"""Measures what a member's reports say of its machine: uptime, versions, sizes, certificate."""
+"""Collects machine information for member reports: uptime, versions, sizes and certificate."""
 
 from __future__ import annotations
 
@@ -17,45 +17,46 @@ if TYPE_CHECKING:
     from raftdjango.node.link.http.server import HttpServer
     from raftdjango.wire.peer_pb2 import MemberReport
 
-MEASURE_S = 5.0
-"""How long the figures from the file system, and the certificate's validity, are used again."""
+CACHE_TTL_S = 5.0
+"""How long file system measurements and the result of the certificate check are cached."""
 
 
-class MachineFacts:
-    """The facts about this machine, for all of its databases."""
+class MachineInfo:
+    """Information about this machine, shared by all of its databases."""
 
     def __init__(self, server: HttpServer) -> None:
         self._server = server
         self._started_at = time.monotonic()
         self._versions = versions()
-        self._measured_at = -math.inf
-        self._sizes: dict[Path, int] = {}
-        """The free bytes by folder, and the size by database."""
+        self._refreshed_at = -math.inf
+        self._bytes_by_path: dict[Path, int] = {}
+        """A cache of the free bytes of each directory and the size of each database file."""
         self._certificate_warning = ""
 
     def describe(self, context: Context, report: MemberReport) -> None:
         """Fill in the fields of a group's report that describe the machine."""
-        self._measure()
+        self._refresh_if_expired()
         report.uptime_s = time.monotonic() - self._started_at
         report.versions.update(self._versions)
-        sizes = self._sizes
-        with suppress(OSError):  # The database is being replaced, or its disk has failed.
-            for folder in {*context.folders} - sizes.keys():
-                sizes[folder] = shutil.disk_usage(folder).free
-            report.free_bytes = min(sizes[folder] for folder in context.folders)
-            if context.database not in sizes:
-                # The size of the -wal file says only how long it has once been.
-                sizes[context.database] = context.database.stat().st_size
-            report.database_bytes = sizes[context.database]
+        bytes_by_path = self._bytes_by_path
+        with suppress(OSError):  # This fails during a database replacement or a disk failure.
+            for directory in {*context.directories} - bytes_by_path.keys():
+                bytes_by_path[directory] = shutil.disk_usage(directory).free
+            report.free_bytes = min(bytes_by_path[directory] for directory in context.directories)
+            if context.database not in bytes_by_path:
+                # Ignore the -wal file, because its size reflects only its peak usage.
+                bytes_by_path[context.database] = context.database.stat().st_size
+            report.database_bytes = bytes_by_path[context.database]
 
     def certificate_warning(self) -> str:
-        """Return why peers refuse this node's certificate or soon will, or ""."""
-        self._measure()
+        """Return a warning if this node's certificate is invalid or about to expire, or ""."""
+        self._refresh_if_expired()
         return self._certificate_warning
 
-    def _measure(self) -> None:
-        if time.monotonic() - self._measured_at >= MEASURE_S:
-            self._measured_at, self._sizes = time.monotonic(), {}
+    def _refresh_if_expired(self) -> None:
+        if time.monotonic() - self._refreshed_at >= CACHE_TTL_S:
+            self._refreshed_at = time.monotonic()
+            self._bytes_by_path = {}
             if (certificate := self._server.certificate) is not None:
-                certificate.context()  # This reads a renewed certificate.
+                certificate.context()  # Reload the certificate in case it has been renewed.
                 self._certificate_warning = certificate.validity().warning()

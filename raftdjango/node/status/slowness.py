@@ -1,44 +1,51 @@
-"""Takes a node out of service while it is too slow to give its transactions their turns."""
+"""Takes a node out of service while it applies entries so slowly that its transactions stall."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.node.context import Part
-from raftdjango.node.problems import Kind
-from raftdjango.node.tasks import every
+from raftdjango.node.context import Component
+from raftdjango.node.problems import ProblemKind
+from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
     from raftdjango.node.context import Context
     from raftdjango.node.database.local import LocalDatabase
-    from raftdjango.write_lock.turns import Turns
+    from raftdjango.write_lock.fairness import LockFairness
 
-JUDGE_S = 1.0
+CHECK_INTERVAL_S = 1.0
 
 
-class Slowness(Part):
-    """Sets and ends the problem `SLOW_DISK`, on a member or a replica."""
+class SlownessMonitor(Component):
+    """Sets and clears the problem `SLOW_DISK` on a member or a replica."""
 
-    def __init__(self, context: Context, database: LocalDatabase, turns: Turns) -> None:
-        self._context, self._database, self._turns = context, database, turns
+    def __init__(self, context: Context, database: LocalDatabase, fairness: LockFairness) -> None:
+        self._context = context
+        self._database = database
+        self._fairness = fairness
 
     async def run(self) -> None:
-        await every(JUDGE_S, self._judge)
+        await run_periodically(CHECK_INTERVAL_S, self._check)
 
     async def close(self) -> None:
-        self._turns.forget()
-        self._context.problems[Kind.SLOW_DISK] = ""
+        self._fairness.reset()
+        self._context.problems[ProblemKind.SLOW_DISK] = ""
 
-    def _judge(self) -> None:
-        context, database, turns = self._context, self._database, self._turns
-        if database.long_entry.index or database.is_locked:
-            turns.excuse()
-        turns.judge(now := context.now())
-        if turns.is_slow and not context.another_serves:  # A slow node is better than none.
-            turns.forget()
-        if not turns.is_slow:
-            context.problems[Kind.SLOW_DISK] = ""
-        elif turns.is_late or not context.problems[Kind.SLOW_DISK]:
-            context.problems[Kind.SLOW_DISK] = (
-                f"it is slow: it {turns.describe(now)}, which keeps its transactions waiting"
+    def _check(self) -> None:
+        context = self._context
+        fairness = self._fairness
+        if self._database.long_entry.index or self._database.is_locked:
+            fairness.reset_delay()
+        now = context.now()
+        fairness.update_slowness(now)
+        # Stay in service if no other machine can serve requests, because a slow site is better
+        # than an outage.
+        if fairness.is_slow and not context.another_machine_serves:
+            fairness.reset()
+        if not fairness.is_slow:
+            context.problems[ProblemKind.SLOW_DISK] = ""
+        elif fairness.is_late or not context.problems[ProblemKind.SLOW_DISK]:
+            context.problems[ProblemKind.SLOW_DISK] = (
+                f"The node is slow: it applies writes {fairness.lateness_s(now):.1f} s later than "
+                "the other nodes, which delays transactions on this machine."
             )

@@ -1,20 +1,20 @@
 """Converts a copy of a cluster's database into an ordinary SQLite database.
 
-An ordinary database has no system tables, and has its triggers as the project declared them. Django
-needs one fact of the system tables, namely which automatic keys are used up, so that fact moves to
-`sqlite_sequence`.
+An ordinary database has no system tables, and its triggers are exactly as the project declared
+them. The system tables record which auto-increment primary keys have been reserved. Django still
+needs this information, so the conversion moves it to `sqlite_sequence`.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import editing_copy
-from raftdjango.backends.sqlite3.capture.project_triggers import as_declared
+from raftdjango.applier import open_for_editing
+from raftdjango.backends.sqlite3.capture.project_triggers import restore_original_trigger
 from raftdjango.ops.restore.database_mark import mark
 from raftdjango.sql.computed_indexes import reindex
-from raftdjango.sql.estimates import Estimate
-from raftdjango.sql.integrity import find_damage
+from raftdjango.sql.estimates import ProgressEstimator
+from raftdjango.sql.integrity import find_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import has_table, objects
 from raftdjango.system_tables.schema import KEY, STATE, TABLES, has_system_tables
@@ -24,72 +24,78 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
 
-class DamagedCopy(Exception):
-    """A copy of a database is damaged. The message is SQLite's finding."""
+class CorruptCopy(Exception):
+    """Raised when a copy of a database is corrupt. The message comes from SQLite."""
 
 
-def check_and_make_ordinary(path: Path, progress: Progress) -> None:
-    """Make a copy ordinary and rebuild its stale indexes, or raise `DamagedCopy`."""
-    stale: set[str] = set()
-    with editing_copy(path) as copy:
-        with Estimate(copy, progress).counting():
-            if damage := find_damage(copy, on_stale=stale.add):
-                raise DamagedCopy(damage)
-        # An index that cannot be rebuilt must not prevent a backup. Nodes warn about it.
-        reindex(copy, stale)
+def check_and_make_ordinary(path: Path, progress: ProgressCallback) -> None:
+    """Check a copy's integrity, rebuild its stale indexes and convert it to an ordinary database.
+
+    Raise `CorruptCopy` if the integrity check fails.
+    """
+    stale_indexes: set[str] = set()
+    with open_for_editing(path) as copy:
+        with ProgressEstimator(copy, progress).counting():
+            if corruption := find_corruption(copy, on_stale=stale_indexes.add):
+                raise CorruptCopy(corruption)
+        # An index that cannot be rebuilt must not prevent a backup. The nodes already warn about
+        # such indexes.
+        reindex(copy, stale_indexes)
         make_ordinary(copy)
 
 
 def make_ordinary(connection: sqlite3.Connection) -> None:
-    """Turn a copy of a cluster's database into the database that stock Django would have made."""
+    """Convert a copy of a cluster's database to an ordinary SQLite database."""
     if not has_system_tables(connection):
         return
     connection.execute("BEGIN IMMEDIATE")
     if group := _group_name(connection):
         mark(connection, group)
-    _raise_sequences(connection)
-    rewrite_triggers(connection, as_declared)
+    _advance_sequences(connection)
+    rewrite_triggers(connection, restore_original_trigger)
     for name in TABLES:
         connection.execute(f"DROP TABLE IF EXISTS main.{name}")
     connection.execute("COMMIT")
 
 
 def _group_name(connection: sqlite3.Connection) -> str | None:
-    return connection.execute(f"SELECT max(group_name) FROM main.{STATE}").fetchone()[0]  # type: ignore[no-any-return]
+    row = connection.execute(f"SELECT max(group_name) FROM main.{STATE}").fetchone()
+    group_name: str | None = row[0]
+    return group_name
 
 
 def rewrite_triggers(connection: sqlite3.Connection, rewrite: Callable[[str], str]) -> None:
-    """Pass the SQL of each trigger through `rewrite`, and recreate a trigger if it changes."""
+    """Pass the SQL of each trigger through `rewrite`, and recreate the triggers that changed."""
     for trigger in objects(connection, "trigger"):
         if (rewritten := rewrite(trigger.sql)) != trigger.sql:
             connection.execute(f"DROP TRIGGER main.{quote(trigger.name)}")
             connection.execute(rewritten)
 
 
-def _raise_sequences(connection: sqlite3.Connection) -> None:
-    """Raise the AUTOINCREMENT counters past all keys that workers have reserved.
+def _advance_sequences(connection: sqlite3.Connection) -> None:
+    """Advance the AUTOINCREMENT counters past all keys that application processes have reserved.
 
-    A reserved key must not be used again even if it has no row: code may know it, or a page show
-    it.
+    A reserved key must not be reused even if no row has that key, because application code may
+    already have stored the key or displayed it on a page.
     """
     if not has_table(connection, "sqlite_sequence"):
         return
-    counted = {
+    autoincrement_tables = {
         table.name for table in objects(connection, "table") if table.declares("AUTOINCREMENT")
     }
     for name, next_key in connection.execute(
         f"SELECT table_name, next_key FROM main.{KEY}"
     ).fetchall():
-        if name not in counted:
+        if name not in autoincrement_tables:
             continue
-        changed = connection.execute(
+        updated_rows = connection.execute(
             "UPDATE main.sqlite_sequence SET seq = max(CAST(seq AS INTEGER), ?) WHERE name = ?",
             (next_key - 1, name),
         ).rowcount
-        if not changed:
+        if not updated_rows:
             connection.execute(
                 "INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, next_key - 1)
             )

@@ -1,9 +1,14 @@
-"""`raftctl restore --missing-rows`: brings back rows that are gone, and keeps all later writes.
+"""Implements `raftctl restore --missing-rows`, which restores deleted rows and keeps later writes.
 
-1. `migrating.py` gives the old database the migrations that the cluster has had since, and
-   `migration_effects.py` refuses the rows that those may have spoiled.
-2. `links.py` says which tables refer to which, and what deleting a parent does to its children.
-3. `plan.py` chooses the rows, and tries them out on a copy of the cluster's database.
-   `files.py` says what that means for uploaded files.
-4. `writing.py` inserts them in ordinary transactions.
+The rows come from the *earlier database*, which is a backup or a restore point in the archive. A
+row is *missing* if its primary key exists in the earlier database but not in the cluster's.
+
+1. `migrating.py` migrates the earlier database to the cluster's current schema.
+   `migration_effects.py` aborts the restore if the migrations may have produced incorrect rows.
+2. `links.py` finds the relationships between tables, and their behavior on deletion.
+3. `plan.py` selects the rows and inserts them into a copy of the cluster's database as a trial.
+   `files.py` reports the consequences for uploaded files.
+4. `writing.py` inserts the rows into the cluster's database, using ordinary transactions.
+
+`preparation.py` runs steps 1 to 3, and `scratch_tables.py` provides the scratch tables.
 """

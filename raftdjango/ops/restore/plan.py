@@ -7,7 +7,7 @@
     | `--all` on an empty machine that has the lowest id in NODES | `NewClusterPlan`   |
     | `--all` on any other empty machine                          | `AwaitClusterPlan` |
 
-A plan is valid only inside `plan_restore()`, which holds its locks and its temporary files.
+A plan is valid only inside `plan_restore()`, which holds the necessary locks and temporary files.
 """
 
 from __future__ import annotations
@@ -23,19 +23,27 @@ from django.db import connections
 from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import has_project_tables
 from raftdjango.conf import database_path, get_settings, replicated_aliases
-from raftdjango.entries import RESTORE_LEVEL
+from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.ops import clone
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
-from raftdjango.ops.missing_rows.files import databases_of_files
-from raftdjango.ops.missing_rows.scratch import planned
+from raftdjango.ops.missing_rows.files import find_file_storage_aliases
+from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
 from raftdjango.ops.restore.pending import begin_restore
-from raftdjango.ops.restore.preview import DatabasePreview, describe_conflicts, preview, reading
+from raftdjango.ops.restore.preview import (
+    DatabasePreview,
+    describe_conflicts,
+    preview,
+    translate_read_errors,
+)
 from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
-from raftdjango.ops.restore.shard_files import check_keys, has_all_keys_of
+from raftdjango.ops.restore.shard_files import (
+    check_shard_keys_preserved,
+    cluster_has_all_shard_keys,
+)
 from raftdjango.ops.restore.source import SourceReader, scratch_directory
 from raftdjango.ops.restore.tasks import prepare_tasks
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -49,60 +57,63 @@ if TYPE_CHECKING:
     from raftdjango.ops.restore.request import RestoreRequest
 
 CLUSTER_FORMATION_TIMEOUT_S = 30.0
-"""How long a machine without tables waits for its cluster, which may have just been started."""
-RAFTNODE_IS_STARTING = (
-    "Nothing was changed, since this machine's raftnode is starting. Run the command again."
+"""Minimum timeout for the cluster to form. It applies only if this machine has no tables yet."""
+RAFTNODE_STARTING_MESSAGE = (
+    "Nothing was changed, because this machine's raftnode is starting. Run the command again."
 )
 NO_DATABASE = Path(":memory:")
-"""Stands for the current database on an empty machine."""
+"""Placeholder for the current database on an empty machine."""
 
 
 @dataclass(frozen=True)
 class Replacement:
-    """A checked file that is ready to replace one database."""
+    """A verified file that is ready to replace one database."""
 
     preview: DatabasePreview
     pending: PendingRestore
 
     @property
     def alias(self) -> str:
-        """The database that is replaced."""
+        """The alias of the database to replace."""
         return self.preview.alias
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReplacementPlan:
-    """Replace one database, or all databases, on every node of the running cluster."""
+    """A plan to replace one or all databases on every node of the running cluster."""
 
     replacements: tuple[Replacement, ...]
-    """In the order in which they are committed."""
+    """The replacements, in the order in which they will be committed."""
     all_databases: bool
     overwrites_rows: bool
-    """Whether any table that changes has rows now. If so, the operator must confirm."""
-    upload_aliases: tuple[str, ...] = ()
-    """Databases that are not restored, but hold uploaded files that the restored rows refer to."""
+    """Whether any affected table currently contains rows. If so, the operator must confirm."""
+    file_storage_aliases: tuple[str, ...] = ()
+    """Other databases that store uploaded files for the restored rows. They are not restored."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class MissingRowsPlan:
-    """Insert deleted rows into one database, and keep all later writes."""
+    """A plan to reinsert deleted rows into one database while keeping all later writes."""
 
     alias: str
     rows: RowPlan
     pending: PendingRestore
-    """Holds the restore lock and the integrity check for the undo point. No file is uploaded."""
+    """Holds the restore lock and runs the integrity check for the undo point.
+
+    It is not used to upload a file.
+    """
     scratch_copies: ExitStack
     """Closes and deletes the copies of the databases that `rows` reads from."""
 
     @property
     def has_rows(self) -> bool:
-        """Whether there is anything to bring back."""
+        """Whether there are any rows to restore."""
         return any(table.restored for table in self.rows.tables)
 
 
 @dataclass(frozen=True, kw_only=True)
 class NewClusterPlan:
-    """Start a new cluster on this empty machine. The other machines join it later."""
+    """A plan to start a new cluster on this empty machine. The other machines join it later."""
 
     node_id: str
     databases: Mapping[str, Path]
@@ -112,7 +123,7 @@ class NewClusterPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class AwaitClusterPlan:
-    """Make this empty machine wait for the first machine instead of forming an empty cluster."""
+    """A plan to make this empty machine wait for the first machine instead of forming a cluster."""
 
     node_id: str
     first_node_id: str
@@ -123,7 +134,7 @@ Plan = ReplacementPlan | MissingRowsPlan | NewClusterPlan | AwaitClusterPlan
 
 @contextmanager
 def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator[Plan]:
-    """Yield the plan for a request. On exit, release its locks and delete its temporary files."""
+    """Yield the plan for a request. On exit, release the locks and delete the temporary files."""
     with ExitStack() as resources:
         if request.missing_rows:
             yield _plan_missing_rows(request, listener, resources)
@@ -136,16 +147,19 @@ def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator
 
 
 @contextmanager
-def naming_database(alias: str, restored: Sequence[str] = ()) -> Iterator[None]:
-    """Make an error of `restore --all` name its database, and the databases restored so far."""
+def annotate_errors(alias: str, restored_aliases: Sequence[str] = ()) -> Iterator[None]:
+    """Add context to errors from `restore --all`.
+
+    The message names the database `alias` and the databases that have already been restored.
+    """
     try:
         yield
-    except (CommandRefused, ArchiveError, ReplicationError) as error:
-        if restored:
-            progress = f"Only these are restored: {', '.join(restored)}."
+    except (OperationAborted, ArchiveError, ReplicationError) as error:
+        if restored_aliases:
+            progress = f"Only the following databases were restored: {', '.join(restored_aliases)}."
         else:
-            progress = "No other was restored."
-        raise CommandRefused(f"Database {alias}: {error}\n{progress}") from error
+            progress = "No other database was restored."
+        raise OperationAborted(f"Database {alias}: {error}\n{progress}") from error
 
 
 def _plan_one_database(
@@ -162,14 +176,15 @@ def _plan_one_database(
         replacements=(replacement,),
         all_databases=False,
         overwrites_rows=replacement.preview.overwrites_rows,
-        upload_aliases=tuple(databases_of_files(alias, pending.path)),
+        file_storage_aliases=tuple(find_file_storage_aliases(alias, pending.path)),
     )
 
 
 def _plan_all_databases(
     request: RestoreRequest, listener: RestoreListener, resources: ExitStack
 ) -> ReplacementPlan:
-    # Shard keys are restored first, so that no shard ever has rows whose key counts as new.
+    # Restore the shard keys first. Otherwise, a key that already has rows in a restored shard
+    # could be treated as a new key.
     aliases = sorted(replicated_aliases(), key=lambda alias: alias != KEYS_ALIAS)
     if not any(has_project_tables(database_path(alias)) for alias in aliases):
         request = replace(request, timeout_s=max(request.timeout_s, CLUSTER_FORMATION_TIMEOUT_S))
@@ -178,16 +193,16 @@ def _plan_all_databases(
     replacements = []
     overwrites_rows = False
     for alias in aliases:
-        with naming_database(alias):
+        with annotate_errors(alias):
             listener.database_started(alias)
             pending = resources.enter_context(begin_restore(alias, timeout_s=request.timeout_s))
             replacement = _prepare_replacement(alias, pending, reader, request, listener)
             overwrites_rows |= replacement.preview.overwrites_rows
             if alias == KEYS_ALIAS:
-                if has_all_keys_of(pending.path):
+                if cluster_has_all_shard_keys(pending.path):
                     listener.shard_keys_planned(are_replaced=False)
                     continue
-                check_keys(pending.path)
+                check_shard_keys_preserved(pending.path)
                 listener.shard_keys_planned(are_replaced=True)
             replacements.append(replacement)
     return ReplacementPlan(
@@ -197,13 +212,16 @@ def _plan_all_databases(
 
 def _wait_for_cluster(request: RestoreRequest) -> None:
     try:
-        wait_for_leader(request.alias, timeout_s=request.timeout_s, level=RESTORE_LEVEL)
-    except CommandRefused as error:
+        wait_for_leader(
+            request.alias, timeout_s=request.timeout_s, format_version=RESTORE_FORMAT_VERSION
+        )
+    except OperationAborted as error:
         if not empty_machine.is_empty_machine():
             raise
-        raise CommandRefused(
-            f"{error} Start the other raftnodes, and run the command again. If it has told "
-            "them to wait for this machine, stop this one's raftnode first."
+        raise OperationAborted(
+            f"{error} Start the other raftnodes and run the command again. If you have already run "
+            "this command on the other machines and they are waiting for this machine, stop this "
+            "machine's raftnode first."
         ) from error
 
 
@@ -214,26 +232,29 @@ def _prepare_replacement(
     request: RestoreRequest,
     listener: RestoreListener,
 ) -> Replacement:
-    """Check the source of one database, make it replicable, and report what it would change."""
+    """Check the source file for one database, make a replicable copy, and preview the changes."""
     database = database_path(alias)
     if alias != KEYS_ALIAS and not get_settings().archive and has_project_tables(database):
-        # The undo point will be a backup. Its integrity check is slow, so start it early.
+        # Without an archive, the undo point is a backup, which requires a slow integrity check.
+        # Start the check early.
         pending.check.begin()
     with reader.open(alias, listener) as file:
         pending.prepare(file.path, listener.step("Checking the file"))
-    listener.begin("Comparing it with the database")
-    changes = _compare(alias, file.name, database, pending.path, hold_tasks=request.hold_tasks)
+    listener.begin("Comparing the file with the database")
+    changes = _prepare_tasks_and_preview(
+        alias, file.name, database, pending.path, hold_tasks=request.hold_tasks
+    )
     listener.replacement_previewed(changes)
     return Replacement(changes, pending)
 
 
-def _compare(
-    alias: str, source_name: str, database: Path, new: Path, *, hold_tasks: bool
+def _prepare_tasks_and_preview(
+    alias: str, source_name: str, database: Path, new_path: Path, *, hold_tasks: bool
 ) -> DatabasePreview:
-    """Adjust Celery's tasks in the file `new`, and compare the result with `database`."""
-    with reading(database):
-        tasks = prepare_tasks(database, new, hold=hold_tasks)
-    return DatabasePreview(alias, source_name, preview(database, new), tasks)
+    """Adjust the Celery tasks in `new_path`, and then compare that file with `database`."""
+    with translate_read_errors(database):
+        tasks = prepare_tasks(database, new_path, hold=hold_tasks)
+    return DatabasePreview(alias, source_name, preview(database, new_path), tasks)
 
 
 def _plan_missing_rows(
@@ -245,7 +266,7 @@ def _plan_missing_rows(
     file = copies.enter_context(SourceReader(request.source, Scope.DATABASE).open(alias, listener))
     directory = copies.enter_context(scratch_directory())
     rows = copies.enter_context(
-        planned(
+        plan_missing_rows(
             connections[alias],
             file.path,
             request.missing_rows,
@@ -253,14 +274,15 @@ def _plan_missing_rows(
             confirm_migrations=partial(listener.confirm_migrations, alias),
             trust_migrations=request.trust_migrations,
             progress=listener.step("Comparing"),
-            moment_ms=file.time_ms,
+            restore_point_ms=file.time_ms,
         )
     )
     listener.rows_previewed(alias, rows)
     if rows.conflicts and not request.skip_conflicts:
-        raise CommandRefused(
-            f"Nothing was changed. {describe_conflicts(rows)}\nChange or delete what is in their "
-            "way, or add --skip-conflicts to bring back the others."
+        raise OperationAborted(
+            f"Nothing was changed. {describe_conflicts(rows)}\n"
+            "Change or delete the conflicting data, or add --skip-conflicts to restore only the "
+            "remaining rows."
         )
     return MissingRowsPlan(alias=alias, rows=rows, pending=pending, scratch_copies=copies)
 
@@ -268,7 +290,7 @@ def _plan_missing_rows(
 def _is_before_first_start(request: RestoreRequest) -> bool:
     """Return whether this is an empty machine whose raftnode is not running.
 
-    On a machine that has data, a raftnode that does not answer is an error.
+    Raise `Unreachable` if the raftnode does not respond and the machine is not empty.
     """
     try:
         get_status(request.alias, timeout_s=request.timeout_s, may_start=True)
@@ -283,9 +305,9 @@ def _plan_new_cluster(
     request: RestoreRequest, listener: RestoreListener, resources: ExitStack
 ) -> NewClusterPlan | AwaitClusterPlan:
     settings = get_settings()
-    resources.enter_context(node_stopped(RAFTNODE_IS_STARTING))
-    directory = resources.enter_context(clone.work_folder())
-    empty_machine.check_no_cluster_runs()
+    resources.enter_context(node_stopped(RAFTNODE_STARTING_MESSAGE))
+    directory = resources.enter_context(clone.work_directory())
+    empty_machine.check_no_running_cluster()
     first_node_id = min(settings.nodes)
     if settings.node_id != first_node_id:
         return AwaitClusterPlan(node_id=settings.node_id, first_node_id=first_node_id)
@@ -295,12 +317,14 @@ def _plan_new_cluster(
     databases = {}
     for alias in aliases:
         listener.database_started(alias)
-        with naming_database(alias), reader.open(alias, listener) as file:
+        with annotate_errors(alias), reader.open(alias, listener) as file:
             progress = listener.step("Checking the file")
-            new = clone.make_database(alias, file.path, directory, progress, is_same_site=True)
-        contents = _compare(alias, file.name, NO_DATABASE, new, hold_tasks=request.hold_tasks)
+            new_path = clone.make_database(alias, file.path, directory, progress, is_same_site=True)
+        contents = _prepare_tasks_and_preview(
+            alias, file.name, NO_DATABASE, new_path, hold_tasks=request.hold_tasks
+        )
         listener.new_database_previewed(contents)
-        databases[alias] = new
+        databases[alias] = new_path
     return NewClusterPlan(
         node_id=settings.node_id, databases=databases, has_other_nodes=len(settings.nodes) > 1
     )

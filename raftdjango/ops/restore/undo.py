@@ -1,8 +1,8 @@
-"""Creates the undo point of a restore: a position in the archive, or else a backup.
+"""Creates the undo point of a restore: a position in the archive if possible, otherwise a backup.
 
-Writes that are committed after the backup has started and before the restore are in neither
-database. To keep that window short, SQLite's integrity check runs on the live database before the
-backup, instead of on the backup afterwards.
+A write that commits between the start of the undo backup and the restore ends up in neither the
+backup nor the restored database. To keep that window short, SQLite's integrity check runs on the
+live database before the backup, instead of on the backup afterwards.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
 from raftdjango.fileio.progress import no_progress
-from raftdjango.node.database.damage import check_file
-from raftdjango.node.database.uploads import space_problem
+from raftdjango.node.database.corruption import check_file
+from raftdjango.node.database.uploads import describe_restore_shortage
 from raftdjango.ops.backups.backup import write_backup
-from raftdjango.ops.backups.plain_sqlite import DamagedCopy
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.backups.plain_sqlite import CorruptCopy
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.restore.local_cluster import (
     check_entries_are_own,
@@ -38,14 +38,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.archive import Timeline
-    from raftdjango.fileio.progress import Progress
+    from raftdjango.fileio.progress import ProgressCallback
 
-FILES_KEPT = 3
-"""The number of undo backups to keep, so that repeated restores cannot fill the disk."""
+UNDO_BACKUPS_MAX = 3
+"""Maximum number of undo backups to keep, so that repeated restores cannot fill the disk."""
 
 
 class UndoPoint(NamedTuple):
-    """Where the data from before a restore is kept. If neither field is set, it is not kept."""
+    """The location of the pre-restore data. `timeline` and `file` are None if nothing was saved."""
 
     timeline: Timeline | None = None
     file: Path | None = None
@@ -55,7 +55,7 @@ class UndoPoint(NamedTuple):
 
 @dataclass(frozen=True)
 class ArchiveUndo:
-    """The arguments of the `restore --as-of` that undoes a restore."""
+    """The arguments for the `restore --as-of` command that undoes a restore."""
 
     index: int
     timeline_name: str
@@ -64,50 +64,53 @@ class ArchiveUndo:
     """Whether the archive has reached `index` yet."""
 
 
-class DatabaseCheck:
-    """SQLite's integrity check of this machine's database, which runs in a background thread."""
+class BackgroundIntegrityCheck:
+    """Runs SQLite's integrity check on the local database in a background thread."""
 
     def __init__(self, alias: str) -> None:
         self._database = database_path(alias)
-        self._finding: Future[str] | None = None
-        self._progress: Progress = no_progress
+        self._result: Future[str | None] | None = None
+        self._progress: ProgressCallback = no_progress
         self._is_closed = False
 
-    def begin(self) -> Future[str]:
+    def begin(self) -> Future[str | None]:
         """Start the check, unless it has been started already."""
-        if self._finding is None:
-            (self._finding,) = start_threads(self._check, [self._database])
-        return self._finding
+        if self._result is None:
+            (self._result,) = start_threads(self._check, [self._database])
+        return self._result
 
-    def wait(self, progress: Progress) -> None:
-        """Wait for the check, and raise `DamagedCopy` or `CommandRefused` unless it has passed."""
+    def wait(self, progress: ProgressCallback) -> None:
+        """Wait for the integrity check to finish.
+
+        Raise `CorruptCopy` if it finds corruption, or `OperationAborted` if it could not run.
+        """
         self._progress = progress
         try:
-            finding = self.begin().result()
+            corruption = self.begin().result()
         except (sqlite3.Error, OSError) as error:
-            raise CommandRefused(
+            raise OperationAborted(
                 gettext("This machine's database could not be checked: %(error)s.")
                 % {"error": error}
             ) from error
-        if finding:
-            raise DamagedCopy(finding)
+        if corruption:
+            raise CorruptCopy(corruption)
 
     def close(self) -> None:
-        """Stop the check soon. Its read transaction makes SQLite's write-ahead log grow."""
+        """Cancel the check. While it runs, its read transaction makes the write-ahead log grow."""
         self._is_closed = True
 
-    def _check(self, database: Path) -> str:
+    def _check(self, database: Path) -> str | None:
         return check_file(database, self._on_progress)
 
     def _on_progress(self, done: int, total: int) -> None:
         if self._is_closed:
-            raise InterruptedError("the restore has ended")
+            raise InterruptedError("the restore is no longer running")
         self._progress(done, total)
 
 
 def _complete_timeline(alias: str) -> Timeline | None:
-    """Return the cluster's timeline, if it has all entries that this machine has applied."""
-    with suppress(ArchiveError, CommandRefused):
+    """Return the cluster's timeline if it contains all locally applied entries, otherwise None."""
+    with suppress(ArchiveError, OperationAborted):
         timeline = own_timeline(alias, open_archive(group_of(alias)))
         if timeline is not None and wait_for_archive(alias, timeline):
             check_entries_are_own(alias, timeline, timeline.end.last)
@@ -116,9 +119,16 @@ def _complete_timeline(alias: str) -> Timeline | None:
 
 
 def create_undo_point(
-    alias: str, restored_bytes: int, check: DatabaseCheck, checking: Progress, copying: Progress
+    alias: str,
+    restored_bytes: int,
+    check: BackgroundIntegrityCheck,
+    check_progress: ProgressCallback,
+    copy_progress: ProgressCallback,
 ) -> UndoPoint:
-    """Call this just before a restore. Raise `CommandRefused` if it could not be undone."""
+    """Create an undo point, or raise `OperationAborted` if that is not possible.
+
+    Call this immediately before the restore. An empty database needs no undo point.
+    """
     database = database_path(alias)
     directory = get_settings().group_dir(group_of(alias))
     with closing(connect_read_only(database)) as connection:
@@ -126,31 +136,41 @@ def create_undo_point(
             return UndoPoint()
     if timeline := _complete_timeline(alias):
         return UndoPoint(timeline)
-    if reason := space_problem(directory, database, restored_bytes, stored=database.stat().st_size):
-        raise CommandRefused(
-            gettext("There is no room for a backup: %(reason)s.") % {"reason": reason}
+    if reason := describe_restore_shortage(
+        directory, database, restored_bytes, stored=database.stat().st_size
+    ):
+        raise OperationAborted(
+            gettext("There is not enough space for a backup of the current database. %(reason)s")
+            % {"reason": reason}
         )
     try:
-        check.wait(checking)
+        check.wait(check_progress)
         file = directory / layout.UNDO_BACKUP.format(f"{datetime.now(UTC):%Y%m%dT%H%M%S%f}")
-        index = write_backup(database, file, copying, is_checked=True)
-    except DamagedCopy as damage:
-        # Do not tell the raftnode: it would leave service, and could then not accept the restore.
-        raise CommandRefused(
-            gettext("This machine's database is damaged: %(wrong)s.") % {"wrong": damage}
-        ) from damage
-    earlier = sorted(set(directory.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True)
-    for old in earlier[FILES_KEPT - 1 :]:
-        old.unlink()
+        index = write_backup(database, file, copy_progress, skip_integrity_check=True)
+    except CorruptCopy as error:
+        # Do not report the corruption, because the raftnode would go out of service and would then
+        # be unable to accept the restore.
+        raise OperationAborted(
+            gettext("This machine's database is corrupt: %(error)s.") % {"error": error}
+        ) from error
+    older_backups = sorted(
+        set(directory.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True
+    )
+    for backup in older_backups[UNDO_BACKUPS_MAX - 1 :]:
+        backup.unlink()
     return UndoPoint(file=file, file_index=index)
 
 
 def find_archive_undo(alias: str, timeline: Timeline, restore_index: int) -> ArchiveUndo:
-    """Wait for the archive to reach the entry before a restore, and say how to return to it."""
+    """Return the arguments for the command that undoes a restore.
+
+    First wait until the entry that precedes the restore has been archived.
+    """
     index = restore_index - 1
     is_archived = False
     has_other_timelines = True
-    with suppress(ArchiveError):  # The restore has succeeded, even if the archive fails now.
+    # The restore has already succeeded, so an archive error must not fail the command.
+    with suppress(ArchiveError):
         is_archived = wait_for_archive(alias, timeline, index)
-        has_other_timelines = len(open_archive(group_of(alias)).names()) > 1
+        has_other_timelines = len(open_archive(group_of(alias)).timeline_names()) > 1
     return ArchiveUndo(index, timeline.name if has_other_timelines else "", is_archived)

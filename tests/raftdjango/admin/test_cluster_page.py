@@ -1,4 +1,4 @@
-"""The admin's cluster page, with made-up answers. `tests/system/browser` has it on real nodes."""
+"""The admin's cluster page, with fake statuses. `tests/system/browser` uses real nodes."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from django.template.loader import render_to_string
 from django.test import RequestFactory, TestCase, TransactionTestCase, override_settings
 from django.urls import path, re_path
 
-from raftdjango.admin import log, picture
-from raftdjango.client.consistency_scopes import in_force
+from raftdjango.admin import diagram, log
+from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.status.audit_trail.files import new_event
-from raftdjango.node.status.reports import unreported
+from raftdjango.node.status.reports import unreported_row
 from raftdjango.node.status.summary import summarize
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
-from raftdjango.ops.verbs import OPERATIONS
-from raftdjango.ops.verbs.operation import Outcome
+from raftdjango.ops.subcommands import OPERATIONS
+from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.wire.status import MemberState
 from tests.raftdjango.ops.databases import cluster_database, rows
 from tests.support.fake_status import LEADER_STATUS
@@ -44,7 +44,7 @@ VERSIONS = {"raftdjango": "0.1.0", "Django": "5.2.1", "Python": "3.11.2", "SQLit
 
 
 def member(name: str, **facts: Any) -> dict[str, Any]:
-    return unreported(MemberState.UP) | {
+    return unreported_row(MemberState.UP) | {
         "id": name,
         "member": name,
         "address": f"http://{name}:7001",
@@ -111,21 +111,26 @@ class OperatorTestCase(TestCase):
 class PageTests(OperatorTestCase):
     def test_the_health_comes_first(self) -> None:
         text = text_of(self.page(status(member("n2", state="down"), member("n3", state="unknown"))))
-        order = ["Degraded: n2 is down.", "n3 has not been heard", "Round trip", "Last backup"]
+        order = [
+            "Degraded: n2 is down.",
+            "n3 has not reported its status",
+            "Round trip",
+            "Last backup",
+        ]
         assert sorted(order, key=text.index) == order
         assert text.count("n2 is down.") == 1
 
     def test_an_alarm_names_its_entry_of_the_manual(self) -> None:
         assert "docs/troubleshooting.md#down" in self.page(status(member("n2", state="down")))
 
-    def test_the_facts_of_a_member(self) -> None:
+    def test_page_shows_member_details(self) -> None:
         sizes = {"database_bytes": 5 << 20, "log_bytes": 32 << 20, "free_bytes": 0}
         since = time.time() - 600  # noqa: TID251
         row = member("n2", lag=170, round_trip_ms=0.4, uptime_s=3 * 86400, since=since, **sizes)
         text = text_of(self.page(status(row)))
         assert (
-            "up for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Data 5.0 MB "
-            "Log 32.0 MB Free disk 0 bytes"
+            "in sync for 10 min Lag 170 entries Round trip 0.4 ms Uptime 3 days Data 5.0 MB "
+            "Log 32.0 MB Free space 0 bytes"
         ) in text
         assert re.search(r"Lag 0 entries Round trip \W Uptime \W Data \W Log \W ", text)
         assert "Terms and indexes Term 7 Commit index 123456" in text
@@ -137,20 +142,22 @@ class PageTests(OperatorTestCase):
         silent = member("n3", versions={})
         assert marked(self.page(status(newer, silent))) == ["Django 5.2.1", "Django 6.1"]
 
-    def test_what_is_worth_knowing_besides_the_health(self) -> None:
+    def test_page_shows_log_healing_and_raftnode_notices(self) -> None:
         shown = status(healed="healed its log", log_held_up_by=["n3"])
         text = text_of(self.page(shown, "Its raftnode had to end."))
-        assert "part of it is kept for n3" in text
+        assert "kept so that n3 can catch up" in text
         assert "n1 has healed its log" in text
         assert "Its raftnode had to end." in text
 
     def test_the_archive_is_shown_if_there_is_one(self) -> None:
         archive = dict.fromkeys(("oldest_time", "complete_since", "writer"))
         shown = status(archive=archive | {"lag_s": 3, "error": ""})
-        assert "Archive no moment yet, 3 s behind." in text_of(self.page(shown))
+        assert "Archive There are no restore points yet. Archiving is 3 s behind." in text_of(
+            self.page(shown)
+        )
         assert "Archive" not in self.page(status())
 
-    def test_names_and_messages_stay_text(self) -> None:
+    def test_names_and_messages_are_escaped(self) -> None:
         self.allow("change_cluster")
         bad = '"><u>'
         problems = [{"code": "", "text": bad, "next_step": bad}]
@@ -208,18 +215,20 @@ class ActionTests(OperatorTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.carry_out = mock.Mock(return_value="It is done.")
+        self.run_action = mock.Mock(return_value="It is done.")
         for each in OPERATIONS:
-            if each.button and each.verb != "backup":
+            if each.button and each.name != "backup":
                 self.enterContext(
-                    mock.patch.object(each, "run_in_admin", lambda it: Outcome(self.carry_out(it)))
+                    mock.patch.object(
+                        each, "run_in_admin", lambda it: AdminResult(self.run_action(it))
+                    )
                 )
         self.logged = self.enterContext(mock.patch("raftdjango.admin.log_action"))
 
     def post(self, **fields: str) -> Any:
         return self.client.post(PAGE, {"alias": "default", "node": "n2", **fields}, follow=True)
 
-    def test_an_action_needs_its_permission_and_a_known_verb_and_alias(self) -> None:
+    def test_action_needs_permission_and_a_known_subcommand_and_alias(self) -> None:
         for fields in (
             *({"verb": verb} for verb in ("propose", "restore", "")),
             {"verb": "verify", "alias": "plain"},
@@ -228,49 +237,49 @@ class ActionTests(OperatorTestCase):
         self.allow("view_cluster", "backup_cluster")
         assert self.post(verb="transfer").status_code == 403
         assert self.client.get(PAGE, {"verb": "verify", "alias": "default"}).status_code == 403
-        assert not self.carry_out.called
+        assert not self.run_action.called
 
-    def test_a_link_only_asks(self) -> None:
+    def test_get_request_only_asks_for_confirmation(self) -> None:
         query = {"verb": "transfer", "alias": "default", "node": "n2", "sure": "yes"}
-        self.assertContains(self.client.get(PAGE, query), "n2 becomes the leader")
-        assert not self.carry_out.called
+        self.assertContains(self.client.get(PAGE, query), "n2 will become the leader")
+        assert not self.run_action.called
 
-    def test_a_post_needs_sure_for_what_cannot_be_undone(self) -> None:
+    def test_irreversible_action_needs_confirmation(self) -> None:
         self.assertContains(self.post(verb="remove"), "This cannot be undone.")
-        assert not self.carry_out.called
+        assert not self.run_action.called
         self.assertContains(self.post(verb="remove", sure="yes"), "It is done.")
         self.assertContains(self.post(verb="transfer"), "It is done.")
-        asked_by = f"olivia in the admin of {get_settings().node_id}"
+        asked_by = f"olivia in the admin on {get_settings().node_id}"
         assert [
-            (each.verb, each.alias, each.options.node, each.options.asked_by)
-            for (each,), _ in self.carry_out.call_args_list
+            (each.name, each.alias, each.options.node, each.options.asked_by)
+            for (each,), _ in self.run_action.call_args_list
         ] == [(verb, "default", "n2", asked_by) for verb in ("remove", "transfer")]
 
-    def test_a_form_needs_sure_and_keeps_what_was_typed_after_a_refusal(self) -> None:
+    def test_form_needs_confirmation_and_keeps_input_after_an_error(self) -> None:
         typed = {"verb": "add", "node": "", "name": " n4 ", "url": "http://n4"}
         self.assertContains(self.post(**typed), 'name="name" value="n4"')
-        assert not self.carry_out.called
-        self.carry_out.side_effect = CommandRefused("Not now.")
+        assert not self.run_action.called
+        self.run_action.side_effect = OperationAborted("Not now.")
         self.assertContains(self.post(**typed, sure="yes"), 'name="url" value="http://n4"')
-        options = self.carry_out.call_args.args[0].options
+        options = self.run_action.call_args.args[0].options
         assert (options.node, options.url) == ("n4", "http://n4")
         self.logged.assert_called_once_with(
             self.user, "add", "2 databases", "n4", "Not now.", has_failed=True
         )
 
-    def test_an_action_that_is_no_longer_offered(self) -> None:
-        self.assertContains(self.post(verb="replace"), "not possible at the moment")
+    def test_unavailable_action_is_rejected(self) -> None:
+        self.assertContains(self.post(verb="replace"), "not currently available")
 
     def test_a_rejection_names_the_entry_that_the_operator_has_seen(self) -> None:
         stuck = {"index": 1234, "tables": ["shop_item"], "members": {"n1": "failed"}}
         with cluster_is(status(stuck_entry=stuck)):
             self.assertContains(self.post(verb="reject", node=""), 'name="index" value="1234"')
             self.post(verb="reject", node="", index="1234", sure="yes")
-        assert self.carry_out.call_args.args[0].options.index == "1234"
+        assert self.run_action.call_args.args[0].options.index == "1234"
 
     def test_an_action_runs_outside_of_the_transaction_of_atomic_requests(self) -> None:
         outside = len(connection.atomic_blocks)
-        self.carry_out.side_effect = lambda *_, **__: f"{len(connection.atomic_blocks)} blocks"
+        self.run_action.side_effect = lambda *_, **__: f"{len(connection.atomic_blocks)} blocks"
         with mock.patch.dict(connections.settings["default"], ATOMIC_REQUESTS=True):
             self.assertContains(self.post(verb="transfer"), f"{outside} blocks")
 
@@ -280,8 +289,8 @@ class ActionTests(OperatorTestCase):
         self.client.get(f"{PAGE}?live")
         self.assertContains(self.client.get(PAGE), "It is done.")
 
-    def test_a_refusal_is_shown_and_logged(self) -> None:
-        self.carry_out.side_effect = CommandRefused("Not now.")
+    def test_action_error_is_shown_and_logged(self) -> None:
+        self.run_action.side_effect = OperationAborted("Not now.")
         self.assertContains(self.post(verb="transfer"), '<li class="error">Not now.</li>')
         self.logged.assert_called_once_with(
             self.user, "transfer", "default", "n2", "Not now.", has_failed=True
@@ -290,11 +299,11 @@ class ActionTests(OperatorTestCase):
     def test_a_backup_has_a_permission_of_its_own(self) -> None:
         assert self.post(verb="backup").status_code == 403
         self.allow("view_cluster", "backup_cluster")
-        noted = self.enterContext(mock.patch("raftdjango.ops.verbs.backups.note_backup"))
+        noted = self.enterContext(mock.patch("raftdjango.ops.subcommands.backups.record_backup"))
         database = cluster_database(Path(self.enterContext(TemporaryDirectory())) / "db")
-        with mock.patch("raftdjango.ops.verbs.backups.database_path", lambda alias: database):
+        with mock.patch("raftdjango.ops.subcommands.backups.database_path", lambda alias: database):
             answer = self.post(verb="backup")
-            with mock.patch("raftdjango.ops.verbs.backups.DOWNLOAD_BYTES_MAX", 1000):
+            with mock.patch("raftdjango.ops.subcommands.backups.DOWNLOAD_BYTES_MAX", 1000):
                 self.assertContains(self.post(verb="backup"), "raftctl backup FILE")
                 assert "verb=backup" not in self.page(status())
         assert 'filename="default-7.sqlite3"' in answer["Content-Disposition"]
@@ -305,7 +314,7 @@ class ActionTests(OperatorTestCase):
 
 
 class LogTests(TransactionTestCase):
-    def test_the_line_is_written_once_however_many_attempts_fail(self) -> None:
+    def test_admin_log_entry_is_written_once_despite_retries(self) -> None:
         user, save = User.objects.create_user("olivia"), LogEntry.objects.get_or_create
         attempts: list[bool] = []
 
@@ -319,7 +328,7 @@ class LogTests(TransactionTestCase):
 
         with (
             mock.patch.object(LogEntry.objects, "get_or_create", attempt),
-            mock.patch.multiple(log, PAUSE_S=0, WAIT_S=180),
+            mock.patch.multiple(log, RETRY_INTERVAL_S=0, WRITE_TIMEOUT_S=180),
         ):
             assert log.log_action(user, "resync", "default", "n2", "Done.", has_failed=False)
         assert attempts == [False, True, False]
@@ -328,7 +337,7 @@ class LogTests(TransactionTestCase):
 
 
 def level_in_force(request: Any) -> HttpResponse:
-    return HttpResponse("fresh" if in_force("default") else "local")
+    return HttpResponse("fresh" if active_scope("default") else "local")
 
 
 urlpatterns = [
@@ -347,16 +356,16 @@ class ExemptionTests(TestCase):
         assert self.client.get("/wiki/raftdjango/cluster/").content == b"fresh"
         assert self.client.get("/like/raftdjango/cluster/").content == b"local"
 
-    async def test_under_asgi(self) -> None:
+    async def test_only_the_cluster_page_is_exempt_under_asgi(self) -> None:
         assert (await self.async_client.get("/wiki/raftdjango/cluster/")).content == b"fresh"
         assert (await self.async_client.get("/like/raftdjango/cluster/")).content == b"local"
 
 
 @pytest.mark.parametrize("count", range(16))
 def test_no_members_overlap_in_the_picture(count: int) -> None:
-    drawn = picture.draw([{"leads": place == 0} for place in range(count)])
+    drawn = diagram.draw_diagram([{"leads": place == 0} for place in range(count)])
     assert len(drawn["boxes"]) == count
     assert len(drawn["lines"]) == max(count - 1, 0)
     for one, other in itertools.combinations(drawn["boxes"], 2):
         apart_x, apart_y = abs(one["x"] - other["x"]), abs(one["y"] - other["y"])
-        assert apart_x > picture.BOX_WIDTH or apart_y > picture.BOX_HEIGHT + picture.MARGIN
+        assert apart_x > diagram.BOX_WIDTH or apart_y > diagram.BOX_HEIGHT + diagram.MARGIN

@@ -12,8 +12,8 @@ from django.core.management import CommandError
 from raftdjango.api.metrics import exposition
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.node.replica.tree.branches import LISTED_MAX, add_branches, describe_tree
-from raftdjango.node.status.summary import of_replica
-from raftdjango.ops.health.replicas import with_cluster
+from raftdjango.node.status.summary import replica_health
+from raftdjango.ops.health.replicas import with_cluster_status
 from raftdjango.wire.tree_pb2 import Branch
 from tests.raftdjango.admin.test_cluster_page import OperatorTestCase, status, text_of
 from tests.raftdjango.management.commands.test_raftctl import raftctl
@@ -33,7 +33,7 @@ def with_tree(*members: Branch) -> dict[str, Any]:
 
 
 def on_replica(**place: Any) -> dict[str, Any]:
-    """Return what r2 knows by itself."""
+    """Return the status that the replica r2 reports without asking a member."""
     known = {"source": "r1", "path": ["n2", "r1"], "lag": 3, "problem": "", "last_failure": ""}
     health = {"state": "healthy", "survives": 0, "summary": "Healthy: r2.", "problems": []}
     own = {"node": "r2", "role": "replica", "ready": True, "members": [], "health": health}
@@ -54,25 +54,25 @@ def test_status_shows_each_replica_beneath_its_source_and_stays_healthy() -> Non
     assert lines[-7:] == [
         "replicas: 1 of 3 is not up to date.",
         "",
-        "  node    address    beneath    lag  health",
-        "  n2      http://n2        3      0  in step",
-        "    r1    http://r1        2      0  in step",
-        "      r2  http://r2        0      0  in step",
-        "      r3  -                0  1,200  behind",
+        "  node    address    replicas    lag  health",
+        "  n2      http://n2         3      0  in sync",
+        "    r1    http://r1         2      0  in sync",
+        "      r2  http://r2         0      0  in sync",
+        "      r3  -                 0  1,200  behind",
     ]
 
 
-def test_status_lists_a_few_of_a_thousand_and_says_nothing_of_none() -> None:
+def test_status_truncates_large_replica_tree_and_omits_empty_tree() -> None:
     with raftnode_says(MANY):
         summary, _, _, *rows = raftctl("status").partition("replicas of default: ")[2].splitlines()
-    assert summary.startswith("All 1000 are in step. The tree shows 20:")
+    assert summary.startswith("All 1000 replicas are in sync. The tree shows only 20 ")
     assert rows.index("") == 1 + LISTED_MAX
     with raftnode_says(with_tree(branch("n1"))):
         assert "replicas" not in raftctl("status")
 
 
 def replica_says(own: dict[str, Any], member: Any) -> Any:
-    """Have the raftnode give its own status, and a member's or an error."""
+    """Mock a raftnode that returns `own`, and `member` (a status or an error) for a member."""
     ask = mock.Mock(side_effect=member if isinstance(member, Exception) else lambda: member)
     client = mock.Mock(status=lambda timeout_s, of_member=False: ask() if of_member else own)
     return mock.patch("raftdjango.ops.health.status.node_client", return_value=client)
@@ -84,14 +84,17 @@ def test_a_replica_without_a_source_says_why_it_knows_no_members(capsys: Any) ->
         assert raftctl("members") == ""
         assert '"members": []' in raftctl("members", "--json")
     said = capsys.readouterr().err
-    assert said.count("r2 has no source. The last that failed: http://r1: refused. Check") == 2
+    assert (
+        said.count("r2 has no source. The last source that failed was http://r1: refused. Check")
+        == 2
+    )
 
 
 @pytest.mark.parametrize("member", [FEW, ClusterUnavailable("no source")])
 def test_the_check_fails_on_a_replica_that_is_not_ready(member: Any) -> None:
     reason = "it takes a copy"
     own = on_replica(source=None, path=[], lag=None, last_failure="http://r1: refused")
-    own |= {"ready": False, "not_ready_reason": reason, "health": of_replica("r2", reason, "")}
+    own |= {"ready": False, "not_ready_reason": reason, "health": replica_health("r2", reason, "")}
     with replica_says(own, member):
         text = raftctl("status")
         assert "r2 is not ready" in raftctl("status", "--all")
@@ -99,7 +102,7 @@ def test_the_check_fails_on_a_replica_that_is_not_ready(member: Any) -> None:
             raftctl("status", "--check", "--database", "default")
     assert text.startswith("Healthy" if member is FEW else "Down")
     assert text.count("r2 is not ready: it takes a copy.") == 1
-    assert "r2 has no source. The last that failed: http://r1: refused" in text
+    assert "r2 has no source. The last source that failed was http://r1: refused" in text
 
 
 def samples(shown: dict[str, Any]) -> dict[str, str]:
@@ -119,7 +122,7 @@ def test_a_members_metrics_count_replicas_and_name_none() -> None:
     assert samples(MANY).keys() == samples(FEW).keys()
 
 
-def test_a_replicas_metrics_give_its_place_and_no_health_of_the_cluster() -> None:
+def test_replica_metrics_show_depth_and_lag_but_no_cluster_health() -> None:
     assert samples(on_replica()) == {
         'replica_depth{node="r2",source="r1"}': "2",
         "replica_lag": "3",
@@ -136,21 +139,21 @@ class PageTests(OperatorTestCase):
         assert "1 of 3 is not up to date." in html
         assert "r3 is behind lag 1,200" in text_of(html)
 
-    def test_those_that_are_not_listed_are_counted(self) -> None:
+    def test_unlisted_replicas_are_counted(self) -> None:
         more = re.findall(r"(\d+) more<", self.page(MANY))
         assert LISTED_MAX + sum(map(int, more)) == 1000
         assert "Replicas" not in self.page(with_tree(branch("n1")))
 
-    def test_names_stay_text(self) -> None:
+    def test_replica_names_are_escaped(self) -> None:
         bad = '"><u>'
         shown = with_tree(branch("n2", branch(bad, problem=bad)))
-        html = self.page(with_cluster(on_replica(path=[bad], problem=bad), shown))
+        html = self.page(with_cluster_status(on_replica(path=[bad], problem=bad), shown))
         assert "<u>" not in html
         assert "&lt;u&gt;" in html
 
     def test_a_replica_says_where_it_is_and_offers_no_action_on_the_cluster(self) -> None:
         self.allow("change_cluster")
-        html = self.page(with_cluster(on_replica(), FEW))
-        assert "r2 gets its entries by way of n2 &gt; r1, with a lag of 3." in html
+        html = self.page(with_cluster_status(on_replica(), FEW))
+        assert "r2 receives entries via n2 &gt; r1, with a lag of 3." in html
         assert "?verb=" not in html
         assert "?verb=" in self.page(FEW)

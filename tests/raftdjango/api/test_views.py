@@ -13,14 +13,14 @@ import pytest
 import requests
 
 from raftdjango.api.authentication import StaffAuthentication
-from raftdjango.client.consistency_scopes import in_force
-from raftdjango.node.errors import StartRefused
+from raftdjango.client.consistency_scopes import active_scope
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.batches import encode_batch
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.http.server import HttpServer, bind
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.node.link.transport import messages_path
-from raftdjango.wire.peer_pb2 import Batch, CopyPart
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
 from tests.support.peers.callers import (
     HEARTBEAT,
     PATH,
@@ -37,7 +37,7 @@ COPY_PATH = f"/raft/v1/{GROUP}/copy"
 
 
 class TestMessages:
-    def test_a_batch_is_taken_and_the_answer_is_signed(self) -> None:
+    def test_batch_is_accepted_and_the_response_is_signed(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             response = n1.post(encode_batch([HEARTBEAT]))
             assert response.status_code == 200
@@ -53,7 +53,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_without_a_signature(self) -> None:
+    def test_unsigned_request_returns_401(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             headers = {"Content-Type": PROTOBUF}
@@ -66,7 +66,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_replayed_and_stale(self) -> None:
+    def test_replayed_or_stale_request_returns_409(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             header = n1.sign(body)
@@ -75,7 +75,7 @@ class TestMessages:
             stale = n1.sign(body, boot=b"an earlier life.")
             response = n1.post(body, Authorization=stale)
             assert refusal(response) == (409, "stale_boot")
-            # post() signed again, which moved `sent` on: sign the stale one once more to compare.
+            # post() signed again and changed `sent`, so send a new stale request to verify.
             response = requests.post(
                 n2.url + PATH,
                 data=body,
@@ -94,9 +94,9 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_a_copy_is_for_signed_members_alone(self) -> None:
+    def test_snapshot_endpoint_requires_a_valid_signature(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
-            body, path = Batch(copy=CopyPart()).SerializeToString(), COPY_PATH
+            body, path = Batch(call=CallEnvelope()).SerializeToString(), COPY_PATH
             for signature, code in [("", "unsigned"), (n1.sign(body), "bad_signature")]:
                 headers = {"Content-Type": PROTOBUF, "Authorization": signature}
                 response = requests.post(
@@ -106,18 +106,18 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_pieces_of_a_file_do_not_stay_in_memory(self) -> None:
-        """A raftnode rarely collects garbage, so no reference cycle may hold the pieces."""
+    def test_file_chunks_do_not_stay_in_memory(self) -> None:
+        """A raftnode rarely collects garbage, so no reference cycle may hold the chunks."""
         size, path = 1 << 20, COPY_PATH
 
-        async def answer(call: Upload, caller: PeerIdentity) -> CopyPart:
-            return CopyPart(data=bytes(size))
+        async def answer(call: Upload, caller: PeerIdentity) -> CallEnvelope:
+            return CallEnvelope(data=bytes(size))
 
         def scenario(n2: Node, n1: Caller) -> None:
             n2.group.handlers[Upload] = answer
 
             def exchange() -> None:
-                body = Batch(copy=CopyPart(until_ms=1, data=bytes(size))).SerializeToString()
+                body = Batch(call=CallEnvelope(until_ms=1, data=bytes(size))).SerializeToString()
                 headers = {"Content-Type": PROTOBUF, "Authorization": n1.sign(body, path)}
                 response = requests.post(
                     n2.url + path, data=body, headers=headers, timeout=TIMEOUT_S
@@ -138,7 +138,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_tampered(self) -> None:
+    def test_tampered_body_returns_401(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             header = n1.sign(body)
@@ -147,7 +147,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_unknown_group(self) -> None:
+    def test_unknown_group_returns_404(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT])
             path = messages_path("elsewhere")
@@ -158,7 +158,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_another_type_and_method(self) -> None:
+    def test_wrong_content_type_or_method_is_rejected(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             response = n1.post(b"{}", **{"Content-Type": "application/json"})
             assert refusal(response) == (415, "unsupported_media_type")
@@ -173,7 +173,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_a_peer_that_may_not_take_part_is_told_why_signed(self) -> None:
+    def test_peer_with_different_nodes_gets_a_signed_error(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             body = encode_batch([HEARTBEAT], bootstrap_nodes=(("n1", "u1"), ("n2", "u2")))
             n1.identity = PeerIdentity("n1", nodes_digest=b"other", incarnation=b"i" * 16)
@@ -185,7 +185,7 @@ class TestMessages:
 
         with_node(scenario)
 
-    def test_the_leader_is_named(self) -> None:
+    def test_error_response_names_the_leader(self) -> None:
         def scenario(n2: Node, n1: Caller) -> None:
             n2.group.leader = "n3@0102"
             assert n1.post(b"\xff" * 9).json()["leader"] == "n3"
@@ -194,30 +194,30 @@ class TestMessages:
 
 
 class TestBinding:
-    def test_a_port_in_use(self) -> None:
+    def test_startup_fails_if_the_port_is_in_use(self) -> None:
         with socket.create_server(("127.0.0.1", 0)) as taken:
             port = taken.getsockname()[1]
             node = make_node("n1", listen=f"127.0.0.1:{port}")
-            with pytest.raises(StartRefused, match=f"127.0.0.1:{port}: the port is in use"):
+            with pytest.raises(StartupError, match=f"127.0.0.1:{port}: the port is in use"):
                 asyncio.run(HttpServer(node.settings, node).start())
 
-    def test_without_a_secret_only_loopback(self) -> None:
-        with pytest.raises(StartRefused, match="SECRET"):
+    def test_non_loopback_address_requires_a_secret(self) -> None:
+        with pytest.raises(StartupError, match="SECRET"):
             bind("0.0.0.0", 0, secret="")
         for host in ("127.0.0.1", "localhost"):
             bind(host, 0, secret="").close()
         bind("0.0.0.0", 0, secret="x").close()
 
-    def test_an_address_of_another_machine(self) -> None:
-        with pytest.raises(StartRefused, match="LISTEN"):
+    def test_binding_a_non_local_address_fails(self) -> None:
+        with pytest.raises(StartupError, match="LISTEN"):
             bind("192.0.2.1", 7001, secret="x")
 
-    def test_a_privileged_port(self, monkeypatch: Any) -> None:
+    def test_privileged_port_error_names_the_port_range(self, monkeypatch: Any) -> None:
         def refuse(self: socket.socket, address: Any) -> None:
             raise PermissionError(errno.EACCES, "Permission denied")
 
         monkeypatch.setattr(socket.socket, "bind", refuse)
-        with pytest.raises(StartRefused, match="1023"):
+        with pytest.raises(StartupError, match="1023"):
             bind("127.0.0.1", 1, secret="x")
 
 
@@ -239,8 +239,8 @@ def test_the_endpoints_read_locally(settings: Any, monkeypatch: pytest.MonkeyPat
     settings.RAFTDJANGO = {"DEFAULT_CONSISTENCY": "linearizable"}
     levels = []
     monkeypatch.setattr(
-        StaffAuthentication, "authenticate", lambda *_: levels.append(in_force("default"))
+        StaffAuthentication, "authenticate", lambda *_: levels.append(active_scope("default"))
     )
     with_node(lambda n2, n1: requests.get(n2.url + "/raft/v1/metrics", timeout=TIMEOUT_S))
-    assert in_force("default")
+    assert active_scope("default")
     assert levels == [None]

@@ -1,4 +1,4 @@
-"""Verdicts and rows do not depend on where the log is cut into batches."""
+"""Apply results and rows do not depend on how the log is split into batches."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdjango.applier import Applier, LogEntry
-from raftdjango.applier.digests import tables_digest, user_tables
+from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.entries import (
+    ApplyResultKind,
     Barrier,
     BindIncarnation,
     BlindDelete,
@@ -27,7 +28,6 @@ from raftdjango.entries import (
     Table,
     Update,
     ValidatedRead,
-    VerdictKind,
     WriteSet,
     encode_command,
     row_digest,
@@ -119,7 +119,7 @@ def _operation(node: Replica, step: tuple[str, str, int, int, str], stale: bool)
     verb, name, key, other, text = step
     table = P if name == "p" else C
     value = text if name == "p" else other
-    found = node.row(table, key) if user_tables(node.connection) else ()
+    found = node.row(table, key) if project_tables(node.connection) else ()
     before = row_digest((*found, "stale") if stale else found) if found else b""
     if verb == "insert":
         return Insert(table, (key, value))
@@ -158,7 +158,7 @@ def _body(node: Replica, what: object) -> object:
 
 
 def _reads(node: Replica, what: tuple[int, list[str], list[Any]] | None) -> Reads | None:
-    """Of a transaction that saw all but the last few entries."""
+    """Return the reads of a transaction that saw all but the last few entries."""
     if what is None:
         return None
     lag, names, asked = what
@@ -170,7 +170,7 @@ def _reads(node: Replica, what: tuple[int, list[str], list[Any]] | None) -> Read
 
 
 def _play(node: Replica, plan: list[tuple[object, ...]]) -> tuple[list[LogEntry], list[Applied]]:
-    """Make the log as workers would, one entry after the other, and apply it one by one."""
+    """Build the log as application processes would, and apply each entry separately."""
     log: list[LogEntry] = []
     done: list[Applied] = []
     last = b""
@@ -195,9 +195,9 @@ def _replay(
     edges = [0, *sorted({border for border in borders if border < len(log)}), len(log)]
     for start, end in itertools.pairwise(edges):
         batch = log[start:end]
-        applied = node.applier.apply_at_once(batch) if at_once else None
+        applied = node.applier.apply_inline(batch) if at_once else None
         done += node.applier.apply_batch(batch) if applied is None else applied
-        # As after a restart: nothing that an applier remembers may matter.
+        # Simulate a restart: the results must not depend on the applier's cached state.
         if end % 2:
             node.applier = Applier(node.connection)
             node.applier.prepare()
@@ -209,7 +209,7 @@ def _replay(
     st.lists(envelopes, min_size=5, max_size=30),
     st.lists(st.integers(1, 30), max_size=6),
 )
-def test_one_log_with_different_batch_borders(plan, borders):
+def test_results_do_not_depend_on_batch_boundaries(plan, borders):
     _compare(plan, borders)
 
 
@@ -231,7 +231,7 @@ competitors = st.tuples(
     ),
     st.lists(st.integers(1, 25), max_size=6),
 )
-def test_serializable_transactions_with_different_batch_borders(plan, borders):
+def test_serializable_results_do_not_depend_on_batch_boundaries(plan, borders):
     _compare(plan, borders)
 
 
@@ -245,7 +245,7 @@ def _compare(plan: list[tuple[object, ...]], borders: list[int]) -> None:
         assert second.dump() == first.dump()
         assert third.dump() == first.dump()
         assert fourth.dump() == first.dump()
-        names = [*user_tables(first.connection), "raftdjango_outcome", "raftdjango_state"]
+        names = [*project_tables(first.connection), "raftdjango_outcome", "raftdjango_state"]
         digest = tables_digest(first.connection, names)
         assert tables_digest(third.connection, names) == digest
         assert not first.select("PRAGMA integrity_check")[1:]
@@ -254,7 +254,7 @@ def _compare(plan: list[tuple[object, ...]], borders: list[int]) -> None:
             node.connection.close()
 
 
-def test_a_refused_entry_leaves_the_others_of_its_batch(replica):
+def test_failed_entry_does_not_affect_the_rest_of_its_batch(replica):
     node = replica(*SCHEMA)
     bad = [
         node.command(Insert(P, (2, "x")), Insert(P, (3, "x"))),
@@ -264,9 +264,9 @@ def test_a_refused_entry_leaves_the_others_of_its_batch(replica):
     ]
     good = [node.command(Insert(P, (n, f"n{n}"))) for n in (10, 11, 12, 13, 14)]
     mixed = [entry for pair in zip(good, bad, strict=False) for entry in pair] + good[-1:]
-    kinds = [applied.verdict.kind for applied in node.batch(mixed)]
-    assert kinds[::2] == [VerdictKind.APPLIED] * 5
-    assert VerdictKind.APPLIED not in kinds[1::2]
+    kinds = [applied.result.kind for applied in node.batch(mixed)]
+    assert kinds[::2] == [ApplyResultKind.APPLIED] * 5
+    assert ApplyResultKind.APPLIED not in kinds[1::2]
     assert node.select("SELECT id FROM p ORDER BY id") == [(10,), (11,), (12,), (13,), (14,)]
 
 
@@ -283,27 +283,27 @@ def test_a_batch_is_one_commit_and_an_entry_with_statements_has_its_own(replica,
     assert commits == ["COMMIT"] * 3
 
 
-def test_a_proposal_that_comes_twice_is_applied_once(replica):
+def test_duplicate_proposal_is_applied_once(replica):
     node = replica(*SCHEMA)
     once = node.command(BlindInsert(P, (1,), ("a",), (0, 1)))
     first, second = node.batch([once, once])
     third = node.submit(once)
-    assert first.verdict == second.verdict == third
+    assert first.result == second.result == third
     assert third.rows == ((1, "a"),)
     assert node.select("SELECT count(*) FROM p") == [(1,)]
-    refused = node.command(BlindInsert(P, (1,), ("a",)))
-    assert node.submit(refused).kind == VerdictKind.INTEGRITY_ERROR
+    rejected = node.command(BlindInsert(P, (1,), ("a",)))
+    assert node.submit(rejected).kind == ApplyResultKind.INTEGRITY_ERROR
     node.apply(BlindDelete(P, ((1,),)))
-    assert node.submit(refused).kind == VerdictKind.INTEGRITY_ERROR, "a verdict is final"
+    assert node.submit(rejected).kind == ApplyResultKind.INTEGRITY_ERROR, "a result is final"
 
 
 def test_an_expired_proposal_writes_nothing_and_is_not_remembered(replica):
     node = replica(*SCHEMA)
     write_set = WriteSet(node.applier.state.schema_version, (BlindInsert(P, (1,), ("a",)),))
     late = node.wrap(write_set, expires_at_ms=node.time_ms - 1)
-    assert node.submit(late).kind == VerdictKind.EXPIRED
+    assert node.submit(late).kind == ApplyResultKind.EXPIRED
     assert node.select("SELECT * FROM p") == []
     in_time = node.wrap(write_set, expires_at_ms=node.time_ms)
-    assert node.submit(in_time).kind == VerdictKind.APPLIED
-    assert node.submit(in_time).kind == VerdictKind.APPLIED, "expired now, but it was applied"
+    assert node.submit(in_time).kind == ApplyResultKind.APPLIED
+    assert node.submit(in_time).kind == ApplyResultKind.APPLIED, "expired now, but it was applied"
     assert len(node.select("SELECT * FROM raftdjango_outcome")) == 2, "schema and one insert"

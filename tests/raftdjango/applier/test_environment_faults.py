@@ -1,4 +1,4 @@
-"""A fault of the machine is no verdict: the applier stops, and nothing of the entry stays."""
+"""An environment fault stops the applier and rolls the entry back, without an apply result."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from raftdjango.applier import (
     OutOfOrder,
     open_database,
 )
-from raftdjango.client.local_database import local_outcome, local_state, not_adopted
-from raftdjango.entries import LEVEL, Insert, Table, VerdictKind, WriteSet
+from raftdjango.client.local_database import adoption_instructions, local_outcome, local_state
+from raftdjango.entries import FORMAT_VERSION, ApplyResultKind, Insert, Table, WriteSet
 from raftdjango.system_tables.schema import project_tables_and_views, read_state
 from raftdjango.testing.applier import VerificationFailed, expected_digest, verify_digest
 from tests.raftdjango.applier.replica import Replica, sql
@@ -28,7 +28,7 @@ T = Table("t", ("id", "v"), (0,))
 SCHEMA = "CREATE TABLE t (id integer PRIMARY KEY, v)"
 
 
-def test_a_full_disk_is_the_environments_fault(replica, tmp_path):
+def test_full_disk_is_an_environment_fault(replica, tmp_path):
     node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
     pages = node.select("PRAGMA page_count")[0][0]
     node.connection.execute(f"PRAGMA max_page_count = {pages + 2}")
@@ -42,10 +42,10 @@ def test_a_full_disk_is_the_environments_fault(replica, tmp_path):
     assert node.applier.state.applied_index == 2
     node.connection.execute("PRAGMA max_page_count = 100000")
     (applied,) = node.applier.apply_batch(entries[1:])
-    assert applied.verdict.kind is VerdictKind.APPLIED, "the same entry, once there is space"
+    assert applied.result.kind is ApplyResultKind.APPLIED, "the same entry, once there is space"
 
 
-def test_what_was_committed_before_the_fault_is_told(replica, tmp_path):
+def test_fault_reports_the_entries_committed_before_it(replica, tmp_path):
     node = replica(SCHEMA, path=tmp_path / "db.sqlite3")
     node.connection.execute(f"PRAGMA max_page_count = {node.select('PRAGMA page_count')[0][0] + 3}")
     entries = node.entries(
@@ -62,7 +62,7 @@ def test_what_was_committed_before_the_fault_is_told(replica, tmp_path):
     assert read_state(node.connection) == node.applier.state
 
 
-def test_a_damaged_file_is_the_environments_fault(tmp_path):
+def test_corrupt_file_is_an_environment_fault(tmp_path):
     path = tmp_path / "db.sqlite3"
     node = Replica(SCHEMA, path=path)
     node.apply(*(Insert(T, (n, "x" * 1000)) for n in range(100)))
@@ -71,7 +71,7 @@ def test_a_damaged_file_is_the_environments_fault(tmp_path):
     node.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     node.connection.close()
     content = bytearray(path.read_bytes())
-    # Only the table's root page is damaged, so the system tables can still be read.
+    # Only the table's root page is corrupt, so the system tables can still be read.
     content[(root_page - 1) * page_size : root_page * page_size] = b"\xff" * page_size
     path.write_bytes(content)
     with closing(open_database(path)) as connection:
@@ -92,19 +92,19 @@ def test_a_lock_held_by_another_process_is_waited_for(replica, tmp_path):
     with pytest.raises(Locked, match="write lock"):
         node.applier.apply_batch(entries)
     other.execute("ROLLBACK")
-    assert node.applier.apply_batch(entries)[0].verdict.kind == VerdictKind.APPLIED
+    assert node.applier.apply_batch(entries)[0].result.kind == ApplyResultKind.APPLIED
     other.close()
 
 
 @pytest.mark.parametrize("index", [1, 3, 4])
 def test_entries_must_follow_the_applied_index(replica, index):
     node = replica(SCHEMA)
-    with pytest.raises(OutOfOrder, match=rf"Entry {index} .* entry 2"):
+    with pytest.raises(OutOfOrder, match=rf"apply entry {index} .* entry 2"):
         node.applier.apply_batch([LogEntry(index, 1, 1, None)])
     assert node.applier.state.applied_index == 1
 
 
-def test_what_this_version_cannot_read_stops_the_node(replica):
+def test_undecodable_entry_is_an_environment_fault(replica):
     node = replica(SCHEMA)
     entries = node.entries([node.command(Insert(T, (1, 1))), b"\xff\xff"])
     with pytest.raises(EnvironmentFault, match="Entry 3 cannot be applied") as caught:
@@ -112,29 +112,33 @@ def test_what_this_version_cannot_read_stops_the_node(replica):
     assert [applied.index for applied in caught.value.applied] == [2]
 
 
-def test_tables_of_another_format_are_refused(replica):
+def test_system_tables_of_another_format_are_rejected(replica):
     node = replica()
     node.connection.execute("UPDATE raftdjango_state SET format = 3")
     with pytest.raises(EnvironmentFault, match=r"format 3.*Upgrade this node"):
         Applier(node.connection).prepare()
     node.connection.execute("UPDATE raftdjango_state SET format = 1")
-    with pytest.raises(EnvironmentFault, match=r"format 1.*Begin with a new database"):
+    with pytest.raises(EnvironmentFault, match=r"format 1.*load it into a new database"):
         Applier(node.connection).prepare()
 
 
-def test_a_higher_level_stops_an_applier_but_no_worker(tmp_path):
+def test_newer_format_version_stops_the_applier_but_not_readers(tmp_path):
     path = tmp_path / "db.sqlite3"
     with closing(open_database(path)) as connection:
         Applier(connection).prepare()
-        connection.execute("INSERT INTO raftdjango_lock VALUES ('level', x'', ?)", (LEVEL + 1,))
-        with pytest.raises(EnvironmentFault, match=rf"level {LEVEL + 1}.*Upgrade this node"):
+        connection.execute(
+            "INSERT INTO raftdjango_lock VALUES ('level', x'', ?)", (FORMAT_VERSION + 1,)
+        )
+        with pytest.raises(
+            EnvironmentFault, match=rf"format version {FORMAT_VERSION + 1}.*Upgrade this node"
+        ):
             Applier(connection).prepare()
-    assert local_state(path).level == LEVEL + 1
+    assert local_state(path).format_version == FORMAT_VERSION + 1
     assert local_outcome(path, b"unknown") == (None, local_state(path))
-    assert not_adopted(path) == ""
+    assert adoption_instructions(path) is None
 
 
-def test_a_database_without_the_products_tables(tmp_path):
+def test_prepare_adds_system_tables_to_a_plain_database(tmp_path):
     connection = sqlite3.connect(tmp_path / "db.sqlite3", isolation_level=None)
     assert read_state(connection) is None
     assert project_tables_and_views(connection) == []
@@ -161,7 +165,7 @@ def test_verify_mode_finds_a_lost_change(replica):
         node.submit(lost)
     assert node.select("SELECT * FROM t") == []
     whole = node.command(*write_set.operations, expected_digest=expected)
-    assert node.submit(whole).kind == VerdictKind.APPLIED
+    assert node.submit(whole).kind == ApplyResultKind.APPLIED
 
 
 def test_the_connection_for_reading_cannot_write(tmp_path):
@@ -184,7 +188,7 @@ def _older_copy(node: Replica, path: Path, copy: Path) -> None:
 
 
 def _another_cluster(node: Replica, path: Path, copy: Path) -> None:
-    """That has come just as far."""
+    """Make the file belong to another cluster, at the same applied index."""
     with closing(sqlite3.connect(path)) as worker, worker:
         worker.execute("UPDATE raftdjango_state SET cluster_id = x'07'")
 
@@ -198,17 +202,17 @@ def _another_file(node: Replica, path: Path, copy: Path) -> None:
 
 
 REPLACED = {
-    _empty: "it shows none",
-    _older_copy: "applied entry 3 last, and it shows entry 2",
+    _empty: "the file contains no applied entries",
+    _older_copy: "last applied entry 3, but the file is at entry 2",
     _another_cluster: "another cluster",
     _removed: "was removed",
-    _another_file: "another was put in its place",
+    _another_file: "replaced by another file",
 }
 
 
-@pytest.mark.parametrize("way", ["apply_batch", "apply_at_once"])
+@pytest.mark.parametrize("way", ["apply_batch", "apply_inline"])
 @pytest.mark.parametrize("replace", REPLACED)
-def test_another_database_in_its_place_is_not_written(replica, tmp_path, replace, way):
+def test_replaced_database_file_is_not_written(replica, tmp_path, replace, way):
     path, copy = tmp_path / "db.sqlite3", tmp_path / "copy.sqlite3"
     node = replica(SCHEMA, path=path)
     node.apply(Insert(T, (1, 1)))
@@ -227,8 +231,10 @@ def test_another_database_in_its_place_is_not_written(replica, tmp_path, replace
 
 
 @pytest.mark.parametrize("for_applier", [True, False])
-def test_opening_waits_for_a_connection_that_has_the_file_to_itself(tmp_path, for_applier):
-    """As a worker has while it recovers SQLite's write-ahead log after the raftnode was killed."""
+def test_opening_waits_for_an_exclusive_lock(tmp_path, for_applier):
+    """An application process holds such a lock while it recovers the WAL after the raftnode was
+    killed.
+    """
     other = open_database(tmp_path / "db.sqlite3")
     other.execute("PRAGMA locking_mode = EXCLUSIVE")
     other.execute(SCHEMA)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftdjango.applier import regexp as module
 from raftdjango.applier.regexp import regexp
-from raftdjango.entries import Insert, Table, VerdictKind
+from raftdjango.entries import ApplyResultKind, Insert, Table
 from tests.support.waiting import wait_until
 
 WORDS = r"^(\w+\s?)*$"
@@ -21,11 +21,11 @@ values = st.one_of(st.text("abcÄ1 \n\0", max_size=8), st.binary(max_size=2), st
 
 
 @given(patterns, values)
-def test_the_results_are_djangos(pattern, value):
+def test_regexp_gives_the_same_results_as_django(pattern, value):
     assert regexp(pattern, value) is _sqlite_regexp(pattern, value)
 
 
-def test_a_wrong_pattern_is_the_statements_error():
+def test_invalid_pattern_raises_re_error():
     with pytest.raises(re.error):
         regexp("(a)*(", "a")
 
@@ -40,24 +40,24 @@ def test_a_wrong_pattern_is_the_statements_error():
         ("a+b", 10**5),
     ],
 )
-def test_searches_that_may_take_long_are_not_run_here(pattern, length):
-    assert module._quick_length(pattern) <= length
+def test_potentially_slow_searches_are_not_run_in_process(pattern, length):
+    assert module._safe_text_length(pattern) <= length
 
 
 def test_a_child_that_is_killed_changes_no_result():
     assert regexp(WORDS, "two words")
-    module._child._process.kill()
+    module._search_process._process.kill()
     assert (regexp(WORDS, "two words"), regexp(WORDS, "no!")) == (True, False)
 
 
 def test_a_forked_process_does_not_share_the_child(monkeypatch):
     """Django's parallel tests fork after they have migrated."""
     assert regexp(WORDS, "before")
-    inherited = module._child._process
+    inherited = module._search_process._process
     monkeypatch.setattr(module.os, "getpid", lambda: -1)
     assert regexp(WORDS, "after")
-    assert module._child._process is not inherited
-    module._child.end()
+    assert module._search_process._process is not inherited
+    module._search_process.stop()
     with inherited:
         assert inherited.poll() is None
 
@@ -65,22 +65,23 @@ def test_a_forked_process_does_not_share_the_child(monkeypatch):
 def test_other_threads_run_during_a_search():
     """The search is over only when this thread has ended it, by killing the child."""
     regexp(WORDS, "start")
-    child, results = module._child._process, []
+    child, results = module._search_process._process, []
     thread = threading.Thread(
-        target=lambda: results.append(module._child.search(WORDS, "a" * 60 + "!")), daemon=True
+        target=lambda: results.append(module._search_process.search(WORDS, "a" * 60 + "!")),
+        daemon=True,
     )
     thread.start()
-    wait_until(module._child._lock.locked, "the search to begin")
+    wait_until(module._search_process._lock.locked, "the search to begin")
     child.kill()
     thread.join()
     assert results == [None]
 
 
-def test_the_applier_thread_checks_such_a_constraint_in_the_child(replica, monkeypatch):
+def test_regexp_constraint_is_checked_in_the_child_and_never_inline(replica, monkeypatch):
     searched = []
-    monkeypatch.setattr(module._child, "search", lambda *asked: searched.append(asked))
+    monkeypatch.setattr(module._search_process, "search", lambda *asked: searched.append(asked))
     node = replica(f"CREATE TABLE t (id integer PRIMARY KEY, v CHECK (v REGEXP '{WORDS}'))")
     table = Table("t", ("id", "v"), (0,))
-    assert node.apply(Insert(table, (1, "no!"))).kind is VerdictKind.CONSTRAINT_CONFLICT
+    assert node.apply(Insert(table, (1, "no!"))).kind is ApplyResultKind.CONSTRAINT_CONFLICT
     assert searched == [(WORDS, "no!")]
-    assert node.applier.apply_at_once(node.entries([node.command(Insert(table, (2, "a")))])) is None
+    assert node.applier.apply_inline(node.entries([node.command(Insert(table, (2, "a")))])) is None

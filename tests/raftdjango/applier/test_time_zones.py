@@ -1,4 +1,4 @@
-"""A time zone that one machine cannot read stops that node; it is no verdict."""
+"""An unreadable time zone is an environment fault of that node, not an apply result."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfoNotFoundError
 import pytest
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.entries import Insert, Table, VerdictKind
+from raftdjango.entries import ApplyResultKind, Insert, Table
 
 EVENT = Table("event", ("id", "at"), (0,))
 SCHEMA = (
@@ -23,14 +23,14 @@ def test_the_entry_is_applied_once_the_zone_can_be_read(replica, error):
     node.apply(Insert(EVENT, (1, None)))
     entries = node.entries([node.command(Insert(EVENT, (2, "2026-01-01 23:30:00")))])
     with mock.patch("zoneinfo.ZoneInfo", side_effect=error):
-        for apply in (node.applier.apply_at_once, node.applier.apply_batch):
+        for apply in (node.applier.apply_inline, node.applier.apply_batch):
             with pytest.raises(EnvironmentFault, match=r"time zone.*Berlin"):
                 apply(entries)
     (applied,) = node.applier.apply_batch(entries)
-    assert applied.verdict.kind is VerdictKind.APPLIED
+    assert applied.result.kind is ApplyResultKind.APPLIED
     assert node.select("SELECT id FROM event ORDER BY id") == [(1,), (2,)]
 
 
-def test_a_value_that_is_no_time_is_still_a_verdict(replica):
-    verdict = replica(*SCHEMA).apply(Insert(EVENT, (1, "2026-01-01")))
-    assert verdict.kind is VerdictKind.OPERATIONAL_ERROR
+def test_invalid_datetime_value_is_an_operational_error(replica):
+    result = replica(*SCHEMA).apply(Insert(EVENT, (1, "2026-01-01")))
+    assert result.kind is ApplyResultKind.OPERATIONAL_ERROR

@@ -49,7 +49,7 @@ class TestAdmin(TestCase):
         other.post("/admin/raftdjango_celery/message/", form)
         assert [message.error for message in Message.objects.all()] == ["one", "other"]
         page = self.client.post("/admin/raftdjango_celery/message/", form, follow=True)
-        self.assertContains(page, "will try 1 task again")
+        self.assertContains(page, "will try to send 1 task again")
         assert [message.error for message in Message.objects.all()] == ["", "other"]
 
 
@@ -64,7 +64,9 @@ class TestAdmin(TestCase):
         ("amqp://localhost", False, False),
     ],
 )
-def test_brokers_that_lose_tasks(url: str, debug: bool, warned: bool, settings: Any) -> None:
+def test_check_warns_about_lossy_brokers_unless_debug(
+    url: str, debug: bool, warned: bool, settings: Any
+) -> None:
     settings.DEBUG = debug
     before = current_app.conf.broker_url
     current_app.conf.broker_url = url

@@ -14,7 +14,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from raftdjango.api.metrics import of_queues
+from raftdjango.api.metrics import render_queues
 from raftdjango.celery import admin
 from raftdjango.celery.broker import cancelling
 from raftdjango.celery.models import QueuedTask
@@ -41,7 +41,7 @@ class AllInDefault:
 
 
 def add(state: int, queue: str = "mail", hours: int = 0, **fields: Any) -> QueuedTask:
-    """Add a task that has been due for so many hours."""
+    """Add a task that has been due for this many hours."""
     due_at = timezone.now() - timedelta(hours=hours)
     return ROWS.create(state=state, queue=queue, due_at=due_at, **{"task": "shop.send", **fields})
 
@@ -64,7 +64,7 @@ def test_each_queue_has_its_depth_and_its_oldest_task() -> None:
     overdue = add(State.SCHEDULED, "no worker", hours=3)
     add(State.READY, "results of rpc", expires_ms=1)
     assert count_queues("other") == [
-        Queue("mail", depth=2, oldest=prefetched.due_at, scheduled=1, running=2, aside=1),
+        Queue("mail", depth=2, oldest=prefetched.due_at, scheduled=1, running=2, dead_lettered=1),
         Queue("no worker", depth=1, oldest=overdue.due_at),
     ]
     page = staff("view").get(PAGE).text
@@ -75,7 +75,7 @@ def test_each_queue_has_its_depth_and_its_oldest_task() -> None:
 def test_the_metrics_have_depth_and_age() -> None:
     add(State.READY, 'a "queue"', hours=1)
     add(State.ASIDE, 'a "queue"')
-    found = samples(of_queues(queues_by_group(["default", "other"])))
+    found = samples(render_queues(queues_by_group(["default", "other"])))
     labels = r'{group="other",queue="a \"queue\""}'
     assert 3600 <= found.pop(f"raftdjango_queue_age_seconds{labels}") < 7200
     assert found == {f"raftdjango_queue_depth{labels}": 1, f"raftdjango_queue_aside{labels}": 1}
@@ -88,7 +88,7 @@ def test_a_database_without_the_table_has_no_metrics() -> None:
     assert queues_by_group(["default", "other"]) == {"default": []}
 
 
-def test_text_stays_text() -> None:
+def test_task_fields_are_html_escaped() -> None:
     text = '"><script>&x=1'
     row = add(State.ASIDE, text, task=text, task_id=text, error=text, payload=text)
     add(State.ASIDE, error="of another queue")
@@ -110,7 +110,7 @@ def test_send_again_needs_the_permission_to_delete() -> None:
     assert staff().get(PAGE).status_code == 403
     assert "it died" in staff("view").post(PAGE, form, follow=True).text
     page = staff("view", "delete").post(PAGE, form, follow=True).text
-    assert "1 task is back in its queue." in page
+    assert "1 task was returned to its queue." in page
     assert "it died" not in page
     states = ROWS.order_by("pk").values_list("state", "deaths")
     assert list(states) == [(State.READY, 0), (State.ASIDE, 4), (State.RUNNING, 0)]
@@ -169,7 +169,7 @@ def test_only_the_selected_task_is_cancelled_and_never_a_running_one() -> None:
 
 def test_a_request_stops_cancelling_at_its_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admin, "CANCEL_TIMEOUT_S", -1)
-    monkeypatch.setattr(cancelling, "BATCH", 2)
+    monkeypatch.setattr(cancelling, "BATCH_SIZE", 2)
     for _ in range(3):
         add(State.READY)
     client, form = staff("view", "delete"), CANCEL_ALL | {"confirmed": "yes"}
@@ -178,7 +178,7 @@ def test_a_request_stops_cancelling_at_its_time_limit(monkeypatch: pytest.Monkey
     assert not ROWS.exists()
 
 
-def test_deleting_follows_the_broker_and_no_router(settings: Any) -> None:
+def test_deleting_uses_the_broker_database_and_ignores_routers(settings: Any) -> None:
     row = add(State.ASIDE)
     QueuedTask.objects.create(pk=row.pk, state=State.ASIDE, due_at=row.due_at)
     settings.DATABASE_ROUTERS = [AllInDefault()]

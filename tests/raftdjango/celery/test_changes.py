@@ -18,9 +18,9 @@ from kombu.exceptions import OperationalError
 from raftdjango.celery import changes, on_change
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import Delivery, deliver
-from raftdjango.celery.subscribing import Upkeep, subscribe_after_migrate
+from raftdjango.celery.subscribing import SubscriptionMaintainer, subscribe_after_migrate
 from raftdjango.consistency import last_write
-from raftdjango.events.sources import Source
+from raftdjango.events.sources import ChangeSource
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.system_tables.schema import AppliedState
 from raftdjango.testing.cluster import InProcessClient
@@ -44,7 +44,7 @@ def takes_nothing() -> None:
 class Listening:
     def listen(self: Any, *models: Any, **options: Any) -> None:
         """Declare the task `changed` for this test, and collect its arguments in `got`."""
-        self.addCleanup(changes.declared.clear)
+        self.addCleanup(changes.declared_listeners.clear)
         self.sent, self.got = Sent(self), []
         self.sent.before = lambda message: self.got.append(message.body[1])
         on_change(*models, **options)(changed)
@@ -87,7 +87,7 @@ class TestOnChange(Listening, TransactionTestCase):
         assert self.keys == ["after"]
 
     def test_the_models_of_a_task_come_in_log_order_and_in_batches(self) -> None:
-        self.enterContext(patch("raftdjango.celery.outbox.BATCH", 2))
+        self.enterContext(patch("raftdjango.celery.outbox.BATCH_SIZE", 2))
         self.listen(Account, Tag, Tag)
         Tag.objects.bulk_create(map(Tag, "abc"))
         Account.objects.create(pk=1)
@@ -95,13 +95,13 @@ class TestOnChange(Listening, TransactionTestCase):
         assert [deliver("default") for _ in range(4)] == [2, 2, 1, 0]
         assert self.keys == ["a", "b", "c", 1, "d"]
 
-    def test_another_database(self) -> None:
+    def test_listener_gets_only_the_changes_of_its_database(self) -> None:
         self.listen(Tag, using="other")
         Tag.objects.create(slug="here")
         Tag.objects.using("other").create(slug="there")
         assert (deliver("default"), deliver("other"), self.keys) == (0, 1, ["there"])
 
-    def test_a_broker_that_is_away_loses_nothing(self) -> None:
+    def test_no_change_is_lost_while_the_broker_is_down(self) -> None:
         self.listen(Tag)
         Tag.objects.create(slug="a")
         self.sent.away = True
@@ -123,22 +123,25 @@ class TestOnChange(Listening, TransactionTestCase):
         assert again == [first, second]
         assert first != second
 
-    def test_no_change_passes_one_that_is_refused(self) -> None:
+    def test_later_changes_wait_for_a_change_that_the_broker_rejected(self) -> None:
         self.listen(Tag)
         Tag.objects.bulk_create(map(Tag, "abc"))
-        delivery, take = Delivery("default", current_app, changes_of=["default"]), self.sent.before
+        delivery, take = (
+            Delivery("default", current_app, change_aliases=["default"]),
+            self.sent.before,
+        )
 
-        def refuse_b(message: Any) -> None:
+        def reject_b(message: Any) -> None:
             if message.body[1]["pk"] == "b":
                 raise MessageNacked
             take(message)
 
-        self.sent.before = refuse_b
+        self.sent.before = reject_b
         with self.assertLogs(LOGGER) as logs:
             delivery.publish(delivery.next_batch())
         assert "backend.Tag 'b' could not be sent" in logs.output[0]
         assert (delivery.record(), self.keys, delivery.next_batch()) == (1, ["a"], [])
-        with patch("raftdjango.celery.outbox.POSTPONED_S", 0), self.assertLogs(LOGGER):
+        with patch("raftdjango.celery.outbox.RETRY_DELAY_S", 0), self.assertLogs(LOGGER):
             assert deliver("default") == 0  # The pause ends in the middle of the batch.
         self.sent.before = take
         deliver("default")
@@ -155,16 +158,16 @@ class TestOnChange(Listening, TransactionTestCase):
     def test_changes_wait_for_a_scheduler_that_knows_their_task(self) -> None:
         self.listen(Tag)
         Tag.objects.create(slug="a")
-        changes.declared.clear()
+        changes.declared_listeners.clear()
         subscribe_after_migrate("default")
         with self.assertLogs(LOGGER) as logs:
-            Upkeep("default").run()
-        assert f"wait for the task {changed.name}" in logs.output[0]
+            SubscriptionMaintainer("default").run()
+        assert f"are waiting for the task {changed.name}" in logs.output[0]
         assert deliver("default") == 0
         on_change(Tag)(changed)
         assert deliver("default") == 1
 
-    def test_a_task_that_a_worker_does_not_know_comes_again(self) -> None:
+    def test_task_unknown_to_a_worker_is_sent_again(self) -> None:
         self.listen(Tag)
         Tag.objects.create(slug="a")
         deliver("default")
@@ -176,11 +179,11 @@ class TestOnChange(Listening, TransactionTestCase):
             )
             task_unknown.send(None, message=message, name=changed.name, id=self.sent.ids[0])
         assert (Message.objects.count(), deliver("default")) == (1, 0)
-        Upkeep("default").run()
+        SubscriptionMaintainer("default").run()
         assert deliver("default") == 1
         assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
 
-    def test_a_task_that_no_outbox_takes_goes_back_to_the_broker(self) -> None:
+    def test_unknown_task_returns_to_the_broker_if_the_outbox_is_unavailable(self) -> None:
         self.listen(Tag)
         Tag.objects.create(slug="a")
         deliver("default")
@@ -191,51 +194,51 @@ class TestOnChange(Listening, TransactionTestCase):
         )
         with (
             patch.object(Message, "save", side_effect=ClusterUnavailable("No majority.")),
-            patch("raftdjango.celery.subscribing.RETURN_PAUSE_S", 0),
+            patch("raftdjango.celery.subscribing.REQUEUE_DELAY_S", 0),
             self.assertLogs(LOGGER),
         ):
             task_unknown.send(None, message=message, name=changed.name, id=self.sent.ids[0])
         assert (self.got[1], self.sent.ids[1]) == (self.got[0], self.sent.ids[0])
 
-    def test_a_task_that_was_away_for_too_long_gets_a_reset(self) -> None:
-        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_EVERY", 1))
+    def test_task_gets_a_reset_after_its_subscription_expired(self) -> None:
+        self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_INTERVAL_ENTRIES", 1))
         with patch("raftdjango.applier.subscriptions.LEASE_MS", -1):
             self.listen(Tag)
         Tag.objects.create(slug="missed")
         with self.assertLogs(LOGGER) as logs:
-            Upkeep("default").run()
-        assert "has missed the changes of backend.Tag" in logs.output[0]
+            SubscriptionMaintainer("default").run()
+        assert "has missed the changes to backend.Tag" in logs.output[0]
         deliver("default")
         assert [(each["action"], each["pk"]) for each in self.got] == [("reset", None)]
 
     def test_schedulers_renew_old_subscriptions_only(self) -> None:
         with patch("raftdjango.applier.subscriptions.LEASE_MS", 60_000):
             self.listen(Tag)
-        indexes = [Source(Tag).state().applied_index]
+        indexes = [ChangeSource(Tag).state().applied_index]
         for _ in range(2):
-            assert Upkeep("default").run()
-            indexes.append(Source(Tag).state().applied_index)
+            assert SubscriptionMaintainer("default").run()
+            indexes.append(ChangeSource(Tag).state().applied_index)
         assert indexes[0] < indexes[1] == indexes[2]
 
-    def test_a_task_that_cannot_be_subscribed_is_named_once(self) -> None:
-        self.addCleanup(changes.declared.clear)
+    def test_failed_subscription_is_logged_once(self) -> None:
+        self.addCleanup(changes.declared_listeners.clear)
         on_change(Tag, using="plain")(changed)
         on_change(Tag)(changed)
-        upkeep = Upkeep("default")
+        maintainer = SubscriptionMaintainer("default")
         with (
-            patch.object(Source, "state", return_value=AppliedState(level=8)),
+            patch.object(ChangeSource, "state", return_value=AppliedState(format_version=8)),
             self.assertLogs(LOGGER) as logs,
         ):
-            assert not upkeep.run()
-            assert not upkeep.run()
+            assert not maintainer.run()
+            assert not maintainer.run()
         plain, early = logs.output
-        assert "which is not replicated" in plain
+        assert "'plain' is not replicated" in plain
         assert "until all nodes run this release" in early
-        assert Source(Tag).subscription(changed.name) is None
+        assert ChangeSource(Tag).subscription(changed.name) is None
 
 
-def test_the_decorator_says_what_it_needs() -> None:
-    with pytest.raises(TypeError, match="needs a model"):
+def test_on_change_rejects_invalid_arguments() -> None:
+    with pytest.raises(TypeError, match="requires at least one model"):
         on_change()
     with pytest.raises(TypeError, match="has no table"):
         on_change(changed)

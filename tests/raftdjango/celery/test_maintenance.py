@@ -1,4 +1,4 @@
-"""The nightly backup never replaces good files with copies of a database that differs."""
+"""The maintenance tasks report divergence, and never replace good backups with diverged data."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ import pytest
 
 from raftdjango.celery import tasks
 from raftdjango.celery.tasks import back_up
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 
 
-def test_a_node_that_differs_makes_no_backup_and_deletes_none(tmp_path, transactional_db):
+def test_diverged_node_neither_creates_nor_deletes_backups(tmp_path, transactional_db):
     old = tmp_path / "default-20260101T000000000000.sqlite3"
     old.touch()
     with (
         patch(
             "raftdjango.ops.backups.backup.get_status", return_value={"differs": "in shop_order"}
         ),
-        pytest.raises(CommandRefused, match=r"on another machine.*in shop_order"),
+        pytest.raises(OperationAborted, match=r"on another machine.*in shop_order"),
     ):
         back_up(str(tmp_path), keep=1)
     assert list(tmp_path.iterdir()) == [old]
 
 
-def test_the_backups_of_a_database_with_a_similar_name_do_not_count(tmp_path):
+def test_retention_ignores_backups_of_a_database_with_a_similar_name(tmp_path):
     old, *others = (
         tmp_path / f"{group}-20200101T000000000000.sqlite3"
         for group in ("default", "default-1", "default-3")
@@ -35,7 +35,7 @@ def test_the_backups_of_a_database_with_a_similar_name_do_not_count(tmp_path):
     with (
         patch.object(tasks, "backup") as backup,
         patch.object(tasks, "begin_restore"),
-        patch.object(tasks, "note_backup"),
+        patch.object(tasks, "record_backup"),
     ):
         backup.backup_order.return_value = ["default"]
         backup.back_up.side_effect = lambda database, target, progress: target.touch()
@@ -43,10 +43,12 @@ def test_the_backups_of_a_database_with_a_similar_name_do_not_count(tmp_path):
     assert set(tmp_path.iterdir()) == {Path(new), *others}
 
 
-def test_a_difference_is_told_with_its_database():
+def test_verify_names_the_database_that_has_diverged():
     def compare(alias, timeout_s):
         return 9, [("n2", ["shop_item"] * (alias == "other"), "")]
 
     with patch.object(tasks, "compare_members", compare):
-        with pytest.raises(tasks.DatabasesDiffer, match=r"shop_item of other\..*verify --all$"):
+        with pytest.raises(
+            tasks.DatabasesDiffer, match=r"'other' has diverged.*: shop_item\..*verify --all$"
+        ):
             tasks.verify.run()

@@ -16,7 +16,7 @@ from raftdjango.conf import ENGINE
 @pytest.fixture
 def connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ConnectionHandler:
     """Return connections to a database that, unlike those of the suite, is not in test mode."""
-    monkeypatch.setattr(replication, "substitutes", {})
+    monkeypatch.setattr(replication, "component_overrides", {})
     return ConnectionHandler({"default": {"ENGINE": ENGINE, "NAME": tmp_path / "db.sqlite3"}})
 
 
@@ -30,7 +30,7 @@ def test_connecting_names_the_remedy(connections: ConnectionHandler, settings: A
 
 
 @pytest.mark.parametrize("name", ["raftdjango", "raftdjango.apps.RaftDjangoConfig"])
-def test_installed_under_either_name(
+def test_app_can_be_installed_by_module_or_config_class(
     connections: ConnectionHandler, settings: Any, name: str
 ) -> None:
     connection = connections.create_connection("default")

@@ -1,4 +1,4 @@
-"""A worker without a raftnode waits for one that is restarting, but not for one never started."""
+"""A client waits for a raftnode that is restarting, but fails early if none was started."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ import pytest
 
 from raftdjango.client import node_down
 from raftdjango.client import socket as client_socket
-from raftdjango.client.node_down import GRACE_S, RESTART_S
+from raftdjango.client.node_down import ABSENCE_TIMEOUT_S, RESTART_TIMEOUT_S
 from raftdjango.client.socket import SocketClient
 from raftdjango.client.stream import ConnectionLost
 from raftdjango.conf import Settings
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.entries import Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.wire import worker_pb2
+from raftdjango.wire import application_pb2
+from raftdjango.wire.application_pb2 import LockRequest
 from raftdjango.wire.commit_token import CommitToken
-from raftdjango.wire.worker_pb2 import LockRequest
 
-TIMEOUT_S = 10 * GRACE_S
+TIMEOUT_S = 10 * ABSENCE_TIMEOUT_S
 
 
-wall_clock = time.time  # noqa: TID251 - files have its times
+wall_clock = time.time  # noqa: TID251 - file times use the wall clock
 
 
 class Clock:
@@ -73,7 +73,7 @@ def ask(settings: Settings, *, timeout_s: float = TIMEOUT_S) -> str:
     return str(caught.value)
 
 
-def lock_with(settings: Settings, text: str, *, seconds_ago: float = 2 * RESTART_S) -> None:
+def lock_with(settings: Settings, text: str, *, seconds_ago: float = 2 * RESTART_TIMEOUT_S) -> None:
     settings.data_dir.mkdir(exist_ok=True)
     lock = settings.data_dir / "lock"
     lock.write_text(text)
@@ -94,68 +94,78 @@ def test_a_raftnode_that_was_not_started_is_reported(
         lock_with(settings, f"{ended_process()}\n")
     path = settings.socket_path("default")
     assert ask(settings) == (
-        f"Nothing was written: no raftnode answers at {path}; start it with: manage.py raftnode"
+        f"Nothing was written: No raftnode is listening at {path}. Start it with 'manage.py raftnode'."
     )
-    assert GRACE_S <= clock.now < TIMEOUT_S / 2
+    assert ABSENCE_TIMEOUT_S <= clock.now < TIMEOUT_S / 2
 
 
-def test_a_raftnode_that_serves_only_other_databases(clock: Clock, settings: Settings) -> None:
+def test_raftnode_that_serves_only_other_databases_is_reported(
+    clock: Clock, settings: Settings
+) -> None:
     other = settings.socket_path("ledger")
     other.parent.mkdir(parents=True)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(other))
         listener.listen(1000)
-        assert "runs, but does not serve the database 'default'; restart it" in ask(settings)
-    assert "no raftnode answers" in ask(settings), "a killed raftnode leaves its sockets"
+        assert "running, but does not serve the database 'default'. Restart" in ask(settings)
+    assert "No raftnode is listening" in ask(settings), "a killed raftnode leaves its sockets"
 
 
-def test_one_that_ended_lately_is_waited_for(clock: Clock, settings: Settings) -> None:
+def test_client_waits_for_a_raftnode_that_exited_recently(clock: Clock, settings: Settings) -> None:
     lock_with(settings, f"{ended_process()}\n", seconds_ago=1)
     ask(settings)
     assert clock.now >= TIMEOUT_S
 
 
-def test_the_lock_file_records_when_a_raftnode_ended(settings: Settings) -> None:
+def test_lock_file_records_when_the_raftnode_exited(settings: Settings) -> None:
     lock = DataDirLock(settings.data_dir)
     lock.acquire()
     os.utime(settings.data_dir / "lock", (0, 0))
     lock.release()
-    assert wall_clock() - (settings.data_dir / "lock").stat().st_mtime < RESTART_S
+    assert wall_clock() - (settings.data_dir / "lock").stat().st_mtime < RESTART_TIMEOUT_S
 
 
-def test_a_transaction_waits_once(clock: Clock, settings: Settings) -> None:
+def test_lock_request_raises_if_no_raftnode_is_listening(clock: Clock, settings: Settings) -> None:
     """The request for the write lock raises, so the commit does not wait for a raftnode again."""
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
-    with pytest.raises(ClusterUnavailable, match="no raftnode answers"):
+    with pytest.raises(ClusterUnavailable, match="No raftnode is listening"):
         client.lock(LockRequest(proposal_id=b"id"), timeout_s=TIMEOUT_S)
 
 
-def test_a_shorter_deadline_holds(clock: Clock, settings: Settings) -> None:
-    ask(settings, timeout_s=GRACE_S / 2)
-    assert clock.now == pytest.approx(GRACE_S / 2)
+def test_timeout_shorter_than_the_grace_period_is_respected(
+    clock: Clock, settings: Settings
+) -> None:
+    ask(settings, timeout_s=ABSENCE_TIMEOUT_S / 2)
+    assert clock.now == pytest.approx(ABSENCE_TIMEOUT_S / 2)
 
 
 @pytest.mark.parametrize("text", ["{pid}\n", "", "{pid}?"])
-def test_one_that_starts_or_ends_is_waited_for(clock: Clock, settings: Settings, text: str) -> None:
+def test_client_waits_for_a_starting_or_stopping_raftnode(
+    clock: Clock, settings: Settings, text: str
+) -> None:
     lock_with(settings, text.format(pid=os.getpid()))
     ask(settings)
     assert clock.now >= TIMEOUT_S
 
 
-def test_one_that_comes_within_the_grace_is_waited_for(clock: Clock, settings: Settings) -> None:
-    clock.at = [(GRACE_S / 2, lambda: lock_with(settings, f"{os.getpid()}\n"))]
+def test_client_waits_for_a_raftnode_that_starts_in_the_grace_period(
+    clock: Clock, settings: Settings
+) -> None:
+    clock.at = [(ABSENCE_TIMEOUT_S / 2, lambda: lock_with(settings, f"{os.getpid()}\n"))]
     ask(settings)
     assert clock.now >= TIMEOUT_S
 
 
-def test_the_grace_begins_anew_after_one_was_there(clock: Clock, settings: Settings) -> None:
+def test_grace_period_restarts_when_the_raftnode_disappears(
+    clock: Clock, settings: Settings
+) -> None:
     lock_with(settings, f"{os.getpid()}\n")
-    clock.at = [(2 * GRACE_S, lambda: (settings.data_dir / "lock").unlink())]
+    clock.at = [(2 * ABSENCE_TIMEOUT_S, lambda: (settings.data_dir / "lock").unlink())]
     ask(settings)
-    assert 3 * GRACE_S <= clock.now < TIMEOUT_S / 2
+    assert 3 * ABSENCE_TIMEOUT_S <= clock.now < TIMEOUT_S / 2
 
 
-def test_one_that_was_killed_is_waited_for(clock: Clock, settings: Settings) -> None:
+def test_client_waits_for_a_killed_raftnode(clock: Clock, settings: Settings) -> None:
     """Its socket is still there: a killed raftnode is expected to restart."""
     path = settings.socket_path("default")
     path.parent.mkdir(parents=True)
@@ -166,18 +176,20 @@ def test_one_that_was_killed_is_waited_for(clock: Clock, settings: Settings) -> 
 
 
 class Vanishing:
-    """A connection whose raftnode goes away with the request."""
+    """A connection whose raftnode dies after receiving the request."""
 
-    is_ours = is_open = True
+    belongs_to_this_process = is_open = True
 
-    def ask(self, request: worker_pb2.Request, deadline: float) -> worker_pb2.Answer:
+    def round_trip(
+        self, request: application_pb2.Request, deadline: float
+    ) -> application_pb2.Response:
         raise ConnectionLost("gone")
 
     def close(self) -> None:
         pass
 
 
-def test_a_proposal_that_may_have_been_taken_is_asked_for_until_the_deadline(
+def test_possibly_accepted_proposal_is_retried_until_the_deadline(
     clock: Clock, settings: Settings
 ) -> None:
     client = SocketClient("default", settings=settings, database=Path("db.sqlite3"))
@@ -189,13 +201,13 @@ def test_a_proposal_that_may_have_been_taken_is_asked_for_until_the_deadline(
     assert CommitToken.parse(caught.value.token) == ("default", bytes(24), 12345, b"")
 
 
-def test_what_is_waited_for_is_said_once(
+def test_reason_for_waiting_is_logged_once(
     clock: Clock, settings: Settings, caplog: pytest.LogCaptureFixture
 ) -> None:
     ask(settings)
     (said,) = caplog.messages
-    assert said.startswith("Waiting: no raftnode answers at ")
-    assert "start it with: manage.py raftnode" in said
+    assert said.startswith("Waiting for the raftnode. No raftnode is listening at ")
+    assert "Start it with 'manage.py raftnode'" in said
     caplog.clear()
-    ask(settings, timeout_s=GRACE_S / 2)
+    ask(settings, timeout_s=ABSENCE_TIMEOUT_S / 2)
     assert caplog.messages == []

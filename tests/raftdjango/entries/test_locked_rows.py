@@ -32,8 +32,8 @@ from raftdjango.entries.locked_rows import (
     decode_locked_rows,
     encode_locked_rows,
     is_write,
-    pack_row_name,
-    written,
+    pack_row_id,
+    written_rows,
 )
 from raftdjango.entries.rows import pack_row
 
@@ -68,38 +68,40 @@ def seat(key: int) -> LockedRow:
         (Insert(OTHER, (7, "A", 3)), []),
     ],
 )
-def test_what_an_operation_writes(operation: Operation, expected: list[LockedRow]) -> None:
-    found = written(command(operation), {"seat", "absent"})
+def test_written_rows_lists_the_rows_of_each_operation(
+    operation: Operation, expected: list[LockedRow]
+) -> None:
+    found = written_rows(command(operation), {"seat", "absent"})
     assert found is not None
-    assert sorted(found) == sorted(map(pack_row_name, expected))
+    assert sorted(found) == sorted(map(pack_row_id, expected))
 
 
 def test_a_key_of_several_columns_is_in_the_keys_order() -> None:
-    found = written(command(Insert(PAIRS, ("text", "b", "a"))), {"pair"})
-    assert found == [pack_row_name(LockedRow("pair", ("a", "b")))]
+    found = written_rows(command(Insert(PAIRS, ("text", "b", "a"))), {"pair"})
+    assert found == [pack_row_id(LockedRow("pair", ("a", "b")))]
 
 
-def test_only_the_applier_knows_the_rows_of_a_condition() -> None:
+def test_written_rows_of_a_condition_are_unknown() -> None:
     locked = {"seat"}
-    assert written(command(ChangeWhere(SEATS, (), "", ())), locked) is None
-    assert written(command(ChangeWhere(OTHER, (), "", ())), locked) == []
-    assert written(b"\xff\xff", locked) == []
+    assert written_rows(command(ChangeWhere(SEATS, (), "", ())), locked) is None
+    assert written_rows(command(ChangeWhere(OTHER, (), "", ())), locked) == []
+    assert written_rows(b"\xff\xff", locked) == []
 
 
 def test_many_rows_and_rows_beside_statements_are_known() -> None:
     ddl = Statement("CREATE TABLE x (y)", (), Pins(b"\0" * 16, "2026-01-01 00:00:00.000"))
     deletes = [Delete(SEATS, (key,), BEFORE) for key in range(2000)]
     inserts = [Insert(SEATS, (key, "A", key, 0)) for key in range(2000, 4000)]
-    found = written(command(ddl, *deletes, *inserts), {"seat"})
+    found = written_rows(command(ddl, *deletes, *inserts), {"seat"})
     assert found is not None
-    assert set(found) >= {pack_row_name(seat(key)) for key in range(2000)}
-    assert written(command(ddl), {"seat"}) == []
+    assert set(found) >= {pack_row_id(seat(key)) for key in range(2000)}
+    assert written_rows(command(ddl), {"seat"}) == []
 
 
-def test_what_is_no_write_set_writes_no_rows() -> None:
+def test_commands_other_than_write_sets_write_no_rows() -> None:
     for body in (Barrier(), KeyLease("seat", 16)):
         other = encode_command(Command(b"id", 0, body))
-        assert written(other, {"seat"}) == []
+        assert written_rows(other, {"seat"}) == []
 
 
 @pytest.mark.parametrize("expires_at_ms", [0, 1, 2**62])
@@ -118,7 +120,7 @@ def test_locked_rows_are_encoded_as_in_release_0_3() -> None:
 
 def test_locked_rows_keep_their_order() -> None:
     locks = [seat(1), seat(2), LockedRow("pair", ("a", b"\0", 1.5)), seat(3)]
-    assert decode_locked_rows(encode_locked_rows(locks)) == list(map(pack_row_name, locks))
+    assert decode_locked_rows(encode_locked_rows(locks)) == list(map(pack_row_id, locks))
 
 
 @pytest.mark.parametrize(
@@ -134,7 +136,7 @@ def test_locked_rows_keep_their_order() -> None:
         {"seat": 1},
     ],
 )
-def test_malformed_locked_rows_are_refused(wrong: object) -> None:
+def test_malformed_locked_rows_are_rejected(wrong: object) -> None:
     with pytest.raises(MalformedCommand):
         decode_locked_rows(msgpack.packb(wrong))
     with pytest.raises(MalformedCommand):

@@ -1,4 +1,4 @@
-"""The operations of a large write-set stay encoded, and mean what they would as objects."""
+"""The operations of a large write-set stay encoded, and are equivalent to decoded operations."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ COMMAND = Command(b"id", 7, WriteSet(3, MIXED, True, b"", Reads(5, ("",), ()), b
 
 
 def decoded(data: bytes, *, in_parts: bool) -> Command | None:
-    """Return the command with a tuple of operations, or None if it is refused."""
+    """Return the command with a tuple of operations, or None if it is malformed."""
     with pytest.MonkeyPatch.context() as patch, suppress(MalformedCommand):
         if in_parts:
             patch.setattr(codec, "LARGE_BYTES", 0)
@@ -52,20 +52,20 @@ def decoded(data: bytes, *, in_parts: bool) -> Command | None:
     return None
 
 
-@pytest.mark.parametrize("level", [1, 7])
+@pytest.mark.parametrize("format_version", [1, 7])
 @pytest.mark.parametrize("in_parts", [False, True])
-def test_packed_operations_decode_to_the_same(monkeypatch, level, in_parts):
+def test_packed_operations_decode_to_the_same(monkeypatch, format_version, in_parts):
     monkeypatch.setattr(packed, "OBJECTS_MAX", 4)
-    operations = packed.gather(MIXED, level)
+    operations = packed.collect_operations(MIXED, format_version)
     write_set = replace(COMMAND.body, operations=operations)
     assert (len(operations), operations[5], *reversed(operations)) == (18, MIXED[5], *MIXED[::-1])
     assert packed.has_operation(write_set, Statement)
-    data = encode_command(replace(COMMAND, body=write_set), level=level)
+    data = encode_command(replace(COMMAND, body=write_set), format_version=format_version)
     assert decoded(data, in_parts=in_parts) == COMMAND
 
 
 @given(st.integers(0, 400), st.integers(0, 3), st.binary(max_size=3))
-def test_a_damaged_command_means_the_same_in_parts(at, length, other):
+def test_corrupt_command_decodes_the_same_whole_and_in_parts(at, length, other):
     data = encode_command(COMMAND)
     data = data[:at] + other + data[at + length :]
     assert decoded(data, in_parts=True) == decoded(data, in_parts=False)
@@ -75,7 +75,7 @@ def test_a_damaged_command_means_the_same_in_parts(at, length, other):
 def test_many_short_rows_are_decoded_in_little_memory(monkeypatch, tables):
     monkeypatch.setattr(packed, "OBJECTS_MAX", 1000)
     rows = tuple(Insert(tables[n % len(tables)], (n, None)) for n in range(70_000, 110_000))
-    data = encode_command(Command(b"id", 7, WriteSet(3, rows)), level=7)
+    data = encode_command(Command(b"id", 7, WriteSet(3, rows)), format_version=7)
     # As objects, the rows would take 6 MB.
     with allocating_less_than(2_000_000):
         operations = decode_command(data).body.operations

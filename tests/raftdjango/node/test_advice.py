@@ -1,4 +1,4 @@
-"""The next step of each problem is carried out where the problem arises, and ends in health.
+"""Following the next step of each problem leads to a healthy cluster.
 
 A case causes the problem, yields the machine that has it and words of the advice, and then does what
 the advice says. A problem that needs real files, sockets or processes, or a cluster of another
@@ -20,16 +20,16 @@ import pytest
 from django.db import OperationalError
 
 from raftdjango.applier import EnvironmentFault
-from raftdjango.data_dir.damage_report import report_damage
+from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.entries import Compare, Restore
-from raftdjango.node.database import damage
+from raftdjango.node.database import corruption
 from raftdjango.node.database.uploads import UploadedFiles
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.client import UNKNOWN_GROUP
-from raftdjango.node.problems import Kind, Severity
+from raftdjango.node.problems import ProblemKind, Severity
 from raftdjango.node.raft import log_writer
 from raftdjango.ops.repair.resync import resync
-from tests.raftdjango.node.guards.test_copied_disks import copy_of
+from tests.raftdjango.node.guards.test_cloned_disks import copy_of
 from tests.raftdjango.node.guards.test_lost_writes import lose_writes, take_kept_rows
 from tests.raftdjango.node.link.http.test_tls import issue
 from tests.raftdjango.node.members.test_bootstrap import run_alone, set_nodes
@@ -60,12 +60,12 @@ ELSEWHERE = (
 )
 """The other modules with a test that `carries_out` advice."""
 NOT_SHOWN = {
-    Kind.LEFT_BEHIND: "it only keeps pages from being served",
-    Kind.SUSPECT: "it only keeps copies from being given",
-    Kind.EVICTED: "the raftnode ends at once: see test_removal.py",
-    Kind.UNKNOWN: "it only stands for the codes of newer releases",
+    ProblemKind.LEFT_BEHIND: "it only keeps pages from being served",
+    ProblemKind.SUSPECT: "it only keeps snapshots from being served",
+    ProblemKind.EVICTED: "the raftnode exits at once: see test_removal.py",
+    ProblemKind.UNKNOWN: "it only stands for the codes of newer releases",
 }
-READ_THE_LOG = "If this lasts, read the log of its raftnode."
+READ_THE_LOG = "If the problem persists, check the raftnode's log on the affected machine."
 
 
 def case(*kinds):
@@ -81,62 +81,62 @@ def raftctl_resync(cluster, name):
     run_command(cluster["n3"], resync, GROUP, name, **timeouts)
 
 
-@case(Kind.LOST_WRITES)
+@case(ProblemKind.LOST_WRITES)
 def a_disk_is_put_back(cluster, patch):
     lose_writes(cluster)
     cluster.kill("n1")
     cluster.start("n1")
-    yield "n1", "manage.py raftctl resync n1."
+    yield "n1", "'manage.py raftctl resync n1'."
     raftctl_resync(cluster, "n1")
     take_kept_rows(cluster)
 
 
-@case(Kind.KEPT_WRITES)
+@case(ProblemKind.KEPT_WRITES)
 def a_member_with_lost_writes_is_resynced(cluster, patch):
     lose_writes(cluster)
     cluster.kill("n1")
     await_reason(cluster.start("n1"), "n1", "that the cluster has lost")
     raftctl_resync(cluster, "n1")
-    yield "n1", "Then move the file to another folder."
+    yield "n1", "move the file to another directory."
     take_kept_rows(cluster)  # cluster/test_accidents.py runs the restore.
 
 
-@case(Kind.DISK_FULL)
+@case(ProblemKind.DISK_FULL)
 def the_disk_is_full(cluster, patch):
     free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 0
     write(cluster, cluster.client("n1"), 1)
-    yield "n2", "Free some space there."
+    yield "n2", "Free up disk space on the affected machine."
     cluster["n2"].free_bytes = free
 
 
-@case(Kind.DISK_LOW)
+@case(ProblemKind.DISK_LOW)
 def the_disk_is_nearly_full(cluster, patch):
     free, cluster["n2"].free_bytes = cluster["n2"].free_bytes, 1 << 20
-    yield "n2", "Free some space there."
+    yield "n2", "Free up disk space on the affected machine."
     cluster["n2"].free_bytes = free
 
 
-@case(Kind.DAMAGED)
+@case(ProblemKind.DAMAGED)
 def the_database_is_deleted_while_no_copy_can_come(cluster, patch):
     cluster.network.isolate("n2")
     cluster.lose_database("n2")
     yield "n2", READ_THE_LOG
-    wait_until(lambda: "does not give this machine a copy" in cluster.log_of("n2"), "the cause")
+    wait_until(lambda: "Could not download a snapshot" in cluster.log_of("n2"), "the cause")
     cluster.network.mend()
 
 
-@case(Kind.MAY_BE_DAMAGED)
+@case(ProblemKind.MAY_BE_DAMAGED)
 def a_worker_has_reported_damage_before_a_start(cluster, patch):
     cluster.kill("n2")
-    report_damage(cluster.settings("n2").group_dir(GROUP))
+    report_corruption(cluster.settings("n2").group_dir(GROUP))
     ends = Event()
-    patch.setattr(damage, "find_damage", lambda *_, **__: ends.wait() and "")
+    patch.setattr(corruption, "find_corruption", lambda *_, **__: ends.wait() and "")
     cluster.start("n2")
     yield "n2", READ_THE_LOG
     ends.set()
 
 
-@case(Kind.STOPPING)
+@case(ProblemKind.STOPPING)
 def a_stop_waits_for_a_write(cluster, patch):
     with not_applying(cluster, "n2"):
         cluster.begin(write, cluster, cluster.client("n2"), 1)
@@ -152,16 +152,16 @@ def stop_applying(cluster):
     write(cluster, cluster.client("n1"), 1)
 
 
-@case(Kind.STOPPED_APPLYING)
+@case(ProblemKind.STOPPED_APPLYING)
 def the_applier_fails_and_is_restarted(cluster, patch):
     stop_applying(cluster)
-    yield "n2", "Mend the cause and restart its raftnode"
+    yield "n2", "Fix the cause and restart the raftnode"
     cluster["n2"].before_applying = None
     cluster.stop("n2")
     cluster.start("n2")
 
 
-@case(Kind.STOPPED_APPLYING)
+@case(ProblemKind.STOPPED_APPLYING)
 def the_applier_fails_and_is_resynced(cluster, patch):
     stop_applying(cluster)
     yield "n2", "raftctl resync n2"
@@ -169,7 +169,7 @@ def the_applier_fails_and_is_resynced(cluster, patch):
     raftctl_resync(cluster, "n2")
 
 
-@case(Kind.LACKS_RESTORED_FILE)
+@case(ProblemKind.LACKS_RESTORED_FILE)
 def a_member_was_away_when_a_file_was_restored(cluster, patch):
     patch.setattr(UploadedFiles, "find", files.found)
     cluster.kill()
@@ -177,24 +177,24 @@ def a_member_was_away_when_a_file_was_restored(cluster, patch):
     comes = Event()
     cluster.network.carry_answer = lambda sender, to, answer: comes.wait() and answer
     change(cluster, "n1", Restore(b"n2 ".ljust(files.DIGEST_BYTES)))
-    yield "n2", "It takes a copy from a member that has applied the restore."
+    yield "n2", "download a snapshot from a member that has applied the restore."
     comes.set()
 
 
-@case(Kind.YIELDS, Kind.OTHER_CLUSTER)
+@case(ProblemKind.YIELDS, ProblemKind.OTHER_CLUSTER)
 def a_machine_has_run_alone(cluster, patch):
     for key in (1, 2):
         write(cluster, cluster.client("n1"), key)
     cluster.add("n4")
     run_alone(cluster, "n4")
     cluster.start("n4")
-    yield "n4", "and the file of this database away, and start them again"
+    yield "n4", "and the database file elsewhere, and then restart the raftnode"
     cluster.stop("n4")
     cluster.lose_disk("n4")
     cluster.start("n4")
 
 
-@case(Kind.ASKS_FOR_OTHER_CLUSTERS)
+@case(ProblemKind.ASKS_FOR_OTHER_CLUSTERS)
 def a_lone_machine_awaits_the_first_answers(cluster, patch):
     cluster.add("n4")
     run_alone(cluster, "n4")
@@ -205,7 +205,7 @@ def a_lone_machine_awaits_the_first_answers(cluster, patch):
     cluster.kill("n4")
 
 
-@case(Kind.RESYNCING)
+@case(ProblemKind.RESYNCING)
 def a_resync_waits_for_its_copy(cluster, patch):
     comes = Event()
     cluster.network.carry_answer = lambda sender, to, answer: (
@@ -217,7 +217,7 @@ def a_resync_waits_for_its_copy(cluster, patch):
     resyncing.result()
 
 
-@case(Kind.DIFFERS)
+@case(ProblemKind.DIFFERS)
 def a_program_has_written_to_the_database(cluster, patch):
     cluster.stop("n2")
     with closing(sqlite3.connect(cluster.database("n2"))) as shell, shell:
@@ -234,7 +234,7 @@ def add_replica(cluster):
     cluster.settle()
 
 
-@case(Kind.CANNOT_FOLLOW)
+@case(ProblemKind.CANNOT_FOLLOW)
 def the_applier_of_a_replica_fails(cluster, patch):
     add_replica(cluster)
     cluster["r1"].before_applying = mock.Mock(side_effect=EnvironmentFault("disk I/O error"))
@@ -245,115 +245,117 @@ def the_applier_of_a_replica_fails(cluster, patch):
     cluster.start("r1")
 
 
-@case(Kind.NO_SOURCE)
+@case(ProblemKind.NO_SOURCE)
 def a_replica_is_cut_off(cluster, patch):
     add_replica(cluster)
     cluster.network.isolate("r1")
-    yield "r1", "it has no source (http://n"
+    yield "r1", "The replica has no source. Cannot use http://n"
     cluster.network.mend()
 
 
-@case(Kind.SOURCE_NOT_READY)
+@case(ProblemKind.SOURCE_NOT_READY)
 def the_source_of_a_replica_has_no_leader(cluster, patch):
     add_replica(cluster)
     cluster.kill("n1", "n3")
-    yield "r1", "its source n2 is not ready: no leader is known"
+    yield "r1", "The replica's source, n2, is not ready. No leader is known"
     cluster.start("n1", "n3")
 
 
-@case(Kind.DISK_HANGS)
+@case(ProblemKind.DISK_HANGS)
 def a_disk_hangs(cluster, patch):
     patch.setattr(log_writer, "LOG_INLINE_ENTRIES_MAX", 0)
     answers = Event()
     cluster["n2"].before_io = lambda path: path == cluster.data_dir("n2") and answers.wait()
     write(cluster, cluster.client("n1"), 1)
-    yield "n2", "the disk has not answered"
+    yield "n2", "The disk has not responded"
     answers.set()
 
 
-@case(Kind.LEFT_OUT)
+@case(ProblemKind.LEFT_OUT)
 def a_new_machine_is_at_another_address(cluster, patch):
     wipe(cluster, "n2")
     cluster["n2"].move("http://elsewhere")
     cluster.start("n2")
-    yield "n2", "run on a member: manage.py raftctl replace n2"
+    yield "n2", "run 'manage.py raftctl replace n2' on a member"
     expect(cluster, "n2", "http://n2")
 
 
-@case(Kind.NO_LEADER)
+@case(ProblemKind.NO_LEADER)
 def the_majority_is_down(cluster, patch):
     cluster.kill("n1", "n3")
     yield "n2", "Start the missing raftnodes"
     cluster.start("n1", "n3")
 
 
-@case(Kind.NOT_FORMED, Kind.PEER_FAULT)
+@case(ProblemKind.NOT_FORMED, ProblemKind.PEER_FAULT)
 def the_first_machines_have_different_nodes(cluster, patch):
     wipe(cluster, *cluster.names)
-    cluster.pass_time(1)  # A message that is still on its way would tell of the former cluster.
+    cluster.pass_time(1)  # A message still in transit would reveal the former cluster.
     set_nodes(cluster, "n3", cluster.urls | {"n4": "http://n4"})
     cluster.start()
-    yield "n2", "Make them equal on every node"
+    yield "n2", "Use the same NODES on every node"
     cluster.stop("n3")
     set_nodes(cluster, "n3", cluster.urls)
     cluster.start("n3")
 
 
-@case(Kind.BEHIND)
+@case(ProblemKind.BEHIND)
 def a_restarted_member_applies_slowly(cluster, patch):
     cluster.kill("n2")
     write(cluster, cluster.client("n1"), 1)
     with not_applying(cluster, "n2"):
         cluster.start("n2")
-        yield "n2", "still applies what was committed before it started"
+        yield "n2", "still applying entries that were committed before it started"
 
 
-@case(Kind.STUCK_ENTRY)
+@case(ProblemKind.STUCK_ENTRY)
 def an_entry_never_ends(cluster, patch):
     endless = stuck.begin_statement(cluster, "n1", stuck.ENDLESS)
-    yield "n2", "If none ever will: manage.py raftctl reject."
+    yield "n2", "to apply the entry, run 'manage.py raftctl reject'."
     stuck.stuck_entry(cluster, "n2", n1="applying", n3="applying")
     stuck.raftctl_reject(cluster, "n2")
     endless.result()
 
 
-@case(Kind.COPIED)
+@case(ProblemKind.COPIED)
 def a_copy_of_a_disk_is_started(cluster, patch):
-    with pytest.raises(StartRefused):
+    with pytest.raises(StartupError):
         cluster.start(copy_of(cluster, "n2"))
     yield "n2", "manage.py raftctl clone"
 
 
-@case(Kind.OLD_WORKER)
+@case(ProblemKind.OLD_WORKER)
 def a_worker_of_an_old_release_asks_for_the_lock(cluster, patch):
-    """`tests/system/cluster/test_upgrades.py` has real old workers, and the advice for old machines."""
+    """`tests/system/cluster/test_upgrades.py` tests this with processes of real old releases."""
     with mock.patch("raftdjango.client.socket.__version__", ""), pytest.raises(OperationalError):
         lock(old := cluster.client("n2"), b"old")
-    yield "n2", "Restart all workers"
+    yield "n2", "Restart all application processes"
     old.close()
     with closing(cluster.client("n2")) as new:
         assert lock(new, b"new").granted
 
 
-@case(Kind.CLOCK)
+@case(ProblemKind.CLOCK)
 def a_clock_is_wrong(cluster, patch):
     cluster["n2"].clock_ahead_s = 600
-    yield "n2", "take their time from NTP"
+    yield "n2", "clocks of all machines with NTP"
     cluster["n2"].clock_ahead_s = 0
 
 
-@case(Kind.UNREACHED)
+@case(ProblemKind.UNREACHED)
 def two_followers_do_not_hear_each_other(cluster, patch):
     cluster.network.cut_between("n2", "n3")
-    yield "n2", "Check the network between them."
+    yield "n2", "Check the network between the two machines."
     cluster.network.mend()
 
 
 def has(cluster, name, kind):
-    """The status has a kind's name only if that is the reason why the node is not ready."""
+    """Return a true value if the node has this problem, even if its status shows another."""
     machine = cluster[name]
-    if kind in {Kind.PEER_FAULT, Kind.UNREACHED}:
-        return cluster.status(name)["peer_faults" if kind is Kind.PEER_FAULT else "unreached"]
+    if kind in {ProblemKind.PEER_FAULT, ProblemKind.UNREACHED}:
+        return cluster.status(name)[
+            "peer_faults" if kind is ProblemKind.PEER_FAULT else "unreached"
+        ]
     return machine.process.run(lambda: machine.node.groups[GROUP].context.problems[kind])
 
 
@@ -374,7 +376,7 @@ def test_the_advice_ends_in_a_healthy_cluster(failing, cluster, monkeypatch, kin
     cluster.assert_equal()
 
 
-def test_the_only_node_names_a_backup_if_the_log_cannot_make_its_database_anew():
+def test_single_node_advises_adopt_if_log_cannot_rebuild_its_database():
     with Cluster(1) as cluster:
         make_table(cluster.form().client("n1"))
         cluster.kill()
@@ -403,7 +405,7 @@ def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
 
         def advised():
             summary = site.status("n1").get("health", {}).get("summary", "")
-            return re.search(r"move (\S+) and (\S+) away.*raftctl (adopt) FILE", summary)
+            return re.search(r"move (\S+) and (\S+) elsewhere.*raftctl (adopt) FILE", summary)
 
         *paths, verb = wait_until(advised, "the advice").groups()
         assert site.stop("n1") == 0
@@ -417,12 +419,12 @@ def test_the_only_node_adopts_the_backup_as_it_advises(tmp_path):
         assert site.worker("n1").call("items") == {"kept": 0, "new": 0}
 
 
-@carries_out(Kind.BEING_ADDED)
+@carries_out(ProblemKind.BEING_ADDED)
 def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
-    """`tests/system/shards/test_cluster.py` does this with real nodes, whose refusal this one imitates."""
+    """The rejection is simulated. `tests/system/shards/test_cluster.py` uses real nodes."""
 
     def refuse(link, url, items):
-        link.peer.note_failure("stream", UNKNOWN_GROUP, "No such group.", is_refusal=True)
+        link.peer.record_failure("stream", UNKNOWN_GROUP, "No such group.", is_rejection=True)
 
     with Cluster(3, groups=(GROUP, "new")) as cluster:
         files = {name: cluster[name].databases.pop("new") for name in cluster.names}
@@ -433,26 +435,26 @@ def test_a_new_database_serves_when_the_raftnodes_have_been_restarted_with_it():
             cluster[name].databases["new"] = files[name]
             cluster.start(name).await_ready(name)
 
-        with mock.patch.object(SimulatedLink, "undelivered", refuse):
+        with mock.patch.object(SimulatedLink, "on_undelivered", refuse):
             restart_with_it("n1")
-            advice = await_problem(Kind.BEING_ADDED, lambda: cluster.status("n1", "new"))
-        assert "until most raftnodes have been restarted with it" in advice
+            advice = await_problem(ProblemKind.BEING_ADDED, lambda: cluster.status("n1", "new"))
+        assert "a majority of the raftnodes have been restarted" in advice
         restart_with_it("n2")
         cluster.await_ready("n1", "new")
         restart_with_it("n3")
         await_health(*(partial(cluster.status, n, g) for n in files for g in cluster.groups))
 
 
-@carries_out(Kind.CERTIFICATE)
+@carries_out(ProblemKind.CERTIFICATE)
 def test_a_certificate_that_expires_soon_is_renewed(tmp_path, monkeypatch):
-    monkeypatch.setattr("raftdjango.node.status.machine.MEASURE_S", 0)
+    monkeypatch.setattr("raftdjango.node.status.machine.CACHE_TTL_S", 0)
     with OneNode(secret="s" * 50, **issue(tmp_path, days=3)) as node:
-        assert "Renew it" in await_problem(Kind.CERTIFICATE, node.status)
+        assert "Renew it" in await_problem(ProblemKind.CERTIFICATE, node.status)
         issue(tmp_path)
         await_health(node.status)
 
 
-def test_the_graver_problem_comes_first(cluster):
+def test_more_severe_problem_is_listed_first(cluster):
     cluster.kill("n2")
     write(cluster, cluster.client("n1"), 1)
     with not_applying(cluster, "n2"):
@@ -473,22 +475,22 @@ def test_each_problem_has_a_case():
         import_module(module)
     covered = {kind for kind, _ in CASES} | TESTS.keys() | NOT_SHOWN.keys()
     covered |= {kind for _, kinds in test_summary_advice.CASES.values() for kind in kinds}
-    notes = {kind for kind in Kind if kind.row.severity is Severity.NOTE}
-    assert set(Kind) - notes - covered == set()
+    notes = {kind for kind in ProblemKind if kind.row.severity is Severity.NOTE}
+    assert set(ProblemKind) - notes - covered == set()
 
 
 @pytest.mark.parametrize("steps", ["", "health", "problem", "health problem"])
-def test_a_test_that_skips_a_step_does_not_count(monkeypatch, steps):
+def test_carries_out_fails_a_test_that_skips_a_step(monkeypatch, steps):
     monkeypatch.setattr("tests.support.advice.TESTS", {})
     problems = [
         {"code": "certificate", "text": "n1: its certificate has expired.", "next_step": ""}
     ]
 
-    @carries_out(Kind.CERTIFICATE)
+    @carries_out(ProblemKind.CERTIFICATE)
     def test():
         for step in steps.split():
             if step == "problem":
-                await_problem(Kind.CERTIFICATE, lambda: {"health": {"problems": problems}})
+                await_problem(ProblemKind.CERTIFICATE, lambda: {"health": {"problems": problems}})
             else:
                 await_health(lambda: {"health": {"summary": "Healthy"}})
 

@@ -1,4 +1,4 @@
-"""A data directory that does not fit its node or database is refused before it does harm."""
+"""A data directory that does not match its node or database is rejected before it is used."""
 
 from __future__ import annotations
 
@@ -12,8 +12,12 @@ from raftcore.storage import MemoryLog
 from raftcore.types import Entry, EntryKind
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import Identity
-from raftdjango.node.errors import StartRefused
-from raftdjango.node.startup_checks import check_file, check_socket_path, check_state
+from raftdjango.node.errors import StartupError
+from raftdjango.node.startup_checks import (
+    check_applied_state,
+    check_database_file,
+    check_socket_path,
+)
 from raftdjango.system_tables.schema import AppliedState
 
 CLUSTER = b"c" * 16
@@ -21,33 +25,33 @@ CLUSTER = b"c" * 16
 
 def test_a_path_too_long_for_a_socket_names_the_setting(tmp_path):
     check_socket_path(Path("/") / ("x" * (layout.SOCKET_PATH_BYTES_MAX - 1)))
-    with pytest.raises(StartRefused, match="DATA_DIR"):
+    with pytest.raises(StartupError, match="DATA_DIR"):
         check_socket_path(Path("/") / ("x" * layout.SOCKET_PATH_BYTES_MAX))
 
 
-def test_a_file_with_foreign_tables_is_refused_and_unchanged(tmp_path):
+def test_file_with_foreign_tables_is_rejected_and_unchanged(tmp_path):
     path = tmp_path / "theirs.db"
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE precious (id INTEGER PRIMARY KEY)")
     before = path.read_bytes()
-    with pytest.raises(StartRefused, match=r"precious.*raftctl adopt"):
-        check_file(path)
+    with pytest.raises(StartupError, match=r"precious.*raftctl adopt"):
+        check_database_file(path)
     assert path.read_bytes() == before
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_missing_or_empty_file_is_fine_and_a_missing_folder_is_not(tmp_path):
-    check_file(tmp_path / "new.db")
+def test_missing_or_empty_file_is_accepted_but_missing_directory_is_not(tmp_path):
+    check_database_file(tmp_path / "new.db")
     (tmp_path / "empty.db").touch()
-    check_file(tmp_path / "empty.db")
-    with pytest.raises(StartRefused, match="folder"):
-        check_file(tmp_path / "nowhere" / "new.db")
+    check_database_file(tmp_path / "empty.db")
+    with pytest.raises(StartupError, match="directory"):
+        check_database_file(tmp_path / "nowhere" / "new.db")
 
 
-def test_a_file_that_is_no_database_is_refused(tmp_path):
+def test_file_that_is_not_a_database_is_rejected(tmp_path):
     (tmp_path / "text.db").write_text("This is no database, but long enough to be looked at." * 20)
-    with pytest.raises(StartRefused, match="cannot be read"):
-        check_file(tmp_path / "text.db")
+    with pytest.raises(StartupError, match="cannot be read"):
+        check_database_file(tmp_path / "text.db")
 
 
 def log_of(*terms: int) -> MemoryLog:
@@ -69,21 +73,21 @@ IDENTITY = Identity("g", "n1", b"i" * 16, CLUSTER)
 @pytest.mark.parametrize(
     ("found", "log", "words"),
     [
-        (state(3, 1, CLUSTER, "g"), log_of(1, 1), "restored from an older copy, or lost its end"),
+        (state(3, 1, CLUSTER, "g"), log_of(1, 1), "truncated or restored from an older copy"),
         (
             state(2, 1, CLUSTER, "g"),
             log_of(1, 2),
-            "entry 2 in term 2, and the database has applied one",
+            "entry 2 is from term 2, but the entry that the database applied",
         ),
         (state(1, 1, b"d" * 16, "g"), log_of(1), "belongs to cluster 6464"),
         (state(1, 1, CLUSTER, "h"), log_of(1), "belongs to group 'h'"),
     ],
 )
-def test_a_database_that_does_not_fit_is_refused(tmp_path, found, log, words):
-    with pytest.raises(StartRefused, match=words):
-        check_state(tmp_path / "db", found, IDENTITY, log, tmp_path)
+def test_database_that_does_not_match_log_or_identity_is_rejected(tmp_path, found, log, words):
+    with pytest.raises(StartupError, match=words):
+        check_applied_state(tmp_path / "db", found, IDENTITY, log, tmp_path)
 
 
 @pytest.mark.parametrize("found", [state(), state(1, 1, CLUSTER, "g"), state(2, 1, CLUSTER, "g")])
 def test_a_database_behind_the_log_is_fine(tmp_path, found):
-    check_state(tmp_path / "db", found, IDENTITY, log_of(1, 1), tmp_path)
+    check_applied_state(tmp_path / "db", found, IDENTITY, log_of(1, 1), tmp_path)

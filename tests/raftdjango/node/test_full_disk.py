@@ -1,4 +1,4 @@
-"""A node with a full disk says so, and goes on by itself when there is space again."""
+"""A node reports a full disk, and resumes automatically when there is space again."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ ROOM = 10_000 * MIB
 
 
 @pytest.mark.parametrize("what", ["log", "database"])
-def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
-    """The leader's disk is full; the other nodes' workers write all the while."""
+def test_node_resumes_after_full_disk_and_loses_nothing(cluster, what):
+    """The leader's disk is full, while writes continue through another node."""
     name, others = cluster.leader(), cluster.followers()
     own, notes = cluster.client(name), Notes(cluster, name)
     notes.write()
@@ -31,11 +31,16 @@ def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
     if what == "database":
         cluster[name].fill_databases()
     doubtful = command(insert(cluster.version, 1000, "x" * 100_000), client=own)
-    with pytest.raises(CommitUncertain, match="the disk is full") as uncertain:
+    with pytest.raises(CommitUncertain, match="The disk is full") as uncertain:
         own.propose(*doubtful, timeout_s=NODE_TIMEOUT_S)
     with notes.through(others[0]).steadily():
-        says = f"the disk is full; it goes on by itself once 144 MiB are free in {cluster.folder}"
-        with pytest.raises(ClusterUnavailable, match=f"Nothing was written: on node {name} {says}"):
+        says = (
+            f"The disk is full. The node will resume automatically once 144 MiB are free in "
+            f"{cluster.directory}"
+        )
+        with pytest.raises(
+            ClusterUnavailable, match=f"Nothing was written: Node {name} is out of service. {says}"
+        ):
             write(cluster, own, 1001)
         status = cluster.status(name)
         assert not status["ready"]
@@ -53,8 +58,8 @@ def test_it_goes_on_by_itself_and_loses_nothing(cluster, what):
 
 
 @pytest.mark.parametrize("what", ["log", "database"])
-def test_a_disk_that_is_full_again_at_once(cluster, what):
-    """There seemed to be room, and the group cannot be opened anew for want of it."""
+def test_node_keeps_retrying_if_disk_is_full_again_on_reopening(cluster, what):
+    """There appears to be free space, but reopening the group fails with a full disk."""
     name = cluster.followers()[0]
     machine, own, attempts = cluster[name], cluster.client(name), []
 
@@ -70,12 +75,12 @@ def test_a_disk_that_is_full_again_at_once(cluster, what):
         raise error
 
     machine.free_bytes = 0
-    with pytest.raises(CommitUncertain, match="the disk is full"):
+    with pytest.raises(CommitUncertain, match="The disk is full"):
         write(cluster, own, 1)
     machine.free_bytes, machine.before_io = ROOM, refuse
     wait_until(lambda: len(attempts) > 1, "attempts to open the group")
-    assert "it goes on by itself" in cluster.status(name)["not_ready_reason"]
-    with pytest.raises(ClusterUnavailable, match="the disk is full"):
+    assert "will resume automatically" in cluster.status(name)["not_ready_reason"]
+    with pytest.raises(ClusterUnavailable, match="The disk is full"):
         write(cluster, own, 2)
 
     machine.before_io = lambda path: None
@@ -85,10 +90,10 @@ def test_a_disk_that_is_full_again_at_once(cluster, what):
     assert cluster.rows(name)[-1] == (3, "note 3")
 
 
-def test_little_room_is_told_once(cluster):
+def test_low_disk_space_is_logged_once(cluster):
     machine = cluster["n2"]
     machine.free_bytes = 999 * MIB
-    says = f"the disk is nearly full: 999 MiB are free in {cluster.data_dir('n2')}"
+    says = f"The disk is nearly full: 999 MiB are free in {cluster.data_dir('n2')}."
     wait_until(lambda: cluster.status("n2")["disk_low"] == says, "a warning")
     machine.free_bytes -= MIB
     wait_until(lambda: "998 MiB" in cluster.status("n2")["disk_low"], "a look")
@@ -100,17 +105,17 @@ def test_little_room_is_told_once(cluster):
 
 def test_a_small_disk_is_nearly_full_below_a_tenth(monkeypatch, tmp_path):
     disk = SimpleNamespace(total=10_000 * MIB, free=1001 * MIB)
-    monkeypatch.setattr(free_space.shutil, "disk_usage", lambda folder: disk)
-    assert not free_space.shortage([tmp_path])
+    monkeypatch.setattr(free_space.shutil, "disk_usage", lambda directory: disk)
+    assert not free_space.describe_shortage([tmp_path])
     disk.free = 999 * MIB
-    assert "999 MiB are free" in free_space.shortage([tmp_path])
+    assert "999 MiB are free" in free_space.describe_shortage([tmp_path])
 
 
 @pytest.mark.parametrize(("number", "full"), [(errno.EDQUOT, True), (errno.EIO, False)])
-def test_a_quota_is_told_from_a_disk_that_fails(
+def test_exceeded_quota_is_distinguished_from_io_error(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, number: int, full: bool
 ) -> None:
-    """SQLite calls both an I/O error."""
+    """SQLite reports both as an I/O error."""
 
     def fail(**options: Any) -> None:
         raise OSError(number, "so it is")

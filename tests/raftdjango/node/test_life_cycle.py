@@ -20,8 +20,8 @@ from tests.support.node.members import ask, await_log, change, formed, join
 from tests.support.node.nodes import write
 from tests.support.node.notes import log_folder
 from tests.support.node.replicas import add_chain, copies
+from tests.support.simulated_nodes.app_socket import SimulatedAppSocket
 from tests.support.simulated_nodes.clockwork import Event
-from tests.support.simulated_nodes.worker_socket import SimulatedWorkerSocket
 from tests.support.waiting import wait_until
 
 
@@ -59,12 +59,13 @@ def wipe(cluster, name):
 
 
 def crash_at(cluster, name, harm, step):
-    """Cut the power at the given operation on a file. Return False if it is healed before that."""
+    """Cut the power at file operation number `step`. Return False if the node heals first."""
     machine, steps, before = cluster[name], itertools.count(), cluster.log_of(name)
 
     def is_healed():
-        said = cluster.log_of(name).removeprefix(before)
-        return "is ready" in said.partition("Copying" if machine.follows else "Took a copy")[2]
+        logged = cluster.log_of(name).removeprefix(before)
+        download = "Downloading a snapshot from" if machine.follows else "Downloaded a snapshot"
+        return "is ready" in logged.partition(download)[2]
 
     def count(path):
         if next(steps) == step:
@@ -114,43 +115,43 @@ def test_a_crash_at_any_step_loses_nothing(name, harm):
         assert "Traceback" not in cluster.log_of(name)
 
 
-def test_a_log_that_is_found_damaged_while_a_copy_is_installed_is_healed_too():
+def test_log_corruption_found_during_snapshot_install_is_healed():
     with formed(3) as cluster:
         arrives = hold_copy(cluster)
         damage.flip_a_bit_in_the_header(log_folder(cluster, "n2"))
         arrives.set()
-        await_log(cluster, "n2", "joins as a new member")
+        await_log(cluster, "n2", "rejoined the cluster as a new member")
         await_copy(cluster)
         await_three_voters(cluster)
         write(cluster, cluster.client("n2"), 1)
         cluster.assert_equal()
 
 
-def test_a_member_is_not_opened_without_its_worker_socket(monkeypatch):
+def test_member_recovers_after_application_socket_fails_to_start(monkeypatch):
     def fail(socket):
         socket.is_stopped = False
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with formed(2) as cluster:
         with monkeypatch.context() as patch:
-            patch.setattr(SimulatedWorkerSocket, "start", fail)
+            patch.setattr(SimulatedAppSocket, "start", fail)
             resync(cluster, "n2")
-            await_log(cluster, "n2", "the disk is full")
+            await_log(cluster, "n2", "The disk is full")
         cluster.await_ready("n2")
         write(cluster, cluster.client("n2"), 1)
 
 
-def test_a_part_that_fails_ends_the_raftnode(monkeypatch):
+def test_failing_component_exits_the_raftnode(monkeypatch):
     async def fail(part):
         raise RuntimeError("can't start new thread")
 
     with formed(3) as cluster:
         monkeypatch.setattr(LocalDatabase, "run", fail)
         resync(cluster, "n2")
-        assert "cannot go on: can't start new thread" in cluster.await_end("n2")
+        assert "cannot continue: can't start new thread" in cluster.await_end("n2")
 
 
-def test_a_member_that_is_always_started_with_join_knows_that_it_has_a_copy():
+def test_member_started_with_join_reports_from_copy_after_healing():
     with formed(2) as cluster:
         join(cluster, "n3")
         assert not cluster.status("n3")["from_copy"]
@@ -159,7 +160,7 @@ def test_a_member_that_is_always_started_with_join_knows_that_it_has_a_copy():
         await_copy(cluster, "n3")
 
 
-def test_a_replica_applies_what_came_with_its_copy_although_the_source_is_out_of_service():
+def test_replica_applies_entries_received_with_snapshot_while_source_is_unavailable():
     has_copy, installs = [], Event()
 
     def wait(path):

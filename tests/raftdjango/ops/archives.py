@@ -1,4 +1,4 @@
-"""A shop's day in an archive, made without nodes."""
+"""Builds the archive of a small shop database without running any nodes."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from raftdjango.applier.digests import user_tables
-from raftdjango.client.ids import machine_mark
+from raftdjango.applier.digests import project_tables
+from raftdjango.client.ids import machine_hash
 from raftdjango.entries import BlindInsert, Command, Operation, Restore, Table, WriteSet
 from raftdjango.entries.feed import FeedEntry
 from raftdjango.sql.quoting import quote
@@ -33,7 +33,7 @@ def at(clock: str) -> int:
 def contents(connection: sqlite3.Connection) -> dict[str, list[Any]]:
     return {
         name: connection.execute(f"SELECT * FROM {quote(name)} ORDER BY 1").fetchall()
-        for name in user_tables(connection)
+        for name in project_tables(connection)
     }
 
 
@@ -43,17 +43,19 @@ def contents_of(path: Path) -> dict[str, list[Any]]:
 
 
 class Shop(ArchivedDatabase):
-    """Begins at 9:00, and remembers its rows as of each write."""
+    """An archived database that starts at 9:00 and records its rows after each write."""
 
-    def __init__(self, folder: Path, **options: Any) -> None:
-        folder.mkdir(exist_ok=True)
-        self.folder = folder / "archive"
-        super().__init__(self.folder, folder / "source", **{"time_ms": at("09:00"), **options})
+    def __init__(self, directory: Path, **options: Any) -> None:
+        directory.mkdir(exist_ok=True)
+        self.directory = directory / "archive"
+        super().__init__(
+            self.directory, directory / "source", **{"time_ms": at("09:00"), **options}
+        )
         self.states: dict[int, dict[str, list[Any]]] = {}
         self.write(*map(sql, SCHEMA))
 
     def command(self, *operations: Operation, machine: str = "n1", **options: Any) -> Command:
-        proposal_id = (self.last.index + 1).to_bytes(8, "big") + machine_mark(machine) + bytes(12)
+        proposal_id = (self.last.index + 1).to_bytes(8, "big") + machine_hash(machine) + bytes(12)
         write_set = WriteSet(self.applier.state.schema_version, operations, **options)
         return Command(proposal_id, self.last.cluster_ms + 10_000, write_set)
 
@@ -71,7 +73,7 @@ class Shop(ArchivedDatabase):
 
     def restore(self, *script: str) -> int:
         """Replace the database by one that these statements make."""
-        path = self.folder.with_name("restored")
+        path = self.directory.with_name("restored")
         with closing(sqlite3.connect(path)) as connection:
             connection.executescript(";".join(script))
         self.applier.find_file = lambda digest: path

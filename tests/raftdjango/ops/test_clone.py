@@ -1,4 +1,4 @@
-"""`raftctl clone` makes a site of its own from copied disks, and harms no site that exists."""
+"""`raftctl clone` creates an independent site from cloned disks and leaves the original intact."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from unittest import mock
 import pytest
 
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES
-from raftdjango.node.database.aside import is_lost
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.database.quarantine import is_lost
+from raftdjango.node.errors import StartupError
 from raftdjango.ops import clone
 from raftdjango.ops.adoption import adopt
-from raftdjango.ops.errors import CommandRefused, WrongUsage
-from raftdjango.ops.verbs.cloning import Clone
-from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.subcommands.cloning import Clone
+from raftdjango.ops.subcommands.operation import Dialog
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP, make_table, write
 from tests.support.node.notes import log_folder
@@ -38,7 +38,7 @@ def cluster(monkeypatch):
     """Production, with the note 1 in each of two databases."""
     worker = mock.Mock()
     worker.connection.execute = (memory := sqlite3.connect(":memory:")).execute
-    worker.connection.only_here.return_value = None
+    worker.connection.local_function_reason.return_value = None
     for module in (adopt, clone):
         monkeypatch.setattr(module, "connections", dict.fromkeys(GROUPS, worker))
     with closing(memory), Cluster(3, groups=GROUPS) as cluster:
@@ -81,7 +81,7 @@ def copy_disk(cluster, original: str, name: str, nodes=NODES, node_id: str = "")
 def run_clone(cluster, name: str, dialog: Dialog | None = None, **options) -> str:
     dialog = dialog or Dialog()
     run_command(cluster[name], lambda: Clone(GROUP, dialog, **options).run())
-    return "\n".join(dialog.said)
+    return "\n".join(dialog.messages)
 
 
 def await_site(cluster, *names: str) -> None:
@@ -93,7 +93,7 @@ def await_site(cluster, *names: str) -> None:
     wait_until(lambda: all(has_all(*each) for each in itertools.product(names, GROUPS)), "the site")
 
 
-def assert_apart(cluster, staging, copied: list[int], production: list[int]) -> None:
+def assert_independent(cluster, staging, copied: list[int], production: list[int]) -> None:
     await_site(cluster, *staging)
     add_note(cluster, staging[-1], 100)
     add_note(cluster, "n1", 200)
@@ -111,14 +111,14 @@ def assert_apart(cluster, staging, copied: list[int], production: list[int]) -> 
 
 
 def files_of(machine) -> dict:
-    files = (each for each in machine.folder.rglob("*") if each.is_file())
+    files = (each for each in machine.directory.rglob("*") if each.is_file())
     ignored = ("lock", "claim", "-shm", "-wal")
     found = {each: each.read_bytes() for each in files if not each.name.endswith(ignored)}
     # Opening a log makes an empty segment.
     return {each: content for each, content in found.items() if content.strip(b"\0")}
 
 
-def test_three_disks_of_different_moments_become_one_site(cluster):
+def test_disks_cloned_at_different_times_form_one_site(cluster):
     """The two that start before the first machine would be a majority."""
     for key, original in enumerate(("n2", "n1", "n3"), 2):
         add_note(cluster, "n1", key)
@@ -130,26 +130,26 @@ def test_three_disks_of_different_moments_become_one_site(cluster):
         assert not (cluster.data_dir(name) / "copy").exists()
         cluster.start(name)
         cluster.pass_time(1.5)
-    assert_apart(cluster, STAGING, [1, 2, 3], [1, 2, 3, 4])
+    assert_independent(cluster, STAGING, [1, 2, 3], [1, 2, 3, 4])
     cluster.kill(*STAGING)
     cluster.start(*STAGING)
     await_site(cluster, *STAGING)
 
 
-def test_if_another_machine_has_the_only_copy_it_is_named(cluster):
+def test_first_option_selects_the_only_machine_with_data(cluster):
     copy_disk(cluster, "n2", "s2")
     for name in ("s1", "s3"):
         cluster.add(name, node_id=name.replace("s", "n"), nodes=NODES)
     run_clone(cluster, "s2")
-    with pytest.raises(CommandRefused, match="raftctl clone --first ID"):
+    with pytest.raises(OperationAborted, match="raftctl clone --first ID"):
         run_clone(cluster, "s1")
     for name in STAGING:
         run_clone(cluster, name, first="n2")
     cluster.start(*STAGING)
-    assert_apart(cluster, STAGING, [1], [1])
+    assert_independent(cluster, STAGING, [1], [1])
 
 
-def test_what_the_log_alone_holds_comes_too_unless_it_is_damaged(cluster):
+def test_clone_keeps_entries_only_in_the_log_unless_it_is_corrupt(cluster):
     for name in ("s1", "s2"):
         copy_disk(cluster, "n1", name, {"n1": f"http://{name}"})
     add_note(cluster, "n1", 2)
@@ -159,13 +159,13 @@ def test_what_the_log_alone_holds_comes_too_unless_it_is_damaged(cluster):
     segment = min(log_folder(cluster, "s2").glob("*.wal"))
     segment.write_bytes(b"\xff" * 200 + segment.read_bytes()[200:])
     assert "missing" not in run_clone(cluster, "s1")
-    assert "The last writes to default may be missing" in run_clone(cluster, "s2")
+    assert "The most recent writes to default may be missing" in run_clone(cluster, "s2")
     assert cluster.rows("s2") == [(1, "note 1")]
     cluster.start("s1")
-    assert_apart(cluster, ["s1"], [1, 2], [1, 2])
+    assert_independent(cluster, ["s1"], [1, 2], [1, 2])
 
 
-def test_locks_and_tasks_stay_behind_and_a_new_database_begins_empty(cluster):
+def test_clone_drops_locks_and_tasks_and_accepts_a_new_database(cluster):
     machine = copy_disk(cluster, "n3", "s1", {"own": "http://s1"}, node_id="own")
     with closing(sqlite3.connect(machine.database)) as copy:
         for table in ("raft_outbox", "raft_lock_place"):
@@ -173,7 +173,7 @@ def test_locks_and_tasks_stay_behind_and_a_new_database_begins_empty(cluster):
                 f"CREATE TABLE {table} (id integer PRIMARY KEY); INSERT INTO {table} VALUES (1)"
             )
     machine.databases["ledger"].unlink()
-    with pytest.raises(CommandRefused, match=r"ledger\.sqlite3 is missing, damaged"):
+    with pytest.raises(OperationAborted, match=r"ledger\.sqlite3 is missing, is corrupt"):
         run_clone(cluster, "s1")
     shutil.rmtree(machine.settings.group_dir("ledger"))
     run_clone(cluster, "s1")
@@ -183,7 +183,7 @@ def test_locks_and_tasks_stay_behind_and_a_new_database_begins_empty(cluster):
 
 
 @pytest.mark.parametrize("name", ["s1", "s2"], ids=["first", "other"])
-def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(cluster, name):
+def test_interrupted_clone_blocks_startup_until_it_is_run_again(cluster, name):
     nodes = {"n1": "http://s1", "n2": "http://s2"}
     machines = {
         each: copy_disk(cluster, each.replace("s", "n"), each, nodes) for each in STAGING[:2]
@@ -192,19 +192,21 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
     images = {}
 
     def keep_image(path) -> None:
-        """Keep what a kill would leave, once for each state of the folders and databases."""
+        """Save the files that a kill would leave, once per state of the directories and databases."""
         places = [machine.settings.group_dir(each) for each in GROUPS]
         state = (*map(Path.exists, places), *map(is_lost, machine.databases.values()))
         if marker.exists() and state not in images:
-            images[state] = shutil.copytree(machine.folder, cluster.folder / f"image{len(images)}")
+            images[state] = shutil.copytree(
+                machine.directory, cluster.directory / f"image{len(images)}"
+            )
 
     with mock.patch.object(machine, "before_io", keep_image):
         run_clone(cluster, name)
     assert len(images) > 3
     for image in images.values():
-        shutil.rmtree(machine.folder)
-        image.rename(machine.folder)
-        with pytest.raises(StartRefused, match="raftctl clone was interrupted"):
+        shutil.rmtree(machine.directory)
+        image.rename(machine.directory)
+        with pytest.raises(StartupError, match=r"raftctl clone.* was interrupted"):
             cluster.start(name)
         run_clone(cluster, name)
         assert not marker.exists()
@@ -212,31 +214,31 @@ def test_interrupted_anywhere_it_starts_no_old_group_and_the_next_run_finishes(c
             assert all(cluster.rows(name, group=each) == [(1, "note 1")] for each in GROUPS)
     run_clone(cluster, *machines.keys() - {name})
     cluster.start(*machines)
-    assert_apart(cluster, list(machines), [1], [1])
+    assert_independent(cluster, list(machines), [1], [1])
 
 
-def test_on_a_machine_of_production_it_changes_nothing(cluster):
-    def assert_refused(words: str, nodes: dict[str, str], dialog=None) -> None:
+def test_clone_on_a_production_machine_changes_nothing(cluster):
+    def assert_rejected(words: str, nodes: dict[str, str], dialog=None) -> None:
         machine.settings = replace(settings, nodes=nodes)
-        with pytest.raises(CommandRefused, match=words):
+        with pytest.raises(OperationAborted, match=words):
             run_clone(cluster, "n1", dialog)
         assert files_of(machine) == before
 
     machine, settings = cluster["n1"], cluster.settings("n1")
-    with pytest.raises(CommandRefused, match="raftnode of this machine is running"):
+    with pytest.raises(OperationAborted, match="is running on this machine"):
         run_clone(cluster, "n1")
     cluster.stop("n1")
     before = files_of(machine)
-    assert_refused("has addresses of the cluster", settings.nodes)
-    assert_refused(r"\.sqlite3: http://n3\. ", NODES | {"other": "http://n3/"})
-    assert_refused(r"\.sqlite3: http://n1\. ", {"n1": "http://n1"})
+    assert_rejected("contains addresses of the cluster", settings.nodes)
+    assert_rejected(r"\.sqlite3 belongs to: http://n3\. ", NODES | {"other": "http://n3/"})
+    assert_rejected(r"\.sqlite3 belongs to: http://n1\. ", {"n1": "http://n1"})
     cluster.network.machines["http://alias"] = cluster["n2"]
-    assert_refused("n2 runs at http://alias", NODES | {"n2": "http://alias"})
-    declining = mock.Mock(confirm=mock.Mock(side_effect=CommandRefused("declined")))
-    assert_refused("declined", NODES, declining)
+    assert_rejected("n2 is running at http://alias", NODES | {"n2": "http://alias"})
+    declining = mock.Mock(confirm=mock.Mock(side_effect=OperationAborted("declined")))
+    assert_rejected("declined", NODES, declining)
 
 
-def test_what_it_sets_aside_can_be_put_back(cluster):
+def test_clone_can_be_undone_from_the_files_it_saves(cluster):
     machine, settings = cluster["n1"], cluster.settings("n1")
     cluster.kill("n1")
     machine.settings = replace(settings, nodes=NODES)
@@ -245,18 +247,18 @@ def test_what_it_sets_aside_can_be_put_back(cluster):
     for group, database in machine.databases.items():
         shutil.rmtree(settings.group_dir(group))
         (min(settings.data_dir.glob("_before-clone-*")) / group).rename(settings.group_dir(group))
-        min(machine.folder.glob(f"{database.name}.before-clone-*-1")).rename(database)
+        min(machine.directory.glob(f"{database.name}.before-clone-*-1")).rename(database)
     machine.settings = settings
     cluster.start("n1").await_ready("n1")
     assert_notes(cluster, PRODUCTION, [1])
-    assert "copy of" not in cluster.log_of("n1")
+    assert "clone of" not in cluster.log_of("n1")
 
 
-def test_a_damaged_copy_and_wrong_usage_change_nothing(cluster):
+def test_corrupt_database_and_usage_errors_change_nothing(cluster):
     machine = copy_disk(cluster, "n1", "s1")
     damage.overwrite_page(machine.databases["ledger"], 3)
     before = files_of(machine)
-    with pytest.raises(CommandRefused, match="damaged"):
+    with pytest.raises(OperationAborted, match="is corrupt"):
         run_clone(cluster, "s1")
     for options in (
         {"database": GROUP},
@@ -265,12 +267,12 @@ def test_a_damaged_copy_and_wrong_usage_change_nothing(cluster):
         {"as_of": "51"},
         {"archive": "folder"},
     ):
-        with pytest.raises(WrongUsage):
+        with pytest.raises(UsageError):
             run_clone(cluster, "s1", **options)
     assert files_of(machine) == before
 
 
-def test_copies_of_a_replica_become_a_member_and_its_replica(cluster):
+def test_cloned_replica_disks_become_a_member_and_its_replica(cluster):
     add_chain(cluster, cluster.followers()[0], "r1")
     nodes = {"n1": "http://s1"}
     copy_disk(cluster, "r1", "s1", nodes, node_id="n1")
@@ -278,6 +280,6 @@ def test_copies_of_a_replica_become_a_member_and_its_replica(cluster):
     run_clone(cluster, "s1")
     assert run_clone(cluster, "s2").endswith("raftnode --follow http://s1")
     cluster.start("s1", "s2").await_ready("s2")
-    assert_apart(cluster, ["s1"], [1], [1])
+    assert_independent(cluster, ["s1"], [1], [1])
     wait_until(lambda: len(cluster.rows("s2")) == 2, "the replica to have staging's note")
     assert path(cluster, "s2") == ["n1"]

@@ -1,4 +1,4 @@
-"""An advice about another database than `default` names it."""
+"""Suggested commands include `--database` for databases other than `default`."""
 
 from __future__ import annotations
 
@@ -9,36 +9,38 @@ from unittest import mock
 import pytest
 
 from raftdjango.conf import database_path
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.restore import preview
-from raftdjango.ops.verbs import backups
-from raftdjango.ops.verbs.operation import Dialog
-from raftdjango.ops.verbs.restoring import Restore
+from raftdjango.ops.subcommands import backups
+from raftdjango.ops.subcommands.operation import Dialog
+from raftdjango.ops.subcommands.restoring import Restore
 from tests.raftdjango.admin.test_cluster_page import status
 from tests.raftdjango.management.commands.test_raftctl import raftctl
 
 
-def test_a_download() -> None:
+def test_backup_download_advice_names_the_database() -> None:
     (offer,) = backups.Backup.offers(Overview("other", status(), "n1"))
-    assert offer.effect.endswith("raftctl restore FILE --database other.")
+    assert offer.effect.endswith("raftctl restore FILE --database other'.")
     fakes = {"check_not_diverged": mock.DEFAULT, "_is_too_large_to_download": lambda alias: True}
     with (
         mock.patch.multiple(backups, **fakes),
-        pytest.raises(CommandRefused, match=r"raftctl backup FILE --database other\.$"),
+        pytest.raises(
+            OperationAborted, match=r"raftctl backup FILE --database other' on the machine"
+        ),
     ):
         backups.Backup("other", Dialog(), timeout=1).run_in_admin()
 
 
-def test_the_migrations_of_an_adopted_file() -> None:
+def test_migrate_advice_after_adopt_names_the_database() -> None:
     with mock.patch.object(Restore, "run"):
-        assert raftctl("adopt", "a.sqlite3").endswith("manage.py migrate.\n")
-        assert raftctl("adopt", "a.sqlite3", "--database=other").endswith("--database other.\n")
+        assert "'manage.py migrate'" in raftctl("adopt", "a.sqlite3")
+        assert "migrate --database other'" in raftctl("adopt", "a.sqlite3", "--database=other")
 
 
-def test_a_database_that_cannot_be_read() -> None:
+def test_advice_for_an_unreadable_database_names_the_database() -> None:
     with (
         mock.patch.object(preview, "table_changes", side_effect=sqlite3.DatabaseError),
-        pytest.raises(CommandRefused, match=r"raftctl verify --database other\.$"),
+        pytest.raises(OperationAborted, match=r"raftctl verify --database other$"),
     ):
         preview.preview(database_path("other"), Path("a.sqlite3"))

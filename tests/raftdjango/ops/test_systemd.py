@@ -1,4 +1,4 @@
-"""`raftctl systemd` writes files that systemd reads as they are meant, and refuses to do harm."""
+"""`raftctl systemd` writes valid unit and environment files, and never overwrites a file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.systemd import project, quoting
 
 ODD = """a b%h $HOME ${HOME} "c" 'd' \\n `e` ; é#"""
@@ -46,16 +46,16 @@ def write(out: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Write:
     return write
 
 
-def celery_app(folder: Path, name: str, scheduler: str, monkeypatch: pytest.MonkeyPatch) -> str:
+def celery_app(directory: Path, name: str, scheduler: str, monkeypatch: pytest.MonkeyPatch) -> str:
     text = f"import celery\napp = celery.Celery(set_as_current=False, fixups=[])\napp.conf.beat_scheduler = {scheduler}"
-    (folder / f"{name}.py").write_text(text)
-    monkeypatch.syspath_prepend(folder)
+    (directory / f"{name}.py").write_text(text)
+    monkeypatch.syspath_prepend(directory)
     return name
 
 
-def as_systemd_reads(folder: Path) -> str:
-    """Return systemd's account of the units in a folder, about which it must have no complaint."""
-    command = ["systemd-analyze", "verify", *map(str, folder.glob("*.service"))]
+def as_systemd_reads(directory: Path) -> str:
+    """Verify the units in a directory, and return systemd's dump of them."""
+    command = ["systemd-analyze", "verify", *map(str, directory.glob("*.service"))]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "mysite" not in done.stderr
@@ -69,7 +69,7 @@ def sourced(file: Path, name: str) -> str:
 
 
 def test_each_node_gets_a_private_env_file_with_one_new_secret(write: Write, out: Path) -> None:
-    assert "have a new RAFTDJANGO_SECRET" in write()
+    assert "contain a new RAFTDJANGO_SECRET" in write()
     files = sorted(out.glob("*.env"))
     assert [sourced(file, "RAFTDJANGO_NODE_ID") for file in files] == list(NODES)
     assert {file.stat().st_mode & 0o777 for file in files} == {0o600}
@@ -87,7 +87,9 @@ def test_variables_are_copied_exactly(write: Write, out: Path, monkeypatch: Any)
     assert "SECRET" not in printed
 
 
-def test_a_secret_from_elsewhere_is_left_there(write: Write, out: Path, settings: Any) -> None:
+def test_secret_from_settings_is_not_written_to_env_files(
+    write: Write, out: Path, settings: Any
+) -> None:
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"SECRET": "what a file of the project holds"}
     write()
     assert "SECRET" not in (out / "a.env").read_text()
@@ -142,7 +144,7 @@ def writable(out: Path, service: str) -> list[str]:
 
 
 @pytest.mark.parametrize("archive", ["/mnt/my site", Path("/mnt/my site"), "old", "bucket"])
-def test_the_services_may_write_where_the_settings_say(
+def test_services_get_write_access_to_configured_directories(
     write: Write, out: Path, settings: Any, archive: str | Path
 ) -> None:
     local = "django.core.files.storage.FileSystemStorage"
@@ -156,18 +158,18 @@ def test_the_services_may_write_where_the_settings_say(
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"ARCHIVE": archive}
     printed, is_local = write(), archive != "bucket"
     assert ("-/mnt/my site" in writable(out, "raftnode")) == is_local
-    assert ("folder /mnt/my site must exist" in printed) == is_local
+    assert ("directory /mnt/my site must exist" in printed) == is_local
     assert "-/usr/local/backups" not in writable(out, "raftnode")
     assert writable(out, "web") == ["-/usr/local/backups"]
 
 
-def test_no_unit_is_guessed(
+def test_web_and_beat_units_are_skipped_for_unknown_setups(
     write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
 ) -> None:
     settings.ASGI_APPLICATION = "mysite.asgi.application"
     app = celery_app(tmp_path, "with_another_scheduler", "'celery.beat:Scheduler'", monkeypatch)
     printed = write("--celery", app)
-    assert "no unit for a web server" in printed
+    assert "No unit was generated for a web server" in printed
     assert "every machine would send each periodic task" in printed
     assert {each.stem for each in out.glob("*.service")} == {"mysite-raftnode", "mysite-celery"}
 
@@ -179,7 +181,7 @@ def test_no_file_is_replaced(write: Write, out: Path, is_link: bool) -> None:
         (out / "c.env").symlink_to(out / "elsewhere")
     else:
         (out / "c.env").write_text("mine")
-    with pytest.raises(CommandError, match=r"Nothing was written.* already has c\.env"):
+    with pytest.raises(CommandError, match=r"No files were written.* already contains c\.env"):
         write()
     assert [each.name for each in out.iterdir()] == ["c.env"]
     assert is_link or (out / "c.env").read_text() == "mine"
@@ -193,7 +195,7 @@ def test_a_failure_leaves_no_file(write: Write, out: Path, monkeypatch: Any) -> 
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "open", fail_at_last)
-        with pytest.raises(CommandError, match=r"Nothing was written.*No space"):
+        with pytest.raises(CommandError, match=r"No files were written.*No space"):
             write()
     assert not list(out.iterdir())
 
@@ -201,17 +203,17 @@ def test_a_failure_leaves_no_file(write: Write, out: Path, monkeypatch: Any) -> 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (["--name", "../up"], "Give --name one of"),
-        (["--user", "two\nlines"], "Give --user one of"),
+        (["--name", "../up"], "Use --name to specify"),
+        (["--user", "two\nlines"], "Use --user to specify"),
         (["--user", ""], "should not run as root"),
         (["--env", "NOT_SET_ANYWHERE"], "is not set"),
-        (["--web", "not-installed"], "which is not installed"),
-        (["--web", "sh 'open"], "as a shell takes it"),
-        (["--web", "sh 'two\nlines'"], "a unit file cannot hold"),
+        (["--web", "not-installed"], "--web is not installed"),
+        (["--web", "sh 'open"], "not a valid shell command"),
+        (["--web", "sh 'two\nlines'"], "not allowed in a unit file"),
         (["--celery", "not_installed"], "cannot be loaded"),
     ],
 )
-def test_wrong_options(
+def test_invalid_options_are_rejected_and_nothing_is_written(
     write: Write, out: Path, options: list[str], said: str, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
@@ -220,7 +222,7 @@ def test_wrong_options(
     assert not out.exists()
 
 
-def test_a_node_id_is_no_path(write: Write, out: Path, settings: Any) -> None:
+def test_node_id_containing_a_path_is_rejected(write: Write, out: Path, settings: Any) -> None:
     settings.RAFTDJANGO = {"NODES": {"../a": NODES["a"]}}
     with pytest.raises(CommandError, match="is invalid"):
         write()
@@ -229,14 +231,14 @@ def test_a_node_id_is_no_path(write: Write, out: Path, settings: Any) -> None:
 @pytest.mark.parametrize(
     ("quote", "arguments"),
     [
-        (quoting.whole_value, ["/srv/a "]),
-        (quoting.whole_value, ["/srv/a\\"]),
-        (quoting.command_line, [["/srv/it's/python"]]),
-        (quoting.command_line, [["/srv/${a}/python"]]),
-        (quoting.assignment, ["A-B", ""]),
-        (quoting.assignment, ["A", "\udcff"]),
+        (quoting.escape_line_value, ["/srv/a "]),
+        (quoting.escape_line_value, ["/srv/a\\"]),
+        (quoting.format_command_line, [["/srv/it's/python"]]),
+        (quoting.format_command_line, [["/srv/${a}/python"]]),
+        (quoting.format_assignment, ["A-B", ""]),
+        (quoting.format_assignment, ["A", "\udcff"]),
     ],
 )
-def test_what_systemd_cannot_read_is_refused(quote: Any, arguments: list[Any]) -> None:
-    with pytest.raises(CommandRefused):
+def test_quoting_rejects_values_that_systemd_cannot_read(quote: Any, arguments: list[Any]) -> None:
+    with pytest.raises(OperationAborted):
         quote(*arguments)

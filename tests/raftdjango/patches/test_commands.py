@@ -171,7 +171,7 @@ def test_an_apps_loaddata_keeps_the_write_lock(install, is_first):
 
     def look():
         with transaction.atomic():
-            limits.append(connection.replication.transaction.lock.hold.limit_s)
+            limits.append(connection.replication.transaction.lock.hold.limits.total_s)
 
     command = load_command_class(get_commands()["loaddata"], "loaddata")
     command.look = look
@@ -206,7 +206,7 @@ def test_an_apps_flush_keeps_its_own_options(install):
     assert Group.objects.using("default").exists()
     assert not Group.objects.using("other").exists()
     (message,) = check_commands()
-    assert "has its own option --all" in message.msg
+    assert "its own --all option" in message.msg
 
 
 @in_both_orders
@@ -217,7 +217,7 @@ def test_an_apps_command_is_combined_with_that_of_the_shards(install, settings, 
     settings.INSTALLED_APPS = ["theirs", *usual] if is_first else [*usual, "theirs"]
     command = load_command_class(get_commands()[name], name)
     assert command.help == "theirs"
-    assert "shard" in command.for_shards or "migrate --plan" in command.for_shards
+    assert "shard" in command.shards_hint or "migrate --plan" in command.shards_hint
 
 
 UNRELATED = """
@@ -228,7 +228,7 @@ UNRELATED = """
 """
 
 
-def test_check_reports_a_migrate_that_is_no_subclass(install, settings, fenced):
+def test_check_reports_a_migrate_command_that_does_not_subclass_djangos(install, settings, fenced):
     install("migrate", UNRELATED)
     (message,) = check_commands()
     assert message.id == "raftdjango.W095"
@@ -239,7 +239,7 @@ def test_check_reports_a_migrate_that_is_no_subclass(install, settings, fenced):
     run("migrate")
     assert fenced == {("default", True)}
     (message,) = check_commands()
-    assert "raftdjango's migrate runs instead of it" in message.msg
+    assert "raftdjango's migrate command is used instead" in message.msg
 
 
 def test_check_reports_a_command_that_cannot_be_imported(install):

@@ -1,4 +1,4 @@
-"""The table of Django's internals is complete, and a Django that lacks one of them is reported."""
+"""The table of Django's internals is complete, and a check reports any that Django is missing."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from django.test import override_settings
 
 from raftdjango.checks import check_django
 from raftdjango.patches import table
-from raftdjango.patches.table import BUILT_ON, FEATURES, NEWEST_TESTED
+from raftdjango.patches.table import FEATURES, IMPORTED_INTERNALS, NEWEST_TESTED
 from tests import ROOT
 
 PRODUCT = ROOT / "raftdjango"
@@ -40,7 +40,7 @@ OF_OTHERS = {
 SETS_BY_VARIABLE = {
     "celery/pauses.py": "attributes of a task",
     "management/migration_transaction.py": "Migration.apply and unapply, which are in the table",
-    "middleware/decorators.py": "a mark of our own on a view",
+    "middleware/decorators.py": "our own marker on a view",
     "middleware/errors.py": "a record of our own on a request",
     "middleware/retry.py": "a record of our own on a request",
     "node/link/direct.py": "the methods of our own subclasses",
@@ -64,7 +64,7 @@ UNDOCUMENTED = ("django.db.backends.", "django.db.models.sql", "django.db.utils"
 """The packages whose names count as internal, also without an underscore."""
 
 
-# -- the code keeps to the table ------------------------------------------------------------------
+# -- the code matches the table -------------------------------------------------------------------
 
 
 @cache
@@ -161,7 +161,7 @@ def test_the_table_has_every_private_name_that_the_code_uses_and_no_other() -> N
     assert {name for name in KNOWN if name[0] == "_"} - patched <= {name for _, name in used}
 
 
-def test_the_table_has_what_the_code_takes_from_undocumented_packages() -> None:
+def test_the_table_has_every_name_used_from_undocumented_packages() -> None:
     used = set()
     for tree in sources().values():
         imported = imported_from_django(tree)
@@ -171,12 +171,12 @@ def test_the_table_has_what_the_code_takes_from_undocumented_packages() -> None:
         for node in ast.walk(tree):
             if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") in modules:
                 used.add(node.attr)
-    assert used - KNOWN <= set(map(last_part, BUILT_ON))
-    assert all(map(table._exists, BUILT_ON))
+    assert used - KNOWN <= set(map(last_part, IMPORTED_INTERNALS))
+    assert all(map(table._exists, IMPORTED_INTERNALS))
 
 
 def test_the_table_has_every_undocumented_method_that_the_code_overrides() -> None:
-    """If Django renames one, ours is no longer called, and nothing fails."""
+    """If Django renames such a method, our override silently stops being called."""
     overridden = set()
     for file in sources():
         for kind in vars(import_module(module_of(file))).values():
@@ -218,10 +218,10 @@ def text_of(file: str) -> str:
 def test_the_table_has_every_method_that_mypy_sees_replaced() -> None:
     lines = [line for file in sources() for line in text_of(file).splitlines()]
     replaced = {last_part(line.split()[0]) for line in lines if "method-assign" in line}
-    assert replaced <= {last_part(name) for each in FEATURES for name in each.wraps_on_objects}
+    assert replaced <= {last_part(name) for each in FEATURES for name in each.instance_patches}
 
 
-def test_django_has_no_function_of_ours_that_the_table_does_not_know() -> None:
+def test_every_patch_found_in_django_is_in_the_table() -> None:
     """This finds a patch that is made under another name, while its module is imported."""
     for file in sources():
         import_module(module_of(file))
@@ -244,7 +244,7 @@ def test_the_manual_lists_the_patches() -> None:
     rows = re.findall(r"^\| (`.*?) \| (.*?) \|", page, re.MULTILINE)
     assert rows == [
         (", ".join(f"`{name.partition(':')[2]}`" for name in names), feature.title)
-        for kind in ("patches", "wraps_on_objects")
+        for kind in ("patches", "instance_patches")
         for feature in FEATURES
         if (names := getattr(feature, kind))
     ]
@@ -304,7 +304,7 @@ def test_a_project_without_a_replicated_database_needs_nothing(settings: Any) ->
 
 
 def test_this_django_has_all_names_and_is_tested() -> None:
-    assert not [name for feature in FEATURES for name in feature.missing()]
+    assert not [name for feature in FEATURES for name in feature.missing_names()]
     assert not check_django()
 
 
@@ -325,7 +325,7 @@ def assert_reported(names: list[str]) -> None:
     assert done.returncode == 0, done.stderr
     lost = [each for each in FEATURES if set(names) & set(map(last_part, each.names))]
     for feature, (number, text) in zip(lost, json.loads(done.stdout), strict=True):
-        assert number == ("raftdjango.E091" if feature.guards_data else "raftdjango.W091")
+        assert number == ("raftdjango.E091" if feature.protects_data else "raftdjango.W091")
         assert feature.title in text
         assert all(name in text for name in set(names) & set(map(last_part, feature.names)))
 
@@ -336,11 +336,11 @@ def test_a_project_starts_without_any_of_the_names() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", REMOVABLE)
-def test_a_project_starts_without(name: str) -> None:
+def test_project_starts_and_reports_one_missing_name(name: str) -> None:
     assert_reported([name])
 
 
-def test_a_feature_that_lacks_a_name_gets_none_of_its_patches(
+def test_feature_with_a_missing_name_gets_none_of_its_patches(
     monkeypatch: pytest.MonkeyPatch, settings: Any
 ) -> None:
     monkeypatch.setattr(
@@ -353,6 +353,7 @@ def test_a_feature_that_lacks_a_name_gets_none_of_its_patches(
     assert vars(DatabaseCache) == before
     (message,) = check_django()
     assert message.msg == (
-        "raftdjango cannot read through a `DatabaseCache` while the cluster takes no writes, since "
-        "this Django lacks django.core.cache.backends.db.DatabaseCache._base_set."
+        "raftdjango cannot read from a `DatabaseCache` while the cluster is not accepting writes "
+        "because the installed version of Django does not provide "
+        "django.core.cache.backends.db.DatabaseCache._base_set."
     )

@@ -4,33 +4,33 @@ from __future__ import annotations
 
 import pytest
 
-from raftdjango.sql.classify import Kind, classify, parse
+from raftdjango.sql.classify import StatementKind, classify, parse
 
 
 @pytest.mark.parametrize(
     ("sql", "kind"),
     [
-        ("", Kind.READ),
-        ("nonsense", Kind.READ),
-        ("(SELECT 1)", Kind.READ),
-        ("EXPLAIN DELETE FROM t", Kind.READ),
-        ("WITH \"delete\" AS (VALUES (')')) SELECT 1", Kind.READ),
-        ("WITH a AS (SELECT 1) /* SELECT */ delete FROM t", Kind.WRITE),
-        ("; -- SELECT\n insert INTO t VALUES (1)", Kind.WRITE),
-        ("\ufeffUPDATE t SET a = 1", Kind.WRITE),
-        ("INSERT INTO t SELECT * FROM sqlite_sequence", Kind.WRITE),
-        ("DELETE FROM sqlite_sequences", Kind.WRITE),
-        ('UPDATE "sqlite_sequence" SET seq = 0', Kind.SEQUENCE),
-        ("DELETE FROM [main] . SQLITE_SEQUENCE", Kind.SEQUENCE),
-        ("INSERT OR REPLACE INTO sqlite_sequence VALUES ('t', 1)", Kind.SEQUENCE),
-        ("DROP TABLE t", Kind.SCHEMA),
-        ("ROLLBACK", Kind.TRANSACTION),
-        ("ROLLBACK -- TO a", Kind.TRANSACTION),
-        ("rollback transaction to a", Kind.ROLLBACK_TO),
-        ("VACUUM", Kind.REFUSED),
+        ("", StatementKind.READ),
+        ("nonsense", StatementKind.READ),
+        ("(SELECT 1)", StatementKind.READ),
+        ("EXPLAIN DELETE FROM t", StatementKind.READ),
+        ("WITH \"delete\" AS (VALUES (')')) SELECT 1", StatementKind.READ),
+        ("WITH a AS (SELECT 1) /* SELECT */ delete FROM t", StatementKind.WRITE),
+        ("; -- SELECT\n insert INTO t VALUES (1)", StatementKind.WRITE),
+        ("\ufeffUPDATE t SET a = 1", StatementKind.WRITE),
+        ("INSERT INTO t SELECT * FROM sqlite_sequence", StatementKind.WRITE),
+        ("DELETE FROM sqlite_sequences", StatementKind.WRITE),
+        ('UPDATE "sqlite_sequence" SET seq = 0', StatementKind.SEQUENCE),
+        ("DELETE FROM [main] . SQLITE_SEQUENCE", StatementKind.SEQUENCE),
+        ("INSERT OR REPLACE INTO sqlite_sequence VALUES ('t', 1)", StatementKind.SEQUENCE),
+        ("DROP TABLE t", StatementKind.SCHEMA),
+        ("ROLLBACK", StatementKind.TRANSACTION),
+        ("ROLLBACK -- TO a", StatementKind.TRANSACTION),
+        ("rollback transaction to a", StatementKind.ROLLBACK_TO),
+        ("VACUUM", StatementKind.UNSUPPORTED),
     ],
 )
-def test_kinds(sql, kind):
+def test_statement_is_classified_by_kind(sql, kind):
     assert classify(sql) is kind
 
 
@@ -38,7 +38,7 @@ def test_kinds(sql, kind):
     ("sql", "mode"),
     [("BEGIN", ""), ("BEGIN TRANSACTION", ""), ("begin immediate;", "IMMEDIATE")],
 )
-def test_begun_mode(sql, mode):
+def test_begin_statement_gives_its_transaction_mode(sql, mode):
     assert parse(sql).name == mode
 
 
@@ -46,7 +46,7 @@ def test_begun_mode(sql, mode):
     "sql",
     ['SAVEPOINT "A"', "release a ;", "RELEASE SAVEPOINT [a] -- b", "ROLLBACK TO SAVEPOINT 'a'"],
 )
-def test_savepoint_name(sql):
+def test_savepoint_name_is_unquoted_and_lowercased(sql):
     assert parse(sql).name == "a"
 
 
@@ -62,5 +62,5 @@ def test_savepoint_name(sql):
         ("-- nightly\nvacuum;", "VACUUM", ""),
     ],
 )
-def test_only_a_write_that_begins_as_djangos_do_names_its_table(sql, verb, table):
-    assert (parse(sql).verb, parse(sql).table) == (verb, table)
+def test_table_is_extracted_only_from_writes_in_djangos_form(sql, verb, table):
+    assert (parse(sql).keyword, parse(sql).table) == (verb, table)

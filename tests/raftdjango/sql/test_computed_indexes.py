@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from raftdjango.sql.computed_indexes import computed_indexes, reindex
-from raftdjango.sql.integrity import find_damage
+from raftdjango.sql.integrity import find_corruption
 
 
 @pytest.mark.parametrize(
@@ -25,14 +25,14 @@ from raftdjango.sql.integrity import find_damage
         ("CREATE VIRTUAL TABLE t USING fts5 (a)", []),
     ],
 )
-def test_a_function_changes_its_result(schema, expected):
+def test_indexes_made_stale_by_a_changed_function_are_found_and_rebuilt(schema, expected):
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         connection.create_function("f", 1, str.upper, deterministic=True)
         connection.executescript(f"{schema}; INSERT INTO t (a) VALUES ('Ada')")
         connection.create_function("f", 1, str.lower, deterministic=True)
         assert computed_indexes(connection) == expected
         stale = set()
-        assert find_damage(connection, on_stale=stale.add) == ""
+        assert find_corruption(connection, on_stale=stale.add) == ""
         assert sorted(stale) == expected
         assert reindex(connection, [*expected, "dropped_meanwhile"]) == {}
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]

@@ -29,12 +29,12 @@ def connection():
         yield made
 
 
-def test_columns_and_keys(connection):
+def test_read_table_reports_columns_and_keys(connection):
     parent, child = (schema.read_table(connection, name) for name in ("PARENT", "child"))
     assert (parent.name, parent.column_names, parent.key) == ("Parent", ("a", "b"), (1, 0))
     assert [column.affinity for column in parent.all_columns] == ["TEXT", "INTEGER", "BLOB"]
-    assert (parent.has_automatic_key, parent.has_autoincrement) == (False, False)
-    assert (child.has_automatic_key, child.has_autoincrement) == (True, True)
+    assert (parent.has_rowid_key, parent.has_autoincrement) == (False, False)
+    assert (child.has_rowid_key, child.has_autoincrement) == (True, True)
 
 
 def test_a_view_is_neither_a_table_nor_the_trigger_of_its_name(connection):
@@ -46,10 +46,10 @@ def test_keywords_count_only_outside_strings_and_comments(connection):
     child = schema.find_table_or_view(connection, "child")
     assert child.declares("ON DELETE CASCADE")
     assert not child.declares("ON UPDATE")
-    assert not schema.describe(connection, child).has_conflict_clause
+    assert not schema.describe_table(connection, child).has_conflict_clause
 
 
-def test_unique_indexes(connection):
+def test_unique_indexes_report_columns_and_collations(connection):
     assert sorted(schema.unique_indexes(connection, "child")) == [
         (("",), ("BINARY",), True),
         (("code",), ("BINARY",), False),
@@ -59,7 +59,7 @@ def test_unique_indexes(connection):
     ]
 
 
-def test_foreign_keys(connection):
+def test_foreign_keys_report_columns_and_actions(connection):
     to_parent = ("child", ("b", "a"), "parent", ("b", "a"), "NO ACTION", "CASCADE")
     to_itself = ("child", ("up",), "child", (), "NO ACTION", "NO ACTION")
     assert schema.foreign_keys(connection) == [to_parent, to_itself]

@@ -1,11 +1,11 @@
-"""Slow disks and networks for simulated machines, and workers that run one transaction after another."""
+"""Slow disks and appliers for simulated machines, and a generator of transactions."""
 
 from __future__ import annotations
 
 from contextlib import closing
 from pathlib import Path
 
-from raftdjango.backends.sqlite3.write_lock import WAIT_S
+from raftdjango.backends.sqlite3.write_lock import ACQUIRE_TIMEOUT_S
 from raftdjango.client import proposal_ids
 from raftdjango.entries import BlindDelete, Command, WriteSet, encode_command
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
@@ -17,10 +17,10 @@ COMMIT_TIMEOUT_S = 10
 
 def slow_log(cluster, name: str, seconds: float, group: str = GROUP) -> None:
     """Have each sync of a machine's log take this long. Call `keep_logs_off_the_loop` first."""
-    disk, folder = cluster[name].disk, cluster.settings(name).group_dir(group)
+    disk, directory = cluster[name].disk, cluster.settings(name).group_dir(group)
 
     def sync(file) -> None:
-        if Path(file.name).is_relative_to(folder):
+        if Path(file.name).is_relative_to(directory):
             cluster.pass_time(seconds)
         type(disk).sync(disk, file)
 
@@ -38,7 +38,7 @@ def slow_applier(cluster, name: str, seconds: float) -> None:
 
 
 class Traffic:
-    """Workers of one machine. Each begins a transaction every `interval_s`, if it can."""
+    """Application processes of one machine. Each begins a transaction every `interval_s`, if it can."""
 
     def __init__(
         self, cluster, name: str, interval_s: float, workers: int = 1, group: str = GROUP
@@ -71,10 +71,12 @@ class Traffic:
         cluster, began = self._cluster, self._cluster.now
         take = asking(token, hold_limit_ms=32_000, stall_timeout_ms=1000 * COMMIT_TIMEOUT_S)
         while not (state := client.lock(take, timeout_s=COMMIT_TIMEOUT_S)).granted:
-            if not state.waiting or cluster.now - began >= WAIT_S:
-                raise ClusterUnavailable(state.why)
+            if not state.waiting or cluster.now - began >= ACQUIRE_TIMEOUT_S:
+                raise ClusterUnavailable(state.reason)
         waited_s = cluster.now - began
         body = WriteSet(cluster.version, (BlindDelete(NOTES, ((1,),)),))
         command = Command(token, client.cluster_time_ms() + 2000 * COMMIT_TIMEOUT_S, body)
-        client.propose(token, encode_command(command), timeout_s=COMMIT_TIMEOUT_S, patient=True)
+        client.propose(
+            token, encode_command(command), timeout_s=COMMIT_TIMEOUT_S, wait_while_applying=True
+        )
         return waited_s

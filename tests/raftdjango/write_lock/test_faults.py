@@ -8,11 +8,11 @@ import sys
 import pytest
 
 from raftcore.messages import AppendEntries, ReadIndex
-from raftdjango.entries import Wanted
+from raftdjango.entries import WaitPolicy
 from raftdjango.node.link.interface import Forward
-from raftdjango.wire.peer_pb2 import ForwardAnswer, LockMessage
-from raftdjango.write_lock.leader import GATHER_S, SILENCE_S
-from raftdjango.write_lock.node import REPEAT_S
+from raftdjango.wire.peer_pb2 import ForwardResponse, LockMessage
+from raftdjango.write_lock.leader import REPORTS_TIMEOUT_S, SILENCE_TIMEOUT_S
+from raftdjango.write_lock.node import RESEND_INTERVAL_S
 from tests.raftdjango.write_lock.faults import (
     deliver,
     elect,
@@ -29,16 +29,16 @@ HEARTBEAT_S = 0.1
 """In this time, a node that was unaware of the new leader hears from it and answers."""
 
 
-@pytest.mark.parametrize("kind", ["TAKE", "WAITING", "HOLD", "GRANTED", "END"])
+@pytest.mark.parametrize("kind", ["ACQUIRE", "WAITING", "HOLD", "GRANTED", "END"])
 def test_a_lost_message_only_delays(cluster, n2, n3, kind):
     n2.take(b"first")
     kind, lost = LockMessage.Kind.Value(kind), []
     lost = hold_back(cluster, lambda sender, to, item: not lost and is_lock_message(item, kind))
     n3.take(b"second")
-    cluster.pass_time(3 * REPEAT_S)
-    assert (n2.keep(b"first").granted, n3.has(b"second")) == (True, False)
+    cluster.pass_time(3 * RESEND_INTERVAL_S)
+    assert (n2.keep_alive(b"first").granted, n3.has(b"second")) == (True, False)
     n2.end(b"first")
-    cluster.pass_time(SILENCE_S + REPEAT_S)
+    cluster.pass_time(SILENCE_TIMEOUT_S + RESEND_INTERVAL_S)
     assert (len(lost), n3.has(b"second")) == (1, True)
 
 
@@ -56,8 +56,8 @@ def test_a_short_wait_needs_no_message(cluster, n2, n3):
     assert kinds.count("WAITING") < 10
 
 
-def test_a_request_that_was_overtaken_by_its_end_is_given_back(cluster, n2):
-    late = hold_back(cluster, lambda sender, to, item: is_lock_message(item, LockMessage.TAKE))
+def test_lock_is_released_if_the_request_arrives_after_its_end(cluster, n2):
+    late = hold_back(cluster, lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
     n2.take(b"t")
     n2.end(b"t")
     cluster.network.mend()
@@ -73,31 +73,31 @@ def test_a_late_unlock_does_not_end_the_next_hold(cluster, n2):
     cluster.network.mend()
     assert n2.take(b"t")
     deliver(cluster, late)
-    assert (any(item.unlocked for *_, item in late), locks(cluster)["holder"]) == (True, "n2")
+    assert (any(item.released_up_to for *_, item in late), locks(cluster)["holder"]) == (True, "n2")
 
 
-def test_a_node_that_believes_a_late_loss_gives_the_lock_back(cluster, n2):
+def test_node_releases_the_lock_after_a_delayed_lost_message(cluster, n2):
     n2.take(b"t")
     deliver(cluster, [("n1", "n2", LockMessage(token=b"t", kind=LockMessage.LOST))])
-    assert (n2.keep(b"t").granted, locks(cluster)["holder"]) == (False, None)
+    assert (n2.keep_alive(b"t").granted, locks(cluster)["holder"]) == (False, None)
 
 
-def test_a_silent_node_loses_lock_and_places_and_queues_again(cluster, n2, n3):
+def test_silent_node_loses_its_lock_and_queue_positions_and_queues_again(cluster, n2, n3):
     n2.take(b"first")
     n2.take(b"second")
     n3.take(b"third")
-    # The place ends first. Otherwise the lock might pass to it, and time out twice.
+    # Let the waiter expire first. Otherwise it might get the lock and cause a second timeout.
     cluster.network.lose(lambda sender, to, item: is_lock_message(item) and item.token == b"second")
-    cluster.pass_time(2 * REPEAT_S)
+    cluster.pass_time(2 * RESEND_INTERVAL_S)
     silence(cluster, "n2")
-    cluster.pass_time(SILENCE_S - REPEAT_S - 0.1)
+    cluster.pass_time(SILENCE_TIMEOUT_S - RESEND_INTERVAL_S - 0.1)
     assert not n3.has(b"third")
-    cluster.pass_time(REPEAT_S + 0.2)
+    cluster.pass_time(RESEND_INTERVAL_S + 0.2)
     assert n3.has(b"third")
     assert (locks(cluster)["waiting"], locks(cluster)["timed_out"]) == (1, 1)
     cluster.network.mend()
-    cluster.pass_time(3 * REPEAT_S)
-    assert not n2.keep(b"first").granted
+    cluster.pass_time(3 * RESEND_INTERVAL_S)
+    assert not n2.keep_alive(b"first").granted
     n3.end(b"third")
     assert n2.has(b"second")
 
@@ -115,7 +115,7 @@ def test_the_locks_of_a_node_that_is_gone_end_at_once(cluster, n2, n3):
 @pytest.mark.parametrize("fate", ["worker killed", "machine killed", "machine silent"])
 def test_a_holder_that_is_gone_loses_the_lock(cluster, workers, n3, name, fate):
     assert workers[name].take(b"lost")
-    n3.write(b"single", may_send_back=False)
+    n3.write(b"single", fail_if_locked=False)
     n3.take(b"block")
     began = cluster.now
     if fate == "worker killed":
@@ -125,14 +125,16 @@ def test_a_holder_that_is_gone_loses_the_lock(cluster, workers, n3, name, fate):
     else:
         cluster[name].process.paused = True
     wait_until(lambda: n3.has(b"block"), "the next holder")
-    assert cluster.now - began < (0.1 if fate == "worker killed" else 3 * SILENCE_S)
+    assert cluster.now - began < (0.1 if fate == "worker killed" else 3 * SILENCE_TIMEOUT_S)
     n3.write(b"block")
     wait_until(lambda: len(n3.ends) == 2, "both writes")
     assert sorted(applied(cluster)) == [b"block", b"single"]
 
 
 @pytest.mark.parametrize("has_caught_up", [True, False])
-def test_a_worker_that_outlives_its_raftnode_keeps_no_lock_idle(cluster, n2, n3, has_caught_up):
+def test_process_that_outlives_its_raftnode_does_not_leave_the_lock_idle(
+    cluster, n2, n3, has_caught_up
+):
     """The restarted node numbers its requests from 1, and the leader has not noticed."""
     for _ in range(20):
         n2.take(b"t")
@@ -145,7 +147,7 @@ def test_a_worker_that_outlives_its_raftnode_keeps_no_lock_idle(cluster, n2, n3,
     cluster.pass_time(2 * HEARTBEAT_S)
     assert (cluster.status("n2")["ready"], n3.has(b"other")) == (has_caught_up, False)
     n2.take(b"t")
-    cluster.pass_time(2 * REPEAT_S)
+    cluster.pass_time(2 * RESEND_INTERVAL_S)
     assert (n3.has(b"other"), locks(cluster)["timed_out"]) == (True, 0)
     n3.end(b"other")
     assert n2.has(b"t") == has_caught_up
@@ -160,8 +162,12 @@ def test_a_holder_keeps_the_lock_under_a_new_leader(cluster, n2, n3, leader):
     n3.take(b"second")
     elect(cluster, leader)
     n3.write(b"w")
-    cluster.pass_time(GATHER_S + 0.1)
-    assert (applied(cluster), n3.has(b"second"), n2.keep(b"first").granted) == ([], False, True)
+    cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
+    assert (applied(cluster), n3.has(b"second"), n2.keep_alive(b"first").granted) == (
+        [],
+        False,
+        True,
+    )
     n2.write(b"first")
     assert (applied(cluster), n3.has(b"second")) == ([b"first", b"w"], True)
 
@@ -170,7 +176,7 @@ def test_a_holder_keeps_the_lock_under_a_new_leader(cluster, n2, n3, leader):
 def test_locks_outlive_the_leader_that_granted_them(cluster, n2, n3, keys):
     assert n2.take(b"t", *keys)
     cluster.kill("n1")
-    n3.write(b"w", 1, may_send_back=False)
+    n3.write(b"w", 1, fail_if_locked=False)
     leader = cluster.leader()
     wait_until(lambda: locks(cluster, leader)["held"], "the write to be held back")
     n2.write(b"t", 2)
@@ -178,13 +184,13 @@ def test_locks_outlive_the_leader_that_granted_them(cluster, n2, n3, keys):
     assert applied(cluster) == [b"t", b"w"]
 
 
-def test_a_new_leader_hears_that_a_write_of_the_last_term_has_ended_its_lock(cluster, n2, n3):
+def test_new_leader_learns_that_a_write_of_the_previous_term_released_the_lock(cluster, n2, n3):
     n2.take(b"first")
     n2.stop_applying()
     n2.write(b"first")
     cluster.kill("n1")
     cluster.leader()
-    cluster.pass_time(GATHER_S)
+    cluster.pass_time(REPORTS_TIMEOUT_S)
     assert not n3.take(b"second")
     n2.apply_again()
     assert n3.has(b"second")
@@ -192,57 +198,57 @@ def test_a_new_leader_hears_that_a_write_of_the_last_term_has_ended_its_lock(clu
 
 def test_rows_stay_locked_under_a_new_leader(cluster, n1, n2, n3):
     n2.take(b"first", 1, 2)
-    n1.take(b"second", 1, 2, 3, wanted=LockMessage.SKIP)
+    n1.take(b"second", 1, 2, 3, wait_policy=LockMessage.SKIP)
     n3.take(b"third", 3)
     elect(cluster, "n3", unaware="n2")
     n1.write(b"w", 2)
     cluster.network.mend()
-    cluster.pass_time(GATHER_S + 0.1)
+    cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
     assert (locks(cluster, "n3")["rows"], applied(cluster)) == (3, [])
     n2.end(b"first")
     assert applied(cluster) == [b"w"]
 
 
-def test_a_new_leader_waits_for_a_node_that_is_late_but_not_for_ever(cluster, n3):
+def test_new_leader_waits_a_limited_time_for_lock_reports(cluster, n3):
     elect(cluster, "n3", unaware="n2")
     assert not n3.take(b"t")
-    cluster.pass_time(GATHER_S)
+    cluster.pass_time(REPORTS_TIMEOUT_S)
     assert n3.has(b"t")
 
 
-def test_a_new_leader_does_not_wait_for_the_last_one(cluster, n3):
+def test_new_leader_does_not_wait_for_the_previous_leader(cluster, n3):
     elect(cluster, "n3", unaware="n1")
     assert n3.take(b"t")
 
 
-def test_a_holder_whose_node_speaks_too_late_is_told_of_its_loss(cluster, n2, n3):
-    """Otherwise the worker would keep SQLite's own lock, and its machine would apply nothing."""
+def test_holder_whose_node_reports_too_late_learns_that_it_lost_the_lock(cluster, n2, n3):
+    """Otherwise the process would keep SQLite's own lock and block its machine's applier."""
     n2.take(b"first", 1)
     n2.take(b"first")
     elect(cluster, "n3", unaware="n2")
     n3.take(b"second")
-    cluster.pass_time(GATHER_S + 0.1)
-    assert n2.keep(b"first").granted
+    cluster.pass_time(REPORTS_TIMEOUT_S + 0.1)
+    assert n2.keep_alive(b"first").granted
     cluster.network.mend()
     cluster.pass_time(HEARTBEAT_S)
-    assert (locks(cluster, "n3")["holder"], n2.keep(b"first").granted) == ("n3", False)
+    assert (locks(cluster, "n3")["holder"], n2.keep_alive(b"first").granted) == ("n3", False)
 
 
 @pytest.mark.parametrize("last", ["n2", "n3"])
-def test_of_two_that_claim_the_lock_the_later_holder_keeps_it(cluster, n2, n3, last):
+def test_later_holder_keeps_the_lock_if_two_claim_it(cluster, n2, n3, last):
     n2.take(b"first")
     n3.take(b"second")
     n2.stop_applying()
     cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.LOST))
     n2.write(b"first")
     elect(cluster, "n1", unaware=last)
-    assert (n2.keep(b"first").granted, n3.keep(b"second").granted) == (True, True)
+    assert (n2.keep_alive(b"first").granted, n3.keep_alive(b"second").granted) == (True, True)
     cluster.network.mend()
     cluster.pass_time(HEARTBEAT_S)
-    assert (locks(cluster)["holder"], n2.keep(b"first").granted) == ("n3", False)
+    assert (locks(cluster)["holder"], n2.keep_alive(b"first").granted) == ("n3", False)
 
 
-def test_any_number_of_workers_may_wait_for_a_new_leader(cluster):
+def test_any_number_of_requests_can_wait_for_a_new_leader(cluster):
     def take_a_turn(token: bytes) -> None:
         client = cluster.client("n3")
         assert lock(client, token).granted
@@ -261,7 +267,7 @@ def test_any_number_of_workers_may_wait_for_a_new_leader(cluster):
 
 def test_a_follower_grants_nothing(cluster):
     said = overhear(cluster)
-    take = LockMessage(token=b"t", kind=LockMessage.TAKE, request=1, holder="a test")
+    take = LockMessage(token=b"t", kind=LockMessage.ACQUIRE, request_number=1, holder="a test")
     deliver(cluster, [("n2", "n3", take)])
     assert (said, cluster.status("n3")["turns"]["waiting"]) == ([take], 0)
 
@@ -284,12 +290,12 @@ def do_something(cluster, rng, token, home):
     elif step == "end" or (step == "unlock" and not home.waits(token)):
         home.end(token, keep_rows=step == "unlock")
     elif not home.waits(token):
-        home.take(token, *rng.sample(range(3), 2 * (step == "rows")), wanted=rng.randrange(3))
+        home.take(token, *rng.sample(range(3), 2 * (step == "rows")), wait_policy=rng.randrange(3))
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_after_any_disorder_all_are_served_and_nothing_is_left(cluster, workers, seed):
-    rng, kinds = random.Random(seed), (LockMessage, Forward, ForwardAnswer)
+def test_after_random_faults_all_writes_finish_and_no_lock_remains(cluster, workers, seed):
+    rng, kinds = random.Random(seed), (LockMessage, Forward, ForwardResponse)
     late = hold_back(cluster, lambda sender, to, item: type(item) in kinds and rng.random() < 0.2)
     homes = [(b"%d" % number, workers[rng.choice(cluster.names)]) for number in range(6)]
     for _ in range(300):
@@ -329,16 +335,16 @@ def test_a_request_does_not_wait_for_entries_that_were_lost_with_their_leader(cl
     assert n2.has(b"a")
 
 
-def test_a_request_that_may_now_wait_is_not_refused(cluster, n2):
-    """A worker asks with NOWAIT while it has another database's lock. If its node is slow to ask
+def test_request_changed_from_nowait_to_wait_is_not_rejected(cluster, n2):
+    """A process asks with NOWAIT while it has another database's lock. If its node is slow to ask
     the leader, it gives that lock up and asks to wait.
     """
     n2.take(b"holder")
-    cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.TAKE))
-    client, take = cluster.client("n3"), asking(b"a", wanted=Wanted.NOWAIT.value)
+    cluster.network.lose(lambda sender, to, item: is_lock_message(item, LockMessage.ACQUIRE))
+    client, take = cluster.client("n3"), asking(b"a", wait_policy=WaitPolicy.NOWAIT.value)
     assert client.lock(take, timeout_s=10).waiting
     cluster.network.mend()
-    take.wanted = Wanted.WAIT.value
+    take.wait_policy = WaitPolicy.WAIT.value
     for _ in range(3):
         assert client.lock(take, timeout_s=10).waiting
     n2.end(b"holder")

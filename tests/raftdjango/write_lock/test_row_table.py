@@ -16,19 +16,19 @@ from raftdjango.entries import (
     Pins,
     Statement,
     Table,
-    Wanted,
+    WaitPolicy,
     WriteSet,
     encode_command,
 )
-from raftdjango.entries.locked_rows import PackedRowName, pack_row_name
+from raftdjango.entries.locked_rows import PackedRowId, pack_row_id
 from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 NOTES = Table("note", ("id", "text"), (0,))
-A, B, C, D = (pack_row_name(LockedRow("note", (key,))) for key in range(4))
-GRANTED, WAITING, REFUSED = (
+A, B, C, D = (pack_row_id(LockedRow("note", (key,))) for key in range(4))
+GRANTED, WAITING, DENIED = (
     (RowsResult.GRANTED, ()),
     (RowsResult.WAITING, ()),
-    (RowsResult.REFUSED, ()),
+    (RowsResult.REJECTED, ()),
 )
 
 
@@ -48,88 +48,88 @@ def end(table: RowLocks, token: bytes) -> list[bytes]:
     return table.grant_next()
 
 
-def test_those_that_do_not_meet_are_granted_side_by_side(table: RowLocks) -> None:
-    assert table.ask(b"1", [A, B]) == table.ask(b"2", [C]) == GRANTED
-    assert (len(table), table.rows_asked) == (3, 0)
+def test_requests_for_disjoint_rows_are_granted_together(table: RowLocks) -> None:
+    assert table.request(b"1", [A, B]) == table.request(b"2", [C]) == GRANTED
+    assert (len(table), table.requested_row_count) == (3, 0)
 
 
-def test_first_come_first_served(table: RowLocks) -> None:
-    table.ask(b"1", [A])
-    assert table.ask(b"2", [A, B]) == WAITING
-    assert table.ask(b"3", [B]) == WAITING, "an earlier one waits for it as well"
-    assert table.ask(b"4", [C]) == GRANTED
+def test_requests_are_granted_in_order(table: RowLocks) -> None:
+    table.request(b"1", [A])
+    assert table.request(b"2", [A, B]) == WAITING
+    assert table.request(b"3", [B]) == WAITING, "an earlier request also waits for B"
+    assert table.request(b"4", [C]) == GRANTED
     assert end(table, b"1") == [b"2"]
     assert end(table, b"2") == [b"3"]
 
 
-def test_a_transaction_that_has_rows_is_not_behind_those_that_wait_for_it(table: RowLocks) -> None:
-    table.ask(b"1", [A])
-    table.ask(b"2", [A])
-    table.ask(b"3", [A, B])
-    assert table.ask(b"1", [B]) == GRANTED
+def test_transaction_overtakes_the_waiters_that_it_blocks(table: RowLocks) -> None:
+    table.request(b"1", [A])
+    table.request(b"2", [A])
+    table.request(b"3", [A, B])
+    assert table.request(b"1", [B]) == GRANTED
     assert end(table, b"1") == [b"2"]
     assert end(table, b"2") == [b"3"]
 
 
-def test_who_is_overtaken_waits_for_the_one_that_overtook_it(table: RowLocks) -> None:
+def test_overtaken_request_waits_for_the_transaction_that_overtook_it(table: RowLocks) -> None:
     """The order holds even when the transaction between them is gone."""
-    table.ask(b"1", [A])
-    table.ask(b"2", [B])
-    table.ask(b"2", [A])
-    table.ask(b"3", [B, C])
-    assert table.ask(b"1", [C]) == GRANTED
+    table.request(b"1", [A])
+    table.request(b"2", [B])
+    table.request(b"2", [A])
+    table.request(b"3", [B, C])
+    assert table.request(b"1", [C]) == GRANTED
     assert end(table, b"2") == []
     assert end(table, b"1") == [b"3"]
 
 
-def test_a_circle_is_refused_over_any_number_of_steps(table: RowLocks) -> None:
+def test_request_that_would_close_a_deadlock_cycle_is_rejected(table: RowLocks) -> None:
     tokens = [bytes([number]) for number in range(4)]
-    for token, place in zip(tokens, (A, B, C, D), strict=True):
-        assert table.ask(token, [place]) == GRANTED
-    for token, place in zip(tokens, (B, C, D), strict=False):
-        assert table.ask(token, [place]) == WAITING
-    assert table.ask(tokens[3], [A]) == REFUSED
-    assert table.has_any(tokens[3]), "what it has stays"
+    for token, row in zip(tokens, (A, B, C, D), strict=True):
+        assert table.request(token, [row]) == GRANTED
+    for token, row in zip(tokens, (B, C, D), strict=False):
+        assert table.request(token, [row]) == WAITING
+    assert table.request(tokens[3], [A]) == DENIED
+    assert table.holds_rows(tokens[3]), "it keeps its locked rows"
     assert end(table, tokens[3]) == [tokens[2]]
 
 
-def test_a_transaction_that_gives_up_keeps_what_it_has(table: RowLocks) -> None:
-    table.ask(b"1", [A])
-    table.ask(b"2", [B])
-    table.ask(b"2", [A, C])
-    table.ask(b"3", [C])
-    table.ask(b"4", [B])
-    table.give_up(b"2")
+def test_transaction_that_gives_up_waiting_keeps_its_rows(table: RowLocks) -> None:
+    table.request(b"1", [A])
+    table.request(b"2", [B])
+    table.request(b"2", [A, C])
+    table.request(b"3", [C])
+    table.request(b"4", [B])
+    table.withdraw_request(b"2")
     assert table.grant_next() == [b"3"]
     assert end(table, b"2") == [b"4"]
 
 
-def test_nowait_has_all_or_nothing_and_skip_what_is_free(table: RowLocks) -> None:
-    table.ask(b"1", [A])
-    table.ask(b"2", [A, B])
-    assert table.ask(b"3", [A, B, C], Wanted.NOWAIT) == (RowsResult.REFUSED, (0, 1))
+def test_nowait_locks_all_rows_or_none_and_skip_locks_the_free_rows(table: RowLocks) -> None:
+    table.request(b"1", [A])
+    table.request(b"2", [A, B])
+    assert table.request(b"3", [A, B, C], WaitPolicy.NOWAIT) == (RowsResult.REJECTED, (0, 1))
     assert len(table) == 1
-    assert table.ask(b"3", [A, B, C], Wanted.SKIP) == (RowsResult.GRANTED, (0, 1))
-    assert table.ask(b"4", [C], Wanted.SKIP) == (RowsResult.GRANTED, (0,))
-    assert table.ask(b"4", [C], Wanted.NOWAIT) == (RowsResult.REFUSED, (0,))
-    assert table.ask(b"1", [A, B], Wanted.NOWAIT) == GRANTED, (
-        "who wants B waits for this transaction"
+    assert table.request(b"3", [A, B, C], WaitPolicy.SKIP) == (RowsResult.GRANTED, (0, 1))
+    assert table.request(b"4", [C], WaitPolicy.SKIP) == (RowsResult.GRANTED, (0,))
+    assert table.request(b"4", [C], WaitPolicy.NOWAIT) == (RowsResult.REJECTED, (0,))
+    assert table.request(b"1", [A, B], WaitPolicy.NOWAIT) == GRANTED, (
+        "the waiter for B is blocked by this transaction"
     )
 
 
-def test_what_transactions_had_before_is_theirs_unless_others_have_it(table: RowLocks) -> None:
-    table.ask(b"2", [A])
-    table.ask(b"3", [A, B])
-    table.keep(b"1", [A, B])
+def test_keep_restores_row_locks_unless_another_transaction_holds_them(table: RowLocks) -> None:
+    table.request(b"2", [A])
+    table.request(b"3", [A, B])
+    table.reclaim(b"1", [A, B])
     assert end(table, b"2") == []
     assert end(table, b"1") == [b"3"]
 
 
-def test_a_write_meets_the_rows_of_others_and_a_statement_meets_none(
+def test_rows_locked_by_others_block_row_writes_but_not_statements(
     table: RowLocks,
 ) -> None:
-    table.ask(b"1", [A])
-    table.ask(b"2", [B, C])
+    table.request(b"1", [A])
+    table.request(b"2", [B, C])
     assert table.blocking_rows(b"1", update(5, 0, 2)) == [C]
     assert table.blocking_rows(b"w", encode_command(Command(b"w", 0, Barrier()))) == []
     pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
@@ -142,7 +142,7 @@ def test_a_write_meets_the_rows_of_others_and_a_statement_meets_none(
 TOKENS = st.sampled_from([b"1", b"2", b"3", b"4", b"5"])
 ROWS = st.lists(st.sampled_from([A, B, C, D]), max_size=3, unique=True)
 STEPS = st.lists(
-    st.tuples(st.just("ask"), TOKENS, ROWS, st.sampled_from(Wanted))
+    st.tuples(st.just("ask"), TOKENS, ROWS, st.sampled_from(WaitPolicy))
     | st.tuples(st.sampled_from(["end", "give up"]), TOKENS),
     max_size=40,
 )
@@ -153,26 +153,26 @@ class Model:
 
     def __init__(self) -> None:
         self.table = RowLocks()
-        self.has: dict[bytes, set[PackedRowName]] = {}
-        self.asked: dict[bytes, list[PackedRowName]] = {}
+        self.has: dict[bytes, set[PackedRowId]] = {}
+        self.asked: dict[bytes, list[PackedRowId]] = {}
 
     def step(self, what: str, token: bytes, *arguments: Any) -> None:
         if what == "ask" and token not in self.asked:
-            self.ask(token, *arguments)
+            self.request(token, *arguments)
         elif what == "end":
             self.table.end(token)
             self.has.pop(token, None)
             self.asked.pop(token, None)
         elif what == "give up":
-            self.table.give_up(token)
+            self.table.withdraw_request(token)
             self.asked.pop(token, None)
         for other in self.table.grant_next():
             self.granted(other, self.asked.pop(other))
 
-    def ask(self, token: bytes, rows: list[PackedRowName], wanted: Wanted) -> None:
-        answer, taken = self.table.ask(token, rows, wanted)
+    def request(self, token: bytes, rows: list[PackedRowId], wanted: WaitPolicy) -> None:
+        answer, taken = self.table.request(token, rows, wanted)
         if answer is RowsResult.WAITING:
-            assert wanted is Wanted.WAIT
+            assert wanted is WaitPolicy.WAIT
             self.asked[token] = rows
         elif answer is RowsResult.GRANTED:
             left = [row for position, row in enumerate(rows) if position not in taken]
@@ -185,13 +185,13 @@ class Model:
 
 @settings(max_examples=500)
 @given(STEPS)
-def test_no_two_have_the_same_and_all_that_wait_come_to_their_turn(steps: list[Any]) -> None:
+def test_row_locks_are_exclusive_and_never_deadlock(steps: list[Any]) -> None:
     model = Model()
     for step in steps:
         model.step(*step)
     while model.asked:
         able = [token for token in model.has if token not in model.asked and model.has[token]]
-        assert able, "all that have something wait"
+        assert able, "deadlock: every holder is waiting"
         model.step("end", able[0])
     for token in list(model.has):
         model.step("end", token)

@@ -1,4 +1,4 @@
-"""A slow machine gets its turn, or is not ready and says why. The others keep their pace."""
+"""A slow machine gets the write lock or reports why it is not ready, and slows no others down."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.node.problems import Kind
-from raftdjango.write_lock.turns import KEPT_S, RECOVERY_S
+from raftdjango.node.problems import ProblemKind
+from raftdjango.write_lock.fairness import RECOVERY_PERIOD_S, SLOW_DELAY_THRESHOLD_S
 from tests.raftdjango.write_lock.faults import elect
 from tests.raftdjango.write_lock.slow_machines import (
     COMMIT_TIMEOUT_S,
@@ -51,7 +51,7 @@ def await_slowness(cluster, name: str) -> str:
     def reason() -> str:
         return cluster.status(name)["not_ready_reason"]
 
-    return wait_until(lambda: "it is slow" in reason() and reason(), f"{name} to be slow")
+    return wait_until(lambda: "The node is slow" in reason() and reason(), f"{name} to be slow")
 
 
 def throughout(cluster, seconds: int, holds) -> None:
@@ -64,7 +64,7 @@ def throughout(cluster, seconds: int, holds) -> None:
     ("slow", "name", "seconds"),
     [(slow_log, "n3", 0.5), (slow_applier, "r1", 0.8)],
 )
-def test_a_slow_machine_gets_its_turn(cluster, slow, name, seconds):
+def test_slow_machine_is_granted_the_lock(cluster, slow, name, seconds):
     others = others_write(cluster, name)
     slow(cluster, name, seconds)
     cluster.pass_time(5)
@@ -94,40 +94,42 @@ def test_a_busy_slow_machine_leaves_service_and_the_others_keep_their_pace(
     assert min(turns[1:]) >= 0.75 * 10 / INTERVAL_S
 
 
-def test_a_slow_machine_that_writes_alone_does_not_rest(cluster):
+def test_slow_machine_is_not_throttled_if_it_is_the_only_writer(cluster):
     slow_log(cluster, "n3", 0.2)
     own = Traffic(cluster, "n3", interval_s=0, workers=4)
     cluster.pass_time(10)
     assert len(own.waits) >= 0.8 * 10 / 0.2
 
 
-def test_the_state_outlasts_the_transactions_and_ends_with_its_cause(cluster):
+def test_slow_machine_stays_unready_until_its_disk_recovers(cluster):
     Traffic(cluster, "n1", 0.7)
     slow_log(cluster, "n3", 0.5)
     own = Traffic(cluster, "n3", interval_s=0, workers=2)
     await_slowness(cluster, "n3")
     own.finish()
-    throughout(cluster, int(RECOVERY_S) + 5, lambda: not cluster.status("n3")["ready"])
+    throughout(cluster, int(RECOVERY_PERIOD_S) + 5, lambda: not cluster.status("n3")["ready"])
     slow_log(cluster, "n3", 0)
     cluster.await_ready("n3")
-    assert cluster.log_of("n3").count("is not ready: it is slow") == 1
+    assert cluster.log_of("n3").count("is not ready. The node is slow") == 1
 
 
-@carries_out(Kind.SLOW_DISK)
-def test_a_machine_that_is_too_slow_for_a_turn_says_so_and_can_be_replaced(cluster):
+@carries_out(ProblemKind.SLOW_DISK)
+def test_machine_too_slow_to_get_the_lock_is_reported_and_can_be_replaced(cluster):
     others = others_write(cluster, "n3")
     slow_log(cluster, "n3", 5)
     cluster.pass_time(1)
     own = Traffic(cluster, "n3", interval_s=60)
-    cluster.pass_time(KEPT_S + 3)
+    cluster.pass_time(SLOW_DELAY_THRESHOLD_S + 3)
     health = cluster.status("n1")["health"]
-    assert health["summary"].startswith("Degraded: n3 is not ready: it is slow: it applies writes")
-    assert "check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
+    assert health["summary"].startswith(
+        "Degraded: n3 is not ready. The node is slow: it applies writes"
+    )
+    assert "Check its disk" in wait_until(lambda: own.failures, "the end of the wait")[0]
     assert all(max(each.waits) < 4 and not each.failures for each in others)
 
-    advice = await_problem(Kind.SLOW_DISK, lambda: cluster.status("n1"))
-    assert "stop its raftnode" in advice
-    assert advice.endswith("raftctl replace n3.")
+    advice = await_problem(ProblemKind.SLOW_DISK, lambda: cluster.status("n1"))
+    assert "stop the slow raftnode" in advice
+    assert advice.endswith("raftctl replace n3' on another machine.")
     cluster.stop("n3")
     raftctl(cluster, "n1", "replace", node="n3")
     cluster.lose_disk("n3")
@@ -166,7 +168,7 @@ def test_slowness_in_different_databases_leaves_a_machine_in_service(monkeypatch
         assert served.count(0) <= 3, served
 
 
-def test_one_stall_is_no_slowness(cluster):
+def test_single_stall_does_not_mark_a_machine_as_slow(cluster):
     others_write(cluster, "n3")
     slow_applier(cluster, "n3", 8)
     cluster.pass_time(1)
@@ -175,7 +177,7 @@ def test_one_stall_is_no_slowness(cluster):
 
 
 @pytest.mark.parametrize(("slow", "seconds"), [(slow_log, 1), (slow_applier, 1)])
-def test_if_all_are_slow_all_serve_and_take_turns(cluster, slow, seconds):
+def test_if_all_machines_are_slow_all_stay_ready_and_get_the_lock(cluster, slow, seconds):
     for name in cluster.names:
         slow(cluster, name, seconds)
     everywhere = [Traffic(cluster, name, interval_s=0) for name in cluster.names]
@@ -216,7 +218,9 @@ def test_a_write_does_not_wait_for_ever_for_a_log_that_hangs(cluster):
     write(cluster, cluster.client("n2"), 1)
     client = cluster.client("n3")
     proposal = command(insert(cluster.version, 2, "late"), client=client)
-    writing = cluster.begin(client.propose, *proposal, timeout_s=COMMIT_TIMEOUT_S, patient=True)
+    writing = cluster.begin(
+        client.propose, *proposal, timeout_s=COMMIT_TIMEOUT_S, wait_while_applying=True
+    )
     cluster.pass_time(COMMIT_TIMEOUT_S + 1)
     assert writing.done()
     with pytest.raises(CommitUncertain):

@@ -1,49 +1,51 @@
-"""A raftnode that stands still for well under the election timeout costs no holder its lock."""
+"""A holder keeps its lock if a raftnode stalls for well under the election timeout."""
 
 from __future__ import annotations
 
 import pytest
 
 from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.write_lock.leader import LockKeeper
+from raftdjango.write_lock.leader import LockManager
 
 
 class Leader:
-    """A leader that has granted the write lock to a worker of n2."""
+    """A leader that has granted the write lock to a process on n2."""
 
     last_index = 0
 
     def __init__(self, election_timeout_s: float) -> None:
         self.time = 0.0
-        self.keeper = LockKeeper(self, lambda to, message: None, election_timeout_s)
+        self.manager = LockManager(self, lambda to, message: None, election_timeout_s)
         self.grant()
 
     def grant(self) -> None:
-        take = LockMessage(token=b"t", kind=LockMessage.TAKE, request=1, holder="a test")
-        self.keeper.on_message("n2", take)
+        take = LockMessage(token=b"t", kind=LockMessage.ACQUIRE, request_number=1, holder="a test")
+        self.manager.on_message("n2", take)
 
     def now(self) -> float:
         return self.time
 
     def holds_after(self, *sweeps_s: float) -> bool:
-        """Sweep after each of these times, and return whether the worker still has the lock."""
+        """Sweep after each of these times, and return whether the process still has the lock."""
         for seconds in sweeps_s:
             self.time += seconds
-            self.keeper.sweep()
-        return self.keeper.holder == b"t"
+            self.manager.sweep()
+        return self.manager.holder == b"t"
 
 
 @pytest.mark.parametrize(("election_timeout_s", "sweeps"), [(0.3, 8), (1, 8), (5, 40)])
-def test_a_node_may_be_silent_for_the_election_timeout_and_a_second(election_timeout_s, sweeps):
+def test_node_may_be_silent_for_the_election_timeout_but_at_least_a_second(
+    election_timeout_s, sweeps
+):
     leader = Leader(election_timeout_s)
     assert leader.holds_after(*[0.125] * (sweeps - 1))
     assert not leader.holds_after(0.125)
 
 
-def test_a_leader_that_stood_still_reads_the_confirmations_first():
+def test_stalled_leader_reads_confirmations_before_expiring_locks():
     leader = Leader(1)
     assert leader.holds_after(0.125, 0.875)
-    leader.keeper.on_message("n2", LockMessage(token=b"t", kind=LockMessage.HOLD))
+    leader.manager.on_message("n2", LockMessage(token=b"t", kind=LockMessage.HOLD))
     assert leader.holds_after(0.125)
 
 
@@ -53,10 +55,10 @@ def test_a_leader_that_is_always_late_still_ends_the_locks_of_a_silent_node():
 
 @pytest.mark.parametrize(("earlier_s", "sweeps_s"), [((), (0.05, 0.96)), ((0.5,), (1.01,))])
 def test_a_time_without_locks_does_not_count_as_a_stall(earlier_s, sweeps_s):
-    """The node does not sweep a keeper that has nothing to look after."""
+    """The node does not sweep its lock manager while there are no locks."""
     leader = Leader(1)
     assert leader.holds_after(*earlier_s)
-    leader.keeper.on_message("n2", LockMessage(token=b"t", kind=LockMessage.END))
+    leader.manager.on_message("n2", LockMessage(token=b"t", kind=LockMessage.END))
     leader.time += 60
     leader.grant()
     assert leader.holds_after(*sweeps_s)

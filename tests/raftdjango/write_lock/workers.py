@@ -1,12 +1,12 @@
-"""Workers that ask simulated raftnodes for locks, and write. None of them makes the test wait."""
+"""Simulated application processes that take locks and write without blocking the test."""
 
 from __future__ import annotations
 
 from contextlib import closing
 
 from raftdjango.client import LockedOut
-from raftdjango.entries import BlindDelete, Command, VerdictKind, WriteSet, encode_command
-from raftdjango.wire.worker_pb2 import LockState
+from raftdjango.entries import ApplyResultKind, BlindDelete, Command, WriteSet, encode_command
+from raftdjango.wire.application_pb2 import LockState
 from tests.support.node.nodes import NOTES, asking
 from tests.support.simulated_nodes.clockwork import Event
 
@@ -17,13 +17,13 @@ SENT_BACK = "sent back"
 
 
 class Workers:
-    """The workers of one machine: one for each transaction, with a connection of its own."""
+    """One machine's application processes, each with one transaction and its own connection."""
 
     def __init__(self, cluster, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.answered: dict[bytes, LockState] = {}
         """The last answer to each transaction, unless that said to go on waiting."""
-        self.why: dict[bytes, str] = {}
+        self.reason: dict[bytes, str] = {}
         """The reason for waiting that each transaction last received."""
         self.ends: dict[bytes, int | str] = {}
         """The log index of each write that has returned, or `SENT_BACK`."""
@@ -31,7 +31,7 @@ class Workers:
         self._may_apply = Event()
 
     def take(self, token: bytes, *keys: int, **options) -> bool:
-        """Ask for notes or for the write lock. Return whether they are granted in a moment."""
+        """Request row locks, or the write lock if no keys are given. Return whether granted."""
         self.begin_taking(token, *keys, **options)
         self._wait_a_moment(token)
         return self.has(token)
@@ -40,7 +40,7 @@ class Workers:
         def take(client) -> None:
             request = asking(token, *keys, **options)
             while (state := client.lock(request, timeout_s=timeout_s)).waiting:
-                self.why[token] = state.why
+                self.reason[token] = state.reason
             self.answered[token] = state
 
         self.answered.pop(token, None)
@@ -53,10 +53,10 @@ class Workers:
     def waits(self, token: bytes) -> bool:
         return token in self._calls and not self._calls[token].done()
 
-    def keep(self, token: bytes) -> LockState:
-        """Ask whether the transaction still has the write lock, as a worker's watchdog does."""
+    def keep_alive(self, token: bytes) -> LockState:
+        """Ask whether the transaction still has the write lock, as the watchdog does."""
         with closing(self.cluster.client(self.name)) as client:
-            return client.keep(token)
+            return client.keep_alive(token)
 
     def end(self, token: bytes, *, keep_rows: bool = False) -> None:
         """End a transaction, also one that waits. With `keep_rows`, only yield the write lock."""
@@ -67,7 +67,7 @@ class Workers:
         self._wait_a_moment(token)
 
     def kill(self, token: bytes) -> None:
-        """Close the worker's connection without a word, as the end of its process does."""
+        """Close the connection without unlocking, as if its process had been killed."""
         self._clients.pop(token).close()
 
     def write(self, token: bytes, body=1, **options) -> None:
@@ -75,7 +75,7 @@ class Workers:
         self.begin_writing(token, body, **options)
         self._wait_a_moment(token)
 
-    def begin_writing(self, token: bytes, body=1, *, may_send_back: bool = True) -> None:
+    def begin_writing(self, token: bytes, body=1, *, fail_if_locked: bool = True) -> None:
         if isinstance(body, int):
             body = WriteSet(self.cluster.version, (BlindDelete(NOTES, ((body,),)),))
 
@@ -84,12 +84,12 @@ class Workers:
             command = encode_command(Command(token, expires_at_ms, body))
             try:
                 outcome = client.propose(
-                    token, command, timeout_s=TIMEOUT_S, may_send_back=may_send_back
+                    token, command, timeout_s=TIMEOUT_S, fail_if_locked=fail_if_locked
                 )
             except LockedOut:
                 self.ends[token] = SENT_BACK
             else:
-                assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+                assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
                 self.ends[token] = outcome.log_index
 
         self.ends.pop(token, None)
@@ -109,7 +109,7 @@ class Workers:
             self.cluster.pass_time(MOMENT_S)
 
     def raise_errors(self) -> None:
-        """Raise what a worker has raised, if one has."""
+        """Re-raise the exception of any process that has failed."""
         for call in self._calls.values():
             if call.done():
                 call.result()
@@ -129,7 +129,7 @@ class Workers:
 
 
 def applied(cluster) -> list[bytes]:
-    """Return the tokens of the workers' writes that any node has applied, in the log's order."""
+    """Return the tokens of the processes' writes that any node has applied, in the log's order."""
     sql = "SELECT proposal_id FROM raftdjango_outcome ORDER BY log_index"
     rows = max((cluster.rows(name, sql) for name in cluster.running), key=len)
     return [token for (token,) in rows if token in cluster.proposed]

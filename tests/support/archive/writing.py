@@ -10,12 +10,19 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftdjango.applier import Applier, Gate, LogEntry, open_database
-from raftdjango.archive import Archive, Piece, Timeline, pieces
-from raftdjango.archive.writing import in_segments, write_base, write_segment
-from raftdjango.entries import Barrier, Body, Command, FormCluster, RaiseLevel, encode_command
-from raftdjango.entries.commands import LEVEL
+from raftdjango.archive import Archive, ArchiveFile, Timeline, files
+from raftdjango.archive.writing import split_into_segments, write_base, write_segment
+from raftdjango.entries import (
+    Barrier,
+    Body,
+    Command,
+    FormCluster,
+    RaiseFormatVersion,
+    encode_command,
+)
+from raftdjango.entries.commands import FORMAT_VERSION
 from raftdjango.entries.feed import FeedEntry
-from raftdjango.fileio.places import Folder, Place
+from raftdjango.fileio.locations import DirectoryLocation, Location
 
 CLUSTER_ID = bytes(range(16))
 START_MS = 1_800_000_000_000
@@ -24,9 +31,9 @@ START_MS = 1_800_000_000_000
 class ArchivedDatabase:
     """A database with a real applier, whose entries go to an archive.
 
-    It begins with two entries that form the cluster, and a base:
+    It begins with two entries that form the cluster, and a base backup:
 
-        with closing(ArchivedDatabase(folder, tmp_path / "db")) as source:
+        with closing(ArchivedDatabase(directory, tmp_path / "db")) as source:
             source.apply(WriteSet(source.applier.state.schema_version, (...,)), time_ms=...)
             source.flush()  # Ends a segment. So does `close`.
             source.base()
@@ -36,16 +43,16 @@ class ArchivedDatabase:
 
     def __init__(
         self,
-        place: Path | Place,
+        place: Path | Location,
         database: Path,
         *,
         group: str = "default",
         cluster_id: bytes = CLUSTER_ID,
         time_ms: int = START_MS,
     ) -> None:
-        if not isinstance(place, Place):
+        if not isinstance(place, Location):
             place.mkdir(exist_ok=True)
-            place = Folder(place)
+            place = DirectoryLocation(place)
         self.archive = Archive(place, group)
         self.timeline: Timeline = self.archive.timeline(f"{cluster_id.hex()}-1")
         self.connection = open_database(database)
@@ -56,19 +63,23 @@ class ArchivedDatabase:
         self._pending: list[FeedEntry] = []
         self._after_ms = -1
         self.clock_ms = 0
-        """How far the writer's clock is ahead."""
+        """How far the writer's wall clock is ahead."""
         self.holds_time = False
-        """Whether the times stand still while that clock is behind them. 0.3 let them run back."""
+        """Whether timestamps pause when the clock is set back. In 0.3 they ran backwards."""
         nodes = (("n1", "http://127.0.0.1:7001"),)
-        self.apply(FormCluster(cluster_id, group, nodes), RaiseLevel(LEVEL), time_ms=time_ms)
+        self.apply(
+            FormCluster(cluster_id, group, nodes),
+            RaiseFormatVersion(FORMAT_VERSION),
+            time_ms=time_ms,
+        )
         self.base()
 
     def apply(
         self, *bodies: Body | Command | None, time_ms: int | None = None, rejection: str = ""
     ) -> FeedEntry:
-        """Apply entries in one batch, by default a second after the last. Return the last one.
+        """Apply entries in one batch, by default a second after the last. Return the last entry.
 
-        Any other time begins a term, as if the cluster had been down until then.
+        Passing `time_ms` starts a new term, as if the cluster had been down until then.
         """
         term = self.last.term + (time_ms is not None)
         self._now_ms = self._now_ms + 1000 if time_ms is None else time_ms
@@ -87,23 +98,27 @@ class ArchivedDatabase:
             self._pending.append(self.last)
         return self.last
 
-    def flush(self, folder: str = pieces.RECENT) -> list[Piece]:
+    def flush(self, directory: str = files.RECENT) -> list[ArchiveFile]:
         """Write the entries since the last call as one segment, or more if they need it."""
         written = []
-        for segment in in_segments(self._pending):
+        for segment in split_into_segments(self._pending):
             written.append(
                 write_segment(
-                    self.timeline, segment, after_ms=self._after_ms, machine="n1", folder=folder
+                    self.timeline,
+                    segment,
+                    after_ms=self._after_ms,
+                    machine="n1",
+                    directory=directory,
                 )
             )
             self._after_ms = segment[-1].cluster_ms
         self._pending = []
         return written
 
-    def base(self) -> Piece:
-        """Write the database as it is now as a base."""
-        with tempfile.TemporaryDirectory() as folder:  # Old SQLite has no serialize().
-            with closing(sqlite3.connect(file := Path(folder, "base"))) as copy:
+    def base(self) -> ArchiveFile:
+        """Write a base backup of the current database."""
+        with tempfile.TemporaryDirectory() as directory:  # Old SQLite has no serialize().
+            with closing(sqlite3.connect(file := Path(directory, "base"))) as copy:
                 copy.execute("PRAGMA synchronous = OFF")
                 self.connection.backup(copy)
             data = io.BytesIO(file.read_bytes())
@@ -115,7 +130,7 @@ class ArchivedDatabase:
         self.last = replace(self.last, cluster_ms=self.last.cluster_ms + int(1000 * seconds))
 
     def become(self, name: str) -> None:
-        """Go on in another timeline, as after `raftctl recover` or on a disk that was put back."""
+        """Switch to another timeline, as after `raftctl recover` or a disk rollback."""
         self.flush()
         self.timeline = self.archive.timeline(name)
         self.connection.execute(

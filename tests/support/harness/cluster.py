@@ -1,7 +1,7 @@
-"""Start, kill and query the raftnodes of a cluster, and start workers and commands beside them.
+"""Start, kill and query the raftnodes of a cluster, and run other processes beside them.
 
-Each node has a folder that stands for its machine, with the database, `DATA_DIR` and the logs. The
-Django settings of its processes read their share of the configuration as JSON from the environment
+Each node has a directory that represents its machine, with the database, `DATA_DIR` and the logs.
+The Django settings of its processes read the node's configuration as JSON from the environment
 variable `CLUSTER_NODE`; see `tests.support.project.settings`.
 """
 
@@ -28,7 +28,7 @@ from django.db import OperationalError
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import LEVEL
+from raftdjango.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas, dump
 from tests.support.harness.forked import ROOT, Process, run_module
 from tests.support.harness.ports import free_ports
@@ -37,9 +37,9 @@ from tests.support.waiting import TIMEOUT_S, wait_until, wait_while, why_unsettl
 
 STATUS_TIMEOUT_S = 2.0
 STEADY = {"ELECTION_TIMEOUT_MS": 5000}
-"""With these settings a busy machine causes no election, and costs no transaction its lock.
+"""Settings under which a busy machine causes no elections and no lost write locks.
 
-The first election takes five seconds longer. A leader that is killed is replaced as soon as ever.
+The first election takes five seconds longer. A killed leader is replaced as quickly as usual.
 """
 
 _naming_group = threading.Lock()
@@ -55,16 +55,16 @@ class Cluster:
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         size: int = 3,
         *,
         django_settings: str = "tests.support.project.settings",
         forks: bool = True,
         **raftdjango: Any,
     ) -> None:
-        # The client that asks for a node's status reads this process' Django settings.
+        # The client that asks for a node's status reads this process's Django settings.
         os.environ.setdefault("DJANGO_SETTINGS_MODULE", "tests.settings")
-        self.folder = folder
+        self.directory = directory
         self.names = [f"n{n + 1}" for n in range(size)]
         self.urls = {
             name: f"http://127.0.0.1:{port}"
@@ -74,13 +74,13 @@ class Cluster:
         self.settings = {"SECRET": "what the nodes of the tests sign with", **raftdjango}
         """The part of `RAFTDJANGO` that is the same on all nodes."""
         self.own_settings: dict[str, dict[str, Any]] = {}
-        """The keys of `RAFTDJANGO` that one node has besides, or in place of, the common ones."""
+        """Per-node additions to and overrides of the common `RAFTDJANGO` settings."""
         self.nodes_setting = dict.fromkeys(self.names, self.urls)
         """The `NODES` setting of each node."""
         self.listen: dict[str, str] = {}
         """The `LISTEN` setting of each node that is behind a proxy."""
         self.roots = dict.fromkeys(self.names, ROOT)
-        """The folder with the sources that each node and its workers run."""
+        """The directory with the sources that each node and its application processes run."""
         self.files = ["db.sqlite3"]
         """The file names of the replicated databases, the default one first.
 
@@ -96,7 +96,7 @@ class Cluster:
         self._processes: list[Process] = []
         self._clients: dict[tuple[str, str], SocketClient] = {}
         for name in self.names:
-            (folder / name).mkdir(parents=True)
+            (directory / name).mkdir(parents=True)
 
     def __enter__(self) -> Self:
         return self
@@ -117,14 +117,14 @@ class Cluster:
     # Files and settings of a node
 
     def database(self, name: str) -> Path:
-        return self.folder / name / self.files[0]
+        return self.directory / name / self.files[0]
 
     def data_dir(self, name: str) -> Path:
-        return self.folder / name / "raft"
+        return self.directory / name / "raft"
 
     def log_of(self, name: str) -> str:
         """Return all that a node's raftnode has printed, before and after restarts."""
-        return (self.folder / name / "raftnode.log").read_text()
+        return (self.directory / name / "raftnode.log").read_text()
 
     def environment(self, name: str) -> dict[str, str]:
         """Return the environment variables for any process of a node."""
@@ -156,7 +156,7 @@ class Cluster:
 
     def lose_database(self, name: str) -> None:
         """Delete the default database of a node that is down, and leave its log."""
-        for path in (self.folder / name).glob(f"{self.files[0]}*"):
+        for path in (self.directory / name).glob(f"{self.files[0]}*"):
             path.unlink()
 
     def lose_disk(self, name: str) -> None:
@@ -164,14 +164,14 @@ class Cluster:
         self.lose_database(name)
         shutil.rmtree(self.data_dir(name))
 
-    # Starting and ending nodes
+    # Starting and stopping nodes
 
     def start(
         self, *names: str, options: Sequence[str] = (), file_bytes_max: int | None = None
     ) -> None:
         """Start raftnodes without waiting for them.
 
-        With `file_bytes_max`, the system refuses them larger files, which imitates a full disk.
+        `file_bytes_max` limits the size of the files that they can write, to imitate a full disk.
         """
         limit = None
         if file_bytes_max is not None:
@@ -182,7 +182,7 @@ class Cluster:
 
     def add_replica(self, name: str, follow: str, *, start: bool = True) -> None:
         """Add a machine that follows a member or a replica, and start it without waiting."""
-        (self.folder / name).mkdir()
+        (self.directory / name).mkdir()
         self.replicas[name] = url = f"http://127.0.0.1:{free_ports(1)[0]}"
         self.nodes_setting[name], self.roots[name] = self.urls, ROOT
         self.replica_options[name] = ["--follow", (self.urls | self.replicas)[follow], "--url", url]
@@ -192,7 +192,8 @@ class Cluster:
     def add_three_replicas(self) -> None:
         """Start two replicas of members and a replica of a replica, and wait for them."""
         for name, source in {"r1": "n1", "r2": "r1", "r3": "n3"}.items():
-            # Otherwise it begins with another source, and its move costs a transaction its lock.
+            # Otherwise the replica starts with another source, and switching later makes a
+            # transaction lose its lock.
             if source in self.replicas:
                 self.await_ready(source)
             self.add_replica(name, source)
@@ -205,10 +206,11 @@ class Cluster:
         return [*self.names, *self.replicas]
 
     def start_and_migrate(self) -> None:
-        """Start all nodes, wait for a leader, and make the project's tables on all nodes.
+        """Start all nodes, wait for a leader, and create the project's tables on all nodes.
 
         Unless a node runs an earlier release, also wait for the entries that a new cluster appends
-        by itself: the newest level, and each member's data directory. The nodes are settled then.
+        automatically: the newest format version, and each member's incarnation. The nodes have
+        settled when this returns.
         """
         self.start()
         self.leader()
@@ -235,7 +237,7 @@ class Cluster:
             self.nodes[name].wait()
 
     def stop(self, name: str) -> int:
-        """Send SIGTERM to a raftnode, and return its exit code."""
+        """Send SIGTERM to a raftnode, and return its exit status."""
         self.signal(signal.SIGTERM, name)
         return self.nodes[name].wait(TIMEOUT_S)
 
@@ -249,14 +251,14 @@ class Cluster:
     # Other processes on a node
 
     def worker(self, name: str, **variables: str) -> Worker:
-        """Start a worker on a node, with these further environment variables."""
-        log = self.folder / name / "worker.log"
+        """Start an application process on a node, with these extra environment variables."""
+        log = self.directory / name / "worker.log"
         worker = Worker(self.environment(name) | variables, log, self.roots[name])
         self.workers.append(worker)
         return worker
 
     def dismiss_workers(self, *workers: Worker) -> None:
-        """Kill these workers, or all if none is given."""
+        """Kill these application processes, or all of them if none is given."""
         for worker in workers or list(self.workers):
             self.workers.remove(worker)
             worker.close()
@@ -269,8 +271,8 @@ class Cluster:
         log: str,
         preexec_fn: Callable[[], object] | None = None,
     ) -> Process:
-        """Start `python -m command` on a node; its output goes to `log` in the node's folder."""
-        with (self.folder / name / log).open("ab") as file:
+        """Start `python -m command` on a node; its output goes to `log` in the node's directory."""
+        with (self.directory / name / log).open("ab") as file:
             process = self._run(name, command, stdout=file, stderr=file, preexec_fn=preexec_fn)
         self._processes = [*(each for each in self._processes if each.poll() is None), process]
         return process
@@ -278,7 +280,7 @@ class Cluster:
     def manage(
         self, name: str, *arguments: str, timeout_s: float = TIMEOUT_S
     ) -> subprocess.CompletedProcess[str]:
-        """Run a management command on a node, and return its exit code and output."""
+        """Run a management command on a node, and return its exit status and output."""
         with TemporaryFile("w+") as stdout, TemporaryFile("w+") as stderr:
             process = self._run(name, ["django", *arguments], stdout=stdout, stderr=stderr)
             try:
@@ -314,14 +316,14 @@ class Cluster:
         return [name for name, process in self.nodes.items() if process.poll() is None]
 
     def client(self, name: str, alias: str = "default") -> SocketClient:
-        """Return a new client of a node's worker socket, which the caller closes."""
+        """Return a new client of a node's application socket. The caller must close it."""
         settings = Settings(
             node_id=name,
             nodes=self.urls,
             data_dir=self.data_dir(name),
             commit_timeout_s=STATUS_TIMEOUT_S,
         )
-        database = self.folder / name / self.databases[alias]
+        database = self.directory / name / self.databases[alias]
         # Another alias is not among the `DATABASES` of this process.
         with _naming_group, mock.patch("raftdjango.client.socket.group_of", return_value=alias):
             return SocketClient(alias, settings=settings, database=database)
@@ -350,8 +352,11 @@ class Cluster:
         )
 
     def await_level(self, name: str) -> None:
-        """Wait until a node has the newest level, to which a new cluster rises by itself."""
-        wait_until(lambda: self.status(name).get("level") == LEVEL, f"{name} to have level {LEVEL}")
+        """Wait until a node has the newest format version, as a new cluster soon does."""
+        wait_until(
+            lambda: self.status(name).get("level") == FORMAT_VERSION,
+            f"{name} to have level {FORMAT_VERSION}",
+        )
 
     def leader(self, *names: str) -> str:
         """Wait until these nodes agree that one of them leads, and return its name."""
@@ -389,11 +394,11 @@ class Cluster:
     def assert_equal(self, *names: str) -> None:
         """Wait until these nodes have applied the same entries, and compare their databases.
 
-        This reads only the files, so unlike `settle` it is quick, and it works while workers write
+        This reads only the files, so unlike `settle` it is quick, and it works during writes
         and while nodes are down or have no leader.
         """
         for file in self.files:
-            paths = [self.folder / name / file for name in names or self.names]
+            paths = [self.directory / name / file for name in names or self.names]
             with closing(Replicas(paths)) as replicas:
                 replicas.compare()
 

@@ -21,20 +21,20 @@ class NotEqual(AssertionError):
 
 
 class Replicas:
-    """The copies of one database on several nodes. The connections stay open until `close()`."""
+    """The files of one database on several nodes. Connections stay open until `close()`."""
 
     def __init__(self, paths: Sequence[Path | str]) -> None:
         self._paths = paths
         self._connections: list[sqlite3.Connection] = []
 
     def index(self) -> int:
-        """Return the applied index of the first copy."""
+        """Return the applied index of the first file."""
         return _applied_index(self._connect()[0])
 
     def compare(self, timeout_s: float = TIMEOUT_S) -> int:
-        """Wait until all copies have the same applied index, and raise `NotEqual` if they differ.
+        """Wait until all files have the same applied index, and raise `NotEqual` if they differ.
 
-        Return the number of rows in one copy.
+        Return the number of rows in one file.
         """
         with ExitStack() as stack:
 
@@ -125,7 +125,7 @@ def _applied_index(connection: sqlite3.Connection) -> int:
 def _tables(connection: sqlite3.Connection) -> list[str]:
     """Return the tables that must be equal on all nodes, with raftdjango's and SQLite's own."""
     # The layout of a full-text index depends on when its rows were written.
-    layout = shadow_tables(virtual_tables(connection), layout_only=True)
+    layout = shadow_tables(virtual_tables(connection), index_only=True)
     names = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
     return [name for (name,) in names if name not in layout]
 

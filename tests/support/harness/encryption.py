@@ -1,6 +1,6 @@
-"""Encrypts a cluster's traffic with the very blocks and commands of docs/security.md.
+"""Encrypts a cluster's traffic with the exact code blocks and commands of docs/security.md.
 
-Only addresses, paths and the node's name are replaced in them.
+Only addresses, paths and the node's name are substituted.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.needs import find
 
 PROXIES = ("nginx", "haproxy", "caddy")
 
-# These frames keep a proxy in its folder and on the loopback, and change none of its limits.
+# These templates confine a proxy to its directory and to loopback without changing its limits.
 NGINX = """
 daemon off;
 master_process off;
@@ -52,7 +52,7 @@ CADDY = """{
 """
 FRAMES = {"nginx": NGINX, "haproxy": "%s", "caddy": CADDY}
 ARGUMENTS = {
-    "nginx": "-e stderr -p {folder} -c {folder}/config",
+    "nginx": "-e stderr -p {directory} -c {directory}/config",
     "haproxy": "-db -f config",
     "caddy": "run --adapter caddyfile --config config",
 }
@@ -81,19 +81,22 @@ def tls_settings(cluster: Cluster, name: str, *, proxied: bool = False) -> dict[
 
 
 def make_certificates(cluster: Cluster) -> Path:
-    """Run the manual's command for the cluster's `NODES`, and return the folder."""
+    """Run the manual's command for the cluster's `NODES`, and return the directory."""
     (line,) = re.findall(r"^ +python manage\.py (raftcerts .*)$", section(), re.MULTILINE)
-    command, folder = shlex.split(line)
-    made = cluster.manage("n1", command, str(cluster.folder / folder))
+    command, directory = shlex.split(line)
+    made = cluster.manage("n1", command, str(cluster.directory / directory))
     assert made.returncode == 0, made.stdout + made.stderr
-    return cluster.folder / folder
+    return cluster.directory / directory
 
 
 @contextmanager
 def encrypted(
     cluster: Cluster, proxy: str = "", edit: Callable[[str], str] = str
 ) -> Iterator[None]:
-    """Give nodes that have yet to start their own TLS, or a proxy each, whose block `edit` gets."""
+    """Set up TLS for nodes that have not started yet, either built in or with a proxy each.
+
+    `edit` can modify the proxy's configuration block.
+    """
     for name in cluster.names:
         if proxy:
             cluster.move_behind_proxy(name)
@@ -107,27 +110,27 @@ def encrypted(
 
 
 def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) -> Server:
-    folder = cluster.folder / name / proxy
-    folder.mkdir()
+    directory = cluster.directory / name / proxy
+    directory.mkdir()
     (block,) = [each for each in blocks() if each.startswith(f"# /etc/{proxy}/")]
     block = _localized(edit(block).replace("n1", name), cluster, name, as_n1=True)
-    (folder / "config").write_text(FRAMES[proxy] % block)
+    (directory / "config").write_text(FRAMES[proxy] % block)
     program, port = find(proxy), urlsplit(cluster.urls[name]).port
     assert program, f"there is no {proxy} here"
     assert port
     return Server(
-        [program, *(each.format(folder=folder) for each in ARGUMENTS[proxy].split())],
+        [program, *(each.format(directory=directory) for each in ARGUMENTS[proxy].split())],
         port=port,
-        log=folder / "log",
-        environment={"HOME": str(folder)},
-        cwd=folder,
+        log=directory / "log",
+        environment={"HOME": str(directory)},
+        cwd=directory,
     )
 
 
 def _localized(text: str, cluster: Cluster, name: str, *, as_n1: bool = False) -> str:
-    """Put the cluster's addresses and folder in. With `as_n1`, n1's address stands for `name`'s."""
+    """Substitute the cluster's addresses and paths. With `as_n1`, `name` takes n1's place."""
     for number, each in enumerate([name] if as_n1 else cluster.names, 1):
         text = text.replace(f"10.0.0.{number}:7001", urlsplit(cluster.urls[each]).netloc)
     text = text.replace("10.0.0.1", "127.0.0.1")
     text = text.replace("127.0.0.1:7101", cluster.listen.get(name, ""))
-    return text.replace("/etc/mysite/tls", str(cluster.folder / "tls"))
+    return text.replace("/etc/mysite/tls", str(cluster.directory / "tls"))

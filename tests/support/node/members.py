@@ -1,14 +1,14 @@
-"""What an operator does to the members of a simulated cluster, and what the nodes say of them."""
+"""Helpers that change and inspect the membership of a simulated cluster."""
 
 from __future__ import annotations
 
 from contextlib import contextmanager
 from unittest import mock
 
-from raftdjango.entries import ChangeMember, HandOver, MemberRole, VerdictKind
+from raftdjango.entries import ApplyResultKind, ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.link.remote import Caller
-from raftdjango.ops.verbs import BY_VERB, members
-from raftdjango.ops.verbs.operation import Dialog
+from raftdjango.ops.subcommands import SUBCOMMANDS, members
+from raftdjango.ops.subcommands.operation import Dialog
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command
@@ -25,10 +25,10 @@ def formed(size, **settings):
 
 
 def change(cluster, name, body):
-    """Have an entry applied, by way of one node."""
+    """Propose a command through one node, and assert that it is applied."""
     client = cluster.client(name)
     outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
-    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
 
 
 def member_id(cluster, name):
@@ -52,7 +52,7 @@ def wipe(cluster, *names):
 
 
 def make_unheard_successor(cluster):
-    """Wipe n3, and have it hear a leader that does not hear it, once it is started."""
+    """Wipe n3, and cut its outgoing links so that after starting it can only receive."""
     wipe(cluster, "n3")
     cluster.network.cut |= {("n3", "n1"), ("n3", "n2")}
     # A leader that remembers the log of the former n3 would make its successor stop listening.
@@ -66,7 +66,7 @@ def expect(cluster, name, url):
 
 
 def remove(cluster, name):
-    """Do through n1 what `raftctl remove` does, and wait until the table lacks the member."""
+    """Do through n1 what `raftctl remove` does, and wait until the member's row is gone."""
     leaving = member_id(cluster, name)
     change(cluster, "n1", ChangeMember(leaving, role=MemberRole.LEAVING))
     wait_until(lambda: leaving not in stored_members(cluster), f"{name} to be removed")
@@ -74,13 +74,13 @@ def remove(cluster, name):
 
 def transfer(cluster, name):
     """Do through n1 what `raftctl transfer` does."""
-    change(cluster, "n1", HandOver(member_id(cluster, name)))
+    change(cluster, "n1", TransferLeadership(member_id(cluster, name)))
     wait_until(lambda: cluster.leader() == name, f"{name} to lead")
 
 
 def raftctl(cluster, name, verb, **options):
-    """Run a verb of `raftctl` on a machine, and agree to its questions."""
-    operation = BY_VERB[verb](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
+    """Run a `raftctl` subcommand on a machine, and confirm its prompts."""
+    operation = SUBCOMMANDS[verb](GROUP, Dialog(), timeout=NODE_TIMEOUT_S, **options)
     # A simulated machine has no Django connection to propose through.
     with mock.patch.object(members, "propose", lambda alias, body: change(cluster, name, body)):
         run_command(cluster[name], operation.run)
@@ -91,7 +91,7 @@ def ask(cluster, name, request, *, through="n1"):
     settings = cluster.settings(name)
     caller = Caller.of_machine(cluster.settings(through), GROUP)
     with caller.member(settings.node_id, settings.url) as client:
-        return cluster[through].process.run(cluster.begin, client.ask, request).result()
+        return cluster[through].process.run(cluster.begin, client.call_blocking, request).result()
 
 
 def stored_members(cluster):
@@ -120,7 +120,7 @@ def await_log(cluster, name, words):
 
 
 def assert_written(cluster, *writers):
-    """End the writers. Assert that all running nodes have exactly the notes that they wrote."""
+    """Stop the writers, and assert that all running nodes have exactly their notes."""
     acknowledged = sorted(key for writer in writers for key in writer.finish())
     cluster.assert_equal()
     assert acknowledged

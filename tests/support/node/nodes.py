@@ -7,19 +7,19 @@ from typing import Any
 from raftdjango.client import proposal_ids
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindInsert,
     Command,
     LockedRow,
     Pins,
     Statement,
     Table,
-    VerdictKind,
     WriteSet,
     encode_command,
 )
 from raftdjango.entries.locked_rows import encode_locked_rows
-from raftdjango.wire import worker_pb2
-from raftdjango.write_lock.node import REPEAT_S
+from raftdjango.wire import application_pb2
+from raftdjango.write_lock.node import RESEND_INTERVAL_S
 from tests.support.waiting import TIMEOUT_S
 
 GROUP = "default"
@@ -28,31 +28,31 @@ NOTES = Table("note", ("id", "text"), (0,))
 
 
 def command(body: Any, *, client: SocketClient, expires_in_ms: int = 20_000) -> tuple[bytes, bytes]:
-    """(proposal id, encoded command) that expires as a worker's would."""
+    """Return a proposal id and an encoded command that expires after `expires_in_ms`."""
     proposal_id = proposal_ids.next()
     expires_at_ms = client.cluster_time_ms() + expires_in_ms
     return proposal_id, encode_command(Command(proposal_id, expires_at_ms, body))
 
 
 def make_table(client: SocketClient) -> int:
-    """Make the table `note`; the schema version that it gives."""
+    """Create the table `note`, and return the new schema version."""
     return run_sql(client, "CREATE TABLE note (id INTEGER PRIMARY KEY AUTOINCREMENT, text TEXT)")
 
 
 def run_sql(client: SocketClient, *statements: str) -> int:
-    """Have statements run on every node, each as an entry; the schema version that the last gives."""
+    """Propose each statement as an entry, and return the resulting schema version."""
     pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
     version = 0
     for sql in statements:
         write_set = WriteSet(0, (Statement(sql, (), pins),))
         outcome = client.propose(*command(write_set, client=client), timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+        assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
         version = outcome.log_index
     return version
 
 
-def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
-    """A worker's request for these notes, or without keys for the write lock."""
+def asking(token: bytes, *keys: int, **options: Any) -> application_pb2.LockRequest:
+    """Build a request to lock these notes, or for the write lock if no keys are given."""
     if keys:
         usual: dict[str, Any] = {
             "rows": encode_locked_rows(LockedRow("note", (key,)) for key in keys)
@@ -63,16 +63,20 @@ def asking(token: bytes, *keys: int, **options: Any) -> worker_pb2.LockRequest:
             "stall_timeout_ms": int(1000 * NODE_TIMEOUT_S),
             "holder": "a test",
         }
-    return worker_pb2.LockRequest(proposal_id=token, **usual | options)
+    return application_pb2.LockRequest(proposal_id=token, **usual | options)
 
 
-def lock(client: SocketClient, token: bytes, *keys: int, **options: Any) -> worker_pb2.LockState:
-    """Ask for notes or for the write lock, and stand in the queue until there is an answer."""
+def lock(
+    client: SocketClient, token: bytes, *keys: int, **options: Any
+) -> application_pb2.LockState:
+    """Request row locks or the write lock, and wait until it is granted or denied."""
     take = asking(token, *keys, **options)
-    for _ in range(int(TIMEOUT_S / REPEAT_S)):  # No clock is read, since it may be a virtual one.
+    for _ in range(
+        int(TIMEOUT_S / RESEND_INTERVAL_S)
+    ):  # No clock is read, since it may be a virtual one.
         if not (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:
             return state
-    raise AssertionError(state.why)
+    raise AssertionError(state.reason)
 
 
 def insert(schema_version: int, key: int, text: str) -> WriteSet:
@@ -84,7 +88,7 @@ def write(cluster, client: SocketClient, key: int, *, timeout_s: float = NODE_TI
     """Insert the note with this key, and return the outcome."""
     proposal = command(insert(cluster.version, key, f"note {key}"), client=client)
     outcome = client.propose(*proposal, timeout_s=timeout_s)
-    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
     return outcome
 
 

@@ -42,12 +42,12 @@ class Group:
     leader: str | None = None
     applied_index: int = 0
     history = History()
-    why_closed: str = ""
-    context = SimpleNamespace(need=None, process=SimpleNamespace(stop=asyncio.Event()))
+    closed_reason: str = ""
+    context = SimpleNamespace(snapshot_needed=None, process=SimpleNamespace(stop=asyncio.Event()))
 
     @property
     def served(self) -> Group | None:
-        return None if self.why_closed else self
+        return None if self.closed_reason else self
 
     @property
     def state(self) -> Group:
@@ -62,16 +62,16 @@ class Group:
     def on_undelivered(self, to: str, items: Sequence[PeerItem]) -> None:
         self.lost.extend((to, item) for item in items)
 
-    def on_cut_off(self, to: str) -> None:
+    def on_disconnected(self, to: str) -> None:
         self.cut_off.append(to)
 
-    def on_gone(self, peer: str) -> None:
+    def on_peer_down(self, peer: str) -> None:
         self.gone.add(peer)
 
     def was_removed(self, member: str) -> bool:
         return False
 
-    def on_no_member(self, applied_index: int, terms: bytes) -> None: ...
+    def on_rejected_as_non_member(self, applied_index: int, terms: bytes) -> None: ...
 
     def status(self) -> dict[str, Any]:
         return self.facts
@@ -108,11 +108,11 @@ class Node:
         self.server = HttpServer(self.settings, self)
         await self.server.start()
 
-    async def join(self, nodes: dict[str, str], memory: Path | None = None) -> None:
+    async def join(self, nodes: dict[str, str], state_file: Path | None = None) -> None:
         """Create and start the transport."""
         node_id = self.settings.node_id
         incarnation = node_id.encode().ljust(16, b".")
-        self.roster = Roster(GROUP, node_id, nodes, incarnation, memory=memory)
+        self.roster = Roster(GROUP, node_id, nodes, incarnation, state_file=state_file)
         self.group.transport = Transport(self.settings, self.roster, self.group)
         self.transport.start()
 

@@ -32,7 +32,7 @@ from django.db import OperationalError
 
 from raftdjango.client.socket import SocketClient
 from raftdjango.conf import Settings
-from raftdjango.entries import LEVEL
+from raftdjango.entries import FORMAT_VERSION
 from tests.support.harness.databases import Replicas
 from tests.support.simulated_nodes.clockwork import PROCESS, Call, Loop, sleep
 from tests.support.simulated_nodes.machine import GROUP, Machine, descriptors_in
@@ -41,12 +41,12 @@ from tests.support.simulated_nodes.stand_ins import installed
 from tests.support.waiting import wait_until, wait_while, why_unsettled
 
 SEED = int(os.environ.get("RAFTDJANGO_SEED", "0"))
-"""Decides who is elected and how long messages take. A test must pass with every seed."""
+"""Determines election results and message delays. A test must pass with every seed."""
 STATUS_TIMEOUT_S = 0.01
 
 
 def running_on() -> str:
-    """Return the machine whose raftnode runs the caller, so that a patch can act on one only."""
+    """Return the name of the machine that runs the caller, so a patch can target one machine."""
     process = PROCESS.get()
     return "" if process is None else process.name
 
@@ -66,15 +66,15 @@ class Cluster:
         self.loop.channels = {}
         self.network = self.loop.network = Network(self.rng_of("network"))
         self.coverage: Counter[str] = Counter()
-        """How often each remarkable thing has happened."""
+        """How often each notable event has occurred."""
         self._settings = {"election_timeout_ms": 300, "heartbeat_ms": 50, **settings}
         self._machines: dict[str, Machine] = {}
         self._logs = Logs()
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            self.folder = Path(tempfile.mkdtemp(prefix="sim", dir="/dev/shm"))
-            self.closed_file = os.open(self.folder / "closed", os.O_RDWR | os.O_CREAT)
+            self.directory = Path(tempfile.mkdtemp(prefix="sim", dir="/dev/shm"))
+            self.closed_file = os.open(self.directory / "closed", os.O_RDWR | os.O_CREAT)
             stack.callback(self._remove_files)
             stack.enter_context(installed(self.rng_of("modules")))
             stack.enter_context(self._logs)
@@ -90,19 +90,19 @@ class Cluster:
         self._close()
 
     def _remove_files(self) -> None:
-        """Close what the killed processes have left open, and delete the machines' folders."""
-        left = set(descriptors_in(self.folder))
+        """Close what the killed processes have left open, and delete the machines' directories."""
+        left = set(descriptors_in(self.directory))
         for file in [each for each in gc.get_objects() if type(each) is io.FileIO]:
             if not file.closed and file.fileno() in left:
                 file.close()
-        for descriptor in descriptors_in(self.folder):
+        for descriptor in descriptors_in(self.directory):
             if (
                 os.path.sameopenfile(descriptor, self.closed_file)
                 and descriptor != self.closed_file
             ):
                 os.close(descriptor)
         os.close(self.closed_file)
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
     def rng_of(self, what: str) -> random.Random:
         return random.Random(f"{what} {self.seed}")
@@ -114,7 +114,7 @@ class Cluster:
 
     @property
     def names(self) -> list[str]:
-        """The names of the machines that are no replicas."""
+        """The names of the machines that are not replicas."""
         return [name for name, machine in self._machines.items() if not machine.follows]
 
     @property
@@ -146,7 +146,7 @@ class Cluster:
         """Add a machine at `http://NAME`, without starting it. Its `NODES` has all machines."""
         node_id = node_id or name
         nodes = nodes or self.urls | {node_id: f"http://{name}"}
-        given = {"node_id": node_id, "nodes": nodes, "data_dir": self.folder / name / "raft"}
+        given = {"node_id": node_id, "nodes": nodes, "data_dir": self.directory / name / "raft"}
         machine = Machine(self, name, Settings(**given | self._settings | settings))
         machine.joins = joins
         self._machines[name] = machine
@@ -180,17 +180,17 @@ class Cluster:
 
     def lose_database(self, name: str) -> None:
         """Delete the default database of a machine, and leave its log."""
-        for path in self[name].folder.glob(f"{self.database(name).name}*"):
+        for path in self[name].directory.glob(f"{self.database(name).name}*"):
             path.unlink()
 
     def lose_disk(self, name: str) -> None:
         """Give a machine that is down an empty disk."""
         self[name].wipe()
 
-    # Starting and ending raftnodes
+    # Starting and stopping raftnodes
 
     def start(self, *names: str, wait: bool = True) -> Self:
-        """Start raftnodes and wait until they answer, or raise the `StartRefused` of one."""
+        """Start raftnodes and wait until they answer, or raise the `StartupError` of one."""
         machines = [self[name] for name in names or self._machines]
         for machine in machines:
             machine.start()
@@ -201,20 +201,23 @@ class Cluster:
         return self
 
     def form(self) -> Self:
-        """Start all machines, and wait until they are a settled cluster of the newest level."""
+        """Start all machines, and wait for a settled cluster with the newest format version."""
         self.start()
         for group in self.groups:
-            wait_until(lambda g=group: self.status(self.names[0], g)["level"] == LEVEL, "the level")
+            wait_until(
+                lambda g=group: self.status(self.names[0], g)["level"] == FORMAT_VERSION,
+                "the level",
+            )
         self.settle()
         return self
 
     def stop(self, name: str) -> None:
-        """Stop a raftnode in good order, and wait until it has ended."""
+        """Stop a raftnode gracefully, and wait until it has exited."""
         self[name].stop()
         assert not (why := self.await_end(name)), why
 
     def kill(self, *names: str) -> None:
-        """End raftnodes at once. What they have written stays, unlike after `lose_power`."""
+        """Kill raftnodes. Unlike `lose_power`, this keeps their unsynced writes."""
         for name in names or self._machines:
             self[name].kill()
 
@@ -230,7 +233,7 @@ class Cluster:
         return self[name].failure
 
     def on_end(self, machine: Machine) -> None:
-        """A raftnode has ended without being killed."""
+        """Hook that is called when a raftnode exits without being killed."""
 
     # Time and threads
 
@@ -242,13 +245,13 @@ class Cluster:
         sleep(seconds)
 
     def begin(self, function, *arguments, **options) -> Call:
-        """Run a function beside the test, as a thread would. Give it a client of its own."""
+        """Run a function in a simulated thread. The function needs a client of its own."""
         return Call(function, *arguments, **options)
 
     # Requests and status
 
     def client(self, name: str, group: str = GROUP) -> SocketClient:
-        """Return a new client of a machine's raftnode, as a worker has one."""
+        """Return a new client of a machine's raftnode, like an application process's."""
         return SocketClient(
             group, settings=self.settings(name), database=self.database(name, group)
         )

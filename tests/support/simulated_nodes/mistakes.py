@@ -52,7 +52,7 @@ MISTAKES = (
     Mistake(
         "messages leave before what they say is durable",
         NODE + "raft/loop.py",
-        "if effect.after <= self._persisted:\n",
+        "if effect.after <= self._persisted_ticket:\n",
         "if True:\n",
     ),
     Mistake(
@@ -64,14 +64,14 @@ MISTAKES = (
     Mistake(
         "a silent member's name goes to whoever claims it",
         NODE + "members/join_requests.py",
-        "await offload(why_not_at, member.url, request.process, state.settings.ca_file)",
-        "''",
+        "return Probe(member, failure=failure)",
+        "return Probe(member, failure=None)",
     ),
     Mistake(
         "a cluster of one serves before it has met the others",
-        NODE + "guards/other_clusters.py",
-        "is_alone = bool(state.cluster_id) and state.is_alone",
-        "is_alone = False",
+        NODE + "guards/split_brain.py",
+        "if state.cluster_id and state.is_alone:",
+        "if False:",
     ),
     Mistake(
         "the log does not go on from the copy",
@@ -81,20 +81,20 @@ MISTAKES = (
     ),
     Mistake(
         "a log that has lost its end passes for a torn write",
-        NODE + "raft/marks.py",
-        "    if position < (noted",
-        "    if False and (noted",
+        NODE + "raft/watermarks.py",
+        "    if position < watermark:",
+        "    if False:",
     ),
     Mistake(
         "a fresh read asks no leader",
         NODE + "raft/reads.py",
-        "            self._ask(PendingRead(deadline, refreshed))",
-        "            refreshed(self._state.applied_index)",
+        "            self._request_index(PendingRead(deadline, on_refreshed))",
+        "            on_refreshed(self._state.applied_index)",
     ),
     Mistake(
         "a repeated proposal is applied again",
         "raftdjango/applier/outcomes.py",
-        "return None if row is None else decode_verdict(row[0])",
+        "return None if row is None else decode_apply_result(row[0])",
         "return None",
     ),
     Mistake(
@@ -106,25 +106,25 @@ MISTAKES = (
     Mistake(
         "a node that differs takes no copy",
         NODE + "members/majority.py",
-        "        self._state.take_copy(why)\n",
+        "        self._state.request_snapshot(reason)\n",
         "",
     ),
     Mistake(
         "a file becomes the database without the product's own tables",
         "raftdjango/applier/restoring.py",
-        "        _copy_own_tables(live, new)\n",
+        "        _copy_system_tables(live, restored)\n",
         "        pass\n",
     ),
     Mistake(
         "an entry is applied although another write came after its snapshot",
         "raftdjango/system_tables/changes.py",
-        "return max([stored or 0, *pending.values()])",
+        "return max([stored_index or 0, *pending.values()])",
         "return 0",
     ),
     Mistake(
         "a holder begins before its machine shows the earlier writes",
         LOCKS + "node.py",
-        "host.applied_index >= granted.index",
+        "host.applied_index >= grant.index",
         "True",
     ),
     Mistake(
@@ -136,20 +136,20 @@ MISTAKES = (
     Mistake(
         "the lock of a transaction that has ended goes on",
         LOCKS + "node.py",
-        "        if self._transactions.pop(token, None) is not None:",
-        "        if self._transactions.get(token) is None:",
+        "        if self._transaction_by_token.pop(token, None) is not None:",
+        "        if self._transaction_by_token.get(token) is None:",
     ),
     Mistake(
         "a holder takes rows without asking although others want some",
         LOCKS + "leader.py",
-        "(holder_first and take.rows)",
+        "(must_await_holder and message.rows)",
         "False",
     ),
     Mistake(
         "a write that is sent back stays with the leader",
         NODE + "raft/proposals/forwarded.py",
-        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n",
-        "            self._answer(held[0], proposal_id, NotAppended.LOCKED)\n            self.receive(*held)\n",
+        "            self._respond(sender, proposal_id, NotAppended.LOCKED)\n",
+        "            self._respond(sender, proposal_id, NotAppended.LOCKED)\n            self.receive(*held)\n",
     ),
     Mistake(
         "an entry is rejected without all members' promises",
@@ -160,7 +160,7 @@ MISTAKES = (
     Mistake(
         "an entry that is under way is committed despite a promise",
         "raftdjango/applier/gate.py",
-        "            self._check(last_index)\n",
+        "            self._check_open(last_index)\n",
         "",
     ),
 )
@@ -177,15 +177,15 @@ def edited(mistake: Mistake) -> str:
 def noticed(mistake: Mistake, first: int, seeds: int) -> str:
     """How the first of these seeds that notices the mistake fails; empty: none does."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        directory = Path(name)
         for package in PACKAGES:
             caches = shutil.ignore_patterns("__pycache__")
-            shutil.copytree(ROOT / package, folder / package, ignore=caches)
-        (folder / mistake.file).write_text(edited(mistake))
+            shutil.copytree(ROOT / package, directory / package, ignore=caches)
+        (directory / mistake.file).write_text(edited(mistake))
         done = subprocess.run(
             [sys.executable, "-c", _RUN, str(first), str(first + seeds)],
-            cwd=folder,
-            env=os.environ | {"PYTHONPATH": str(folder)},
+            cwd=directory,
+            env=os.environ | {"PYTHONPATH": str(directory)},
             check=False,
             capture_output=True,
             text=True,

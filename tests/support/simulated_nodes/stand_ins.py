@@ -1,4 +1,4 @@
-"""What the nodes' modules are given in place of clocks, threads, randomness and sockets."""
+"""Replaces the clocks, threads, randomness and sockets in raftdjango's modules."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from raftdjango.client import socket as client_socket
 from raftdjango.node import life_cycle, process
 from raftdjango.node.link import remote, transport
 from raftdjango.node.members import join_requests
-from raftdjango.node.raft import marks, opening
+from raftdjango.node.raft import opening, watermarks
 from raftdjango.node.replica import uplink
 from tests.support import waiting
 from tests.support.simulated_nodes import clockwork
+from tests.support.simulated_nodes.app_socket import SimulatedAppSocket, SimulatedStream
 from tests.support.simulated_nodes.clockwork import PROCESS, the_loop
-from tests.support.simulated_nodes.network import BlockingCalls, SimulatedLink, why_not_at
+from tests.support.simulated_nodes.network import BlockingCalls, SimulatedLink, probe_address
 from tests.support.simulated_nodes.streams import open_stream
-from tests.support.simulated_nodes.worker_socket import SimulatedStream, SimulatedWorkerSocket
 
 EPOCH_S = 1_700_000_000.0
 SEGMENT_BYTES = 64 * 1024
@@ -40,7 +40,7 @@ DISK_BYTES = 200 << 30
 
 
 class Module(ModuleType):
-    """A module of which some names mean something else, but only in the simulator's real thread.
+    """A proxy for a module that overrides some names, but only in the simulator's OS thread.
 
     Threads of earlier tests may still run, such as the backend's watchdog.
     """
@@ -56,7 +56,7 @@ class Module(ModuleType):
 
 
 class NoHttpServer:
-    """In place of `HttpServer`: `network.py` calls what its views would."""
+    """Replaces `HttpServer`. `network.py` calls the handlers directly instead."""
 
     certificate = None
 
@@ -83,7 +83,7 @@ class Connection(sqlite3.Connection):
 
 
 def _modules(rng: random.Random) -> dict[str, ModuleType]:
-    """The stand-ins by the name of what they stand for."""
+    """Return the replacement modules by name."""
 
     def now() -> float:
         return the_loop().time()
@@ -100,16 +100,17 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
             running.machine.on_sync(path)
 
     def connect(path, **options) -> sqlite3.Connection:
-        if (running := PROCESS.get()) is None or path == ":memory:":  # A module keeps one of these.
+        # A module may keep an in-memory connection beyond the end of a process.
+        if (running := PROCESS.get()) is None or path == ":memory:":
             return sqlite3.connect(path, **options)
         running.machine.before_io(Path(path))
         connection = sqlite3.connect(path, **{"factory": Connection} | options)
         running.connections.append(connection)
         return connection
 
-    def disk_usage(folder):
+    def disk_usage(directory):
         if (running := PROCESS.get()) is None:
-            return shutil.disk_usage(folder)
+            return shutil.disk_usage(directory)
         return SimpleNamespace(total=DISK_BYTES, free=running.machine.free_bytes)
 
     return {
@@ -133,10 +134,10 @@ def _modules(rng: random.Random) -> dict[str, ModuleType]:
     }
 
 
-def _open_log(folder, **options):
+def _open_log(directory, **options):
     disk = PROCESS.get().machine.disk
     return WriteAheadLog.open(
-        folder, segment_bytes=SEGMENT_BYTES, disk=disk, prepare_ahead=False, **options
+        directory, segment_bytes=SEGMENT_BYTES, disk=disk, prepare_ahead=False, **options
     )
 
 
@@ -146,7 +147,7 @@ def _apply_batch(applier, entries, apply=Applier.apply_batch):
     return apply(applier, entries)
 
 
-def _apply_at_once(applier, entries, apply=Applier.apply_at_once):
+def _apply_at_once(applier, entries, apply=Applier.apply_inline):
     # The event loop must not wait, so it leaves the entries to the applier's thread.
     return None if PROCESS.get().machine.before_applying else apply(applier, entries)
 
@@ -159,7 +160,7 @@ def _import_all() -> None:
 
 @contextlib.contextmanager
 def installed(rng: random.Random):
-    """Within it the nodes' modules use the stand-ins."""
+    """Make raftdjango's modules use the replacements during the `with` block."""
     _import_all()
     stand_ins = _modules(rng)
     undo: list[tuple[object, str, object]] = []
@@ -175,24 +176,24 @@ def installed(rng: random.Random):
         if module.__dict__.get("SimpleQueue") is queue.SimpleQueue:
             put(module, "SimpleQueue", clockwork.SimpleQueue)
     put(waiting, "time", stand_ins["time"])
-    # A look at the status costs more processor time than 50 ms of an idle cluster.
+    # A status request costs more CPU time than simulating 50 ms of an idle cluster.
     put(waiting, "PAUSE_S_MIN", 0.05)
     put(waiting, "PAUSE_S_MAX", 1.0)
     # Otherwise a run would depend on the seeds that its process has run before.
     put(proposal_ids, "_pid", -1)
     put(proposal_ids, "_counter", 0)
-    put(life_cycle, "WorkerSocket", SimulatedWorkerSocket)
+    put(life_cycle, "AppSocketServer", SimulatedAppSocket)
     put(process, "HttpServer", NoHttpServer)
     put(uplink, "open_stream", open_stream)
     put(client_socket, "group_of", lambda alias: alias)  # `DATABASES` need not have each group.
     put(client_socket, "Stream", SimulatedStream)
     put(transport, "PeerLink", SimulatedLink)
     put(remote, "PostClient", BlockingCalls)
-    put(join_requests, "why_not_at", why_not_at)
+    put(join_requests, "probe_address", probe_address)
     put(opening, "WriteAheadLog", SimpleNamespace(open=_open_log))
     put(Applier, "apply_batch", _apply_batch)
-    put(Applier, "apply_at_once", _apply_at_once)
-    put(marks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
+    put(Applier, "apply_inline", _apply_at_once)
+    put(watermarks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
     try:
         yield
     finally:

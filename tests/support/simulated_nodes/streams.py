@@ -14,17 +14,17 @@ from django.test import RequestFactory
 
 from raftdjango.api.views import EntriesView
 from raftdjango.node.link.client import (
-    CONNECT_S,
+    CONNECT_TIMEOUT_S,
     CONTENT_TYPE,
     PROTOCOL,
     OpenedStream,
     SignedRequest,
 )
-from raftdjango.node.link.http.server import REQUEST_KEY, Switching
+from raftdjango.node.link.http.server import REQUEST_KEY, UpgradeResponse
 from tests.support.simulated_nodes.clockwork import PROCESS, Process, the_loop
 
 BUFFER_BYTES = 256 * 1024
-"""A writer has to pause while the other end has not read so many bytes."""
+"""A writer is paused while more than this many bytes are unread."""
 RESEND_S = 0.2
 
 
@@ -40,7 +40,7 @@ class End:
         self.other: End
         self.is_closed = self._is_full = False
         self.early = b""
-        """What has come before there was a protocol."""
+        """Data that arrived before a protocol was set."""
         self._protocol: asyncio.Protocol | None = None
         self._on_the_way: deque[tuple] = deque()
         self._arrived: deque[tuple] = deque()
@@ -115,7 +115,7 @@ class End:
 
 
 async def open_stream(peer, lane: str, signer, identity, batch: bytes) -> OpenedStream:
-    """In place of the product's `open_stream`."""
+    """Replaces the product's `open_stream`."""
     loop, path = the_loop(), f"{peer.path}/{lane}"
     machine = loop.network.machines.get(peer.url)
     if machine is None or not machine.is_up or machine.node is None:
@@ -128,7 +128,7 @@ async def open_stream(peer, lane: str, signer, identity, batch: bytes) -> Opened
         while reply is None:  # The first response tells the source's boot id.
             request, answered = SignedRequest(peer, signer, identity, batch, path), asyncio.Queue()
             here.send(_serve, there, path, request.headers, batch, answered.put_nowait)
-            async with asyncio.timeout(CONNECT_S):
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 reply = request.reply(*await answered.get())
         if here.is_closed:
             raise OSError(errno.ECONNRESET, "")
@@ -147,5 +147,5 @@ def _serve(end: End, path: str, headers: dict[str, str], body: bytes, answer) ->
     response = EntriesView.as_view()(request, group=path.split("/")[-2]).render()
     named = {name.lower(): value for name, value in response.items()}
     end.send(answer, (response.status_code, named, response.content))
-    if isinstance(response, Switching):
+    if isinstance(response, UpgradeResponse):
         response.begin(end)

@@ -1,7 +1,7 @@
-"""A transaction under the write lock, whose worker may yield, stall or die, and may lock rows.
+"""A transaction under the write lock, which may yield, stall, die or lock rows.
 
-It numbers a ticket by counting the others, and sets a counter without a before-image. So only the snapshot that
-its entry names protects it from write skew and from a lost update.
+It numbers a ticket by counting the existing tickets, and sets a counter without a before-image. So
+only the snapshot index in its entry protects it from write skew and lost updates.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from contextlib import closing
 from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindInsert,
     BlindUpdate,
     LockedRow,
     Reads,
     Table,
-    VerdictKind,
-    Wanted,
+    WaitPolicy,
     WriteSet,
 )
 from raftdjango.entries.locked_rows import encode_locked_rows
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.system_tables.schema import STATE
-from raftdjango.wire.worker_pb2 import LockRequest
+from raftdjango.wire.application_pb2 import LockRequest
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 
 NOTES = Table("note", ("id", "text"), (0,))
@@ -37,7 +37,7 @@ SELECT applied_index, schema_version, (SELECT value FROM counter), (SELECT count
 
 
 class Transaction:
-    """One transaction of a worker, with all its attempts."""
+    """One transaction of an application process, with all its attempts."""
 
     def __init__(self, world, machine, worker, rng) -> None:
         self._world, self._machine, self._worker, self._rng = world, machine, worker, rng
@@ -46,7 +46,7 @@ class Transaction:
     def run(self) -> None:
         try:
             if self._rng.random() < 0.3:
-                self._lock_rows(self._rng.choice(list(Wanted)))
+                self._lock_rows(self._rng.choice(list(WaitPolicy)))
                 sleep(self._rng.choice((0, 0.02)))
             while not self._attempt():
                 pass
@@ -60,9 +60,9 @@ class Transaction:
         if snapshot is None:
             return True
         sleep(rng.choice((0, 0.001, 0.02)))
-        if rng.random() < 0.3 and not self._lock_rows(Wanted.NOWAIT):
+        if rng.random() < 0.3 and not self._lock_rows(WaitPolicy.NOWAIT):
             self._yield()
-            self._lock_rows(Wanted.WAIT)
+            self._lock_rows(WaitPolicy.WAIT)
             return False
         fates = ["is slow", "yields", "rolls back"]
         fates += ["stalls", "dies", "commits after yielding"] * (not self._world.is_undisturbed)
@@ -70,7 +70,7 @@ class Transaction:
         coverage[f"a holder {fate}"] += 1
         for _ in range(7 * (fate == "is slow")):
             sleep(0.1)
-            if not self._client.keep(self._token).granted:
+            if not self._client.keep_alive(self._token).granted:
                 self._must_not("has lost the lock")
         if fate == "stalls":
             sleep(rng.uniform(0.5, 3))
@@ -82,7 +82,7 @@ class Transaction:
         return fate != "yields" and (fate in {"dies", "rolls back"} or self._commit(*snapshot))
 
     def _lock(self) -> tuple[int, ...] | None:
-        """Wait for the write lock, and read. A power cut ends the worker, too."""
+        """Take the write lock and read. Return None if a power cut interfered."""
         world, machine = self._world, self._machine
         before, cuts = world.promises.counted, machine.power_cuts
         # A leader that is deposed without knowing it may lack acknowledged writes.
@@ -90,14 +90,14 @@ class Transaction:
         take = LockRequest(
             proposal_id=self._token,
             hold_limit_ms=2000,
-            silence_ms=1000,
+            keep_alive_timeout_ms=1000,
             stall_timeout_ms=int(1000 * PATIENCE_S),
             holder="a worker",
         )
         while (state := self._client.lock(take, timeout_s=PATIENCE_S)).waiting:
             pass
         if not state.granted:
-            raise ClusterUnavailable(state.why)
+            raise ClusterUnavailable(state.reason)
         with closing(connect_read_only(machine.database)) as connection:
             snapshot = connection.execute(SNAPSHOT).fetchone()
         if cuts != machine.power_cuts or snapshot[2] is None:
@@ -107,13 +107,13 @@ class Transaction:
         self._has(WRITE_LOCK)
         return snapshot
 
-    def _lock_rows(self, wanted: Wanted) -> bool:
+    def _lock_rows(self, wait_policy: WaitPolicy) -> bool:
         keys = self._rng.sample((1, 2), self._rng.randint(1, 2))
         rows = encode_locked_rows(LockedRow("counter", (key,)) for key in keys)
-        take = LockRequest(proposal_id=self._token, rows=rows, wanted=wanted.value)
+        take = LockRequest(proposal_id=self._token, rows=rows, wait_policy=wait_policy.value)
         state = self._client.lock(take, timeout_s=PATIENCE_S)
         for position, key in enumerate(keys if state.granted else ()):
-            if position not in state.taken:
+            if position not in state.unavailable_positions:
                 self._has(key)
         self._world.coverage["rows were locked" if state.granted else "rows were refused"] += 1
         return state.granted
@@ -134,7 +134,7 @@ class Transaction:
         self._forget(WRITE_LOCK, 1, 2)
         promises.refused.add(text)
         try:
-            outcome = self._worker.propose(write_set, self._token, may_send_back=True)
+            outcome = self._worker.propose(write_set, self._token, fail_if_locked=True)
         except LockedOut:
             world.coverage["a transaction was sent back"] += 1
             return False
@@ -144,7 +144,7 @@ class Transaction:
             promises.may_count += counts
             world.on_failed_write(self._machine, doubt)
             return True
-        if outcome.verdict.kind is VerdictKind.APPLIED:
+        if outcome.apply_result.kind is ApplyResultKind.APPLIED:
             promises.refused.discard(text)
             promises.written.add(text)
             promises.counted += counts

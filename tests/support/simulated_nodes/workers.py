@@ -1,4 +1,4 @@
-"""Workers that write by the product's own client, and what they were told."""
+"""Simulated application processes that use the real client and record their outcomes."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from contextlib import closing, suppress
 from raftdjango.client import LockedOut, proposal_ids
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.client.socket import SocketClient
-from raftdjango.data_dir.damage_report import report_damage
+from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindInsert,
     Command,
     InsertStaged,
     Stage,
     Update,
-    VerdictKind,
     WriteSet,
     encode_command,
     row_digest,
 )
-from raftdjango.entries.commands import STAGED_LEVEL
+from raftdjango.entries.commands import STAGED_FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.sql.integrity import may_be_damage
+from raftdjango.sql.integrity import may_be_corruption
 from tests.support.simulated_nodes.clockwork import Violation, sleep
 from tests.support.simulated_nodes.transactions import COUNTERS, NOTES, PATIENCE_S, Transaction
 
@@ -30,24 +30,24 @@ KEYS_APART = 1_000_000
 
 
 class Promises:
-    """What all workers together were told; the databases have to agree in the end."""
+    """The outcomes reported to all application processes, which the databases must match."""
 
     def __init__(self) -> None:
         self.version = 0
-        """Of the schema."""
+        """The current schema version."""
         self.written: set[str] = set()
         self.doubtful: dict[str, CommitUncertain] = {}
         self.refused: set[str] = set()
         self.counted = 0
         """Increments that were acknowledged."""
         self.may_count = 0
-        """Others that may have been made."""
+        """Increments whose outcome is uncertain."""
         self.locked: dict[int, Transaction] = {}
-        """Who was told that it has a counter's row; under 0, that it has the write lock."""
+        """The holder of each counter row's lock. Key 0 stands for the write lock."""
 
 
 class Worker:
-    """One process that writes on one machine."""
+    """A simulated application process on one machine."""
 
     def __init__(self, world, machine, number: int) -> None:
         self._world = world
@@ -64,33 +64,33 @@ class Worker:
         self.client.close()
 
     def work(self) -> None:
-        """Do one thing."""
+        """Perform one random operation."""
         plain = self._insert, self._insert, self._count, self._read
         try:
             self._rng.choice(plain + (self.transact,) * 3)()
         except LockedOut:
             self._world.coverage["a write without the lock was sent back"] += 1
-        except ClusterUnavailable as refusal:
-            self._world.on_failed_write(self._machine, refusal)
+        except ClusterUnavailable as error:
+            self._world.on_failed_write(self._machine, error)
             self._world.coverage["a worker was refused"] += 1
         except sqlite3.OperationalError:
             # Its machine has a new disk, and no database yet.
             self._world.coverage["a worker found no database"] += 1
         except sqlite3.DatabaseError as error:
-            if not (self._world.is_damaged and may_be_damage(error)):
+            if not (self._world.is_damaged and may_be_corruption(error)):
                 raise
             self._world.coverage["a worker met damage"] += 1
-            report_damage(self._machine.settings.group_dir("default"))
+            report_corruption(self._machine.settings.group_dir("default"))
 
     def write_blindly(self) -> None:
-        """Insert a row, unless the write is sent back."""
+        """Insert a row, and ignore `LockedOut`."""
         with suppress(LockedOut):
             self._insert(may_stage=False)
 
     def transact(self) -> None:
         Transaction(self._world, self._machine, self, self._rng).run()
 
-    def propose(self, body, proposal_id=b"", *, timeout_s=PATIENCE_S, may_send_back=False):
+    def propose(self, body, proposal_id=b"", *, timeout_s=PATIENCE_S, fail_if_locked=False):
         expires_at_ms = self.client.cluster_time_ms() + int(timeout_s * 1000)
         proposal_id = proposal_id or proposal_ids.next()
         command = encode_command(Command(proposal_id, expires_at_ms, body))
@@ -98,8 +98,8 @@ class Worker:
             proposal_id,
             command,
             timeout_s=timeout_s,
-            may_send_back=may_send_back,
-            patient=self._world.has_slow_entries,
+            fail_if_locked=fail_if_locked,
+            wait_while_applying=self._world.has_slow_entries,
         )
 
     def next_key(self) -> int:
@@ -113,7 +113,7 @@ class Worker:
         promises.refused.add(text)
         version, insert = promises.version, BlindInsert(NOTES, (0, 1), (key, text))
         may_stage &= self._world.seed % 5 in {1, 4}
-        if may_stage and key % 3 == 0 and self.client.level() >= STAGED_LEVEL:
+        if may_stage and key % 3 == 0 and self.client.format_version() >= STAGED_FORMAT_VERSION:
             try:
                 self.propose(Stage(key, ((key, text),)))
             except CommitUncertain:
@@ -122,7 +122,7 @@ class Worker:
             self._world.coverage["a row came as a piece"] += 1
         write_set = WriteSet(version, (insert,))
         try:
-            outcome = self.propose(write_set, may_send_back=self._rng.random() < 0.7)
+            outcome = self.propose(write_set, fail_if_locked=self._rng.random() < 0.7)
         except CommitUncertain as doubt:
             promises.refused.discard(text)
             promises.doubtful[text] = doubt
@@ -131,10 +131,10 @@ class Worker:
             return
         if write_set.schema_version != promises.version:
             self._world.coverage["the schema changed meanwhile"] += 1
-            if outcome.verdict.kind is VerdictKind.CONFLICT:
+            if outcome.apply_result.kind is ApplyResultKind.CONFLICT:
                 return
-        if outcome.verdict.kind is not VerdictKind.APPLIED:
-            raise Violation(f"an insert of a new key came to {outcome.verdict}")
+        if outcome.apply_result.kind is not ApplyResultKind.APPLIED:
+            raise Violation(f"an insert of a new key came to {outcome.apply_result}")
         promises.refused.discard(text)
         promises.written.add(text)
         if cuts == self._machine.power_cuts and not self._has(text):
@@ -151,14 +151,14 @@ class Worker:
         return rows[0][0] if rows else 0
 
     def _count(self) -> None:
-        """Add one to what is read: of two that read the same, one must fail."""
+        """Read and increment the counter. If two writers read the same value, one must fail."""
         promises = self._world.promises
         value = self._value()
         sleep(self._rng.choice((0, 0.001, 0.05)))
         update = Update(COUNTERS, (1,), row_digest((1, value)), ((1, value + 1),))
         promises.may_count += 1
         try:
-            outcome = self.propose(WriteSet(promises.version, (update,)), may_send_back=True)
+            outcome = self.propose(WriteSet(promises.version, (update,)), fail_if_locked=True)
         except CommitUncertain as doubt:
             self._world.on_failed_write(self._machine, doubt)
             return
@@ -166,18 +166,18 @@ class Worker:
             promises.may_count -= 1
             raise
         promises.may_count -= 1
-        if outcome.verdict.kind is VerdictKind.APPLIED:
+        if outcome.apply_result.kind is ApplyResultKind.APPLIED:
             promises.counted += 1
         else:
             self._world.coverage["a conflict"] += 1
 
     def _read(self) -> None:
-        """What is read after a refresh shows all that was acknowledged before."""
+        """Check that a consistent read sees all previously acknowledged increments."""
         before = self._world.promises.counted
         cuts = self._machine.power_cuts
         self.client.refresh(timeout_s=PATIENCE_S)
         value = self._value()
-        # A power cut ends workers, too.
+        # A power cut also kills application processes.
         if value < before and cuts == self._machine.power_cuts:
             raise Violation(f"a fresh read gives {value}, {before} were acknowledged before")
         self._world.coverage["a fresh read"] += 1

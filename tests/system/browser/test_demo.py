@@ -1,4 +1,4 @@
-"""What a visitor of the demo does on one node in a real browser shows on the other nodes."""
+"""Browser tests of the demo: changes made on one node appear on the other nodes."""
 
 from __future__ import annotations
 
@@ -77,8 +77,8 @@ def test_book_on_one_node_and_see_it_on_the_others(
     for number in numbers:
         page.check(f".plan input[value='{number}']", force=True)
     picture(page, "seats")
-    page.click("text=Book the seats picked")
-    page.wait_for_selector(f"text=Yours: seats {numbers[0]}, {numbers[1]} of")
+    page.click("text=Book selected seats")
+    page.wait_for_selector(f"text=You booked seats {numbers[0]}, {numbers[1]} for")
     picture(page, "bookings")
     for node_id in ("n2", "n3"):
         taken = f".plan .seat.taken:has-text('{numbers[1]}')"
@@ -87,7 +87,7 @@ def test_book_on_one_node_and_see_it_on_the_others(
     page.goto(demo.url("n3", "bookings/"))
     before = page.locator("tbody tr").count()
     page.click("tbody tr >> nth=0 >> text=Cancel")
-    page.wait_for_selector("text=is free again")
+    page.wait_for_selector("text=has been canceled")
     assert page.locator("tbody tr").count() == before - 1
 
 
@@ -105,7 +105,7 @@ def test_the_seat_plan_follows_bookings_on_other_nodes(demo: Demo, new_page: New
     left = visitor.inner_text("main .left")
 
     buyer.check(f".plan input[value='{bought}']", force=True)
-    buyer.click("text=Book the seats picked")
+    buyer.click("text=Book selected seats")
     visitor.wait_for_selector(f".plan .seat.taken > :text-is('{bought}')")
     picker.wait_for_selector(f".plan .seat.mine > :text-is('{bought}')")
     assert visitor.inner_text("main .left") != left
@@ -116,7 +116,7 @@ def test_the_seat_plan_follows_bookings_on_other_nodes(demo: Demo, new_page: New
     assert visitor.inner_text("main .left") == left
 
 
-def test_account_made_on_one_node_serves_another(
+def test_account_created_on_one_node_works_on_another(
     demo: Demo, new_page: NewPage, picture: Picture
 ) -> None:
     page = new_page()
@@ -127,16 +127,18 @@ def test_account_made_on_one_node_serves_another(
         page.fill(f"[name={field}]", "correct horse battery")
     page.click("main button")
     page.wait_for_selector("text=Log out visitor")
-    until_shown(page, demo.url("n3", "bookings/"), "text=You have no seats yet.")
+    until_shown(page, demo.url("n3", "bookings/"), "text=You have no bookings yet.")
 
 
-def test_key_value(demo: Demo, new_page: NewPage, picture: Picture) -> None:
+def test_key_value_pair_written_on_one_node_is_readable_on_another(
+    demo: Demo, new_page: NewPage, picture: Picture
+) -> None:
     page = new_page()
     page.goto(demo.url("n1", "kv/"))
     page.fill("[name=key]", "greeting")
     page.fill("[name=value]", "hello from n1")
-    page.click("button:has-text('Write')")
-    page.wait_for_selector("text=greeting is written.")
+    page.click("button:has-text('Save')")
+    page.wait_for_selector("text=greeting was saved.")
     picture(page, "key-value")
     until_shown(page, demo.url("n3", "kv/"), "td:has-text('hello from n1')")
     with urllib.request.urlopen(demo.url("n3", "kv/greeting"), timeout=TIMEOUT_S) as response:
@@ -147,22 +149,24 @@ def test_key_value(demo: Demo, new_page: NewPage, picture: Picture) -> None:
     until_shown(page, demo.url("n1", "kv/"), "td:has-text('hello from n2')")
 
 
-def test_cluster_page(demo: Demo, new_page: NewPage) -> None:
+def test_cluster_page_shows_health_and_updates_live(demo: Demo, new_page: NewPage) -> None:
     page = new_page()
     log_in(page, demo)
     page.click("nav >> text=Admin")
     page.click("#content-main tbody a[href$='/raftdjango/cluster/']")
-    page.wait_for_selector("[data-state=live] >> text=Healthy: survives the loss of 1 more")
+    page.wait_for_selector(
+        "[data-state=live] >> text=Healthy: The cluster can survive the loss of 1 more"
+    )
     assert (page.locator(".raft-health").count(), page.locator(".raft-member").count()) == (1, 3)
     page.click(".raft-databases >> text=files")
     page.wait_for_selector("h1 >> text=Database files")
     clock = page.text_content(".raft-clock")
     wait_until(lambda: page.text_content(".raft-clock") != clock, "the page to change")
     assert page.is_visible("text=Why is my write slow?")
-    page.click("text=The whole cluster")
+    page.click("text=Cluster overview")
     page.click("[data-key=verify]")
     page.click("[name=sure]")
-    assert "and likewise in" in page.inner_text(".messagelist .success")
+    assert "Similar problems affect" in page.inner_text(".messagelist .success")
 
 
 def test_admin_edits_show_on_another_node(demo: Demo, new_page: NewPage) -> None:
@@ -177,7 +181,7 @@ def test_admin_edits_show_on_another_node(demo: Demo, new_page: NewPage) -> None
 
 
 @pytest.mark.parametrize("path", ["", "cities/?q=san", "kv/", "login/", "bookings/"])
-def test_nothing_is_cut_off_on_a_phone(
+def test_pages_do_not_overflow_on_a_phone(
     demo: Demo, new_page: NewPage, picture: Picture, path: str
 ) -> None:
     page = new_page(viewport={"width": 360, "height": 740}, color_scheme="dark")
@@ -189,19 +193,19 @@ def test_nothing_is_cut_off_on_a_phone(
     picture(page, f"phone-{re.sub('[^a-z]+', '-', path).strip('-') or 'events'}")
 
 
-def test_raftctl_reads_well_on_every_node(demo: Demo) -> None:
+def test_raftctl_status_lists_all_members_on_every_node(demo: Demo) -> None:
     for node_id in NODES:
         text = demo.command("raftctl", "status", "--database", "default", node_id=node_id)
-        assert f"asked {node_id}, " in text
+        assert f"reported by {node_id}, " in text
         for other in NODES:
             assert re.search(rf"^\*?\s+{other}\s+http://127\.0\.0\.1:", text, re.MULTILINE)
 
 
-def test_stopped_and_started_it_goes_on_with_its_data(demo: Demo, new_page: NewPage) -> None:
+def test_demo_keeps_its_data_across_a_restart(demo: Demo, new_page: NewPage) -> None:
     write = urllib.request.Request(demo.url("n1", "kv/kept"), b"still here", method="PUT")
     urllib.request.urlopen(write, timeout=TIMEOUT_S).close()
     assert "Stopped." in demo.stop()
-    assert "3 nodes up" in demo.start()
+    assert "Started 3 nodes" in demo.start()
     page = new_page()
     until_shown(page, demo.url("n2", "kv/"), "td:has-text('still here')")
     assert page.inner_text("[data-node]") == "n2"

@@ -1,4 +1,4 @@
-"""The cluster is the broker of three real workers, one of each kind of pool."""
+"""Tests of the cluster as the broker for three real Celery workers, one per pool type."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ def start_worker(site: Machines, name: str) -> None:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    folder = tmp_path_factory.mktemp("broker")
-    with Machines(folder, Itself(), COMMIT_TIMEOUT_S=30, **STEADY) as site:
+    directory = tmp_path_factory.mktemp("broker")
+    with Machines(directory, Itself(), COMMIT_TIMEOUT_S=30, **STEADY) as site:
         site.start()
         site.leader()
         for name in POOLS:  # They wait for their tables.
             start_worker(site, name)
-        log = folder / "n1" / "worker.log"
+        log = directory / "n1" / "worker.log"
         wait_until(lambda: "cannot write to its broker" in log.read_text(), "a worker that waits")
         assert site.manage("n1", "migrate", "--run-syncdb", "--skip-checks").returncode == 0
         site.settle()
@@ -45,7 +45,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         yield site
         site.assert_equal()
         for name in POOLS:
-            log = (folder / name / "worker.log").read_text()
+            log = (directory / name / "worker.log").read_text()
             assert "CRITICAL" not in log
             assert "raftdjango/celery/broker" not in log, "the broker has logged a traceback"
 
@@ -74,7 +74,8 @@ def test_idle_workers_write_nothing_unless_events_are_on(site: Machines) -> None
 
     def is_quiet() -> bool:
         before = site.status("n1")["commit_index"]
-        time.sleep(leases.RENEW_S + 0.5)  # That is also longer than the pause between heartbeats.
+        # That is also longer than the pause between heartbeats.
+        time.sleep(leases.RENEWAL_INTERVAL_S + 0.5)
         return site.status("n1")["commit_index"] == before
 
     wait_until(is_quiet, "a log that stands still")
@@ -95,15 +96,15 @@ def test_a_task_that_kills_its_process_is_dead_lettered(
     await_empty_queues(site)
 
 
-def test_a_worker_that_ends_acknowledges_the_task_that_its_process_has_just_got(
+def test_task_is_neither_lost_nor_duplicated_when_worker_exits_just_after_dispatch(
     site: Machines,
 ) -> None:
-    """The process stands still meanwhile, so it has not confirmed the task to the worker."""
+    """The pool process is paused, so it has not confirmed the task when the worker exits."""
     command = "celery -A tests.support.shop worker -n own -Q own --concurrency=1 --loglevel=DEBUG"
     worker = site.spawn("n1", command.split(), log="own.log")
 
     def await_log(text: str) -> None:
-        wait_until(lambda: text in (site.folder / "n1" / "own.log").read_text(), text)
+        wait_until(lambda: text in (site.directory / "n1" / "own.log").read_text(), text)
 
     site.call("n1", "delay", "tell_pid", [], {"queue": "own"})
     await_empty_queues(site)
@@ -123,7 +124,7 @@ def test_a_worker_that_ends_acknowledges_the_task_that_its_process_has_just_got(
 
 
 def test_only_a_killed_workers_task_runs_again(site: Machines, tmp_path: Path) -> None:
-    """The two others run theirs for longer than a lease, in the middle of a warm shutdown."""
+    """The other two workers run their tasks for longer than a lease during a warm shutdown."""
 
     def begun() -> list[str]:
         return sorted(note["name"] for note in site.notes("until") if note["name"] in POOLS)
@@ -155,13 +156,13 @@ def test_only_a_killed_workers_task_runs_again(site: Machines, tmp_path: Path) -
 @pytest.mark.parametrize(
     ("command", "says"), [(["queues"], "celery: "), (["inspect", "ping", "--timeout=30"], "pong")]
 )
-def test_celerys_command_line_knows_the_broker(
+def test_celery_commands_work_with_the_broker(
     site: Machines, command: list[str], says: str
 ) -> None:
-    """`inspect` loads none of Django's apps, so only the package's entry point tells it."""
+    """`inspect` loads none of Django's apps, so it finds the broker through the entry point."""
     only = ["--destination=celery@n3"] if "ping" in command else []
     log = f"{command[0]}.log"
     process = site.spawn("n2", ["celery", "-A", "tests.support.shop", *command, *only], log=log)
-    code, output = process.wait(120), (site.folder / "n2" / log).read_text()
+    code, output = process.wait(120), (site.directory / "n2" / log).read_text()
     assert code == 0, output
     assert says in output

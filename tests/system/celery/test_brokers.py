@@ -1,4 +1,4 @@
-"""With real brokers, no task is lost or doubled when they die, block or refuse the scheduler."""
+"""Tests that no task is lost or duplicated when a real broker dies, blocks or denies access."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ pytestmark = pytest.mark.cluster
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     """One machine with a beat and a worker."""
-    folder = tmp_path_factory.mktemp("machine")
+    directory = tmp_path_factory.mktemp("machine")
     with (
-        closing(RabbitMQ(folder / "rabbitmq")) as broker,
-        Machines(folder, broker, size=1, COMMIT_TIMEOUT_S=30) as machine,
+        closing(RabbitMQ(directory / "rabbitmq")) as broker,
+        Machines(directory, broker, size=1, COMMIT_TIMEOUT_S=30) as machine,
     ):
         broker.launch()
         machine.start_and_migrate()
@@ -32,7 +32,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 
 
 def wait_for_log(machine: Machines, text: str) -> None:
-    log = machine.folder / "n1" / "beat.log"
+    log = machine.directory / "n1" / "beat.log"
     wait_until(lambda: text in log.read_text(), f"{text!r} in the scheduler's log")
 
 
@@ -57,12 +57,12 @@ def test_no_task_is_lost_with_rabbitmq(machine: Machines) -> None:
     wait_until(lambda: machine.notes("end"), "the interrupted task")
 
 
-def test_a_disk_alarm(machine: Machines) -> None:
+def test_due_tasks_are_sent_once_after_a_rabbitmq_disk_alarm(machine: Machines) -> None:
     machine.call("n1", "send_in_block", "before the alarm")
     wait_until(lambda: machine.runs("before the alarm"), "a task")
     machine.broker.control("set_disk_free_limit", "1000000GB")
     machine.call("n1", "every", 1, "often")
-    wait_for_log(machine, "has not answered")
+    wait_for_log(machine, "has not responded")
     wait_until(lambda: len(machine.call("n1", "outbox")) >= 7, "due times in the outbox")
     machine.call("n1", "switch_off", "often")
     waiting = len(machine.call("n1", "outbox"))
@@ -73,7 +73,7 @@ def test_a_disk_alarm(machine: Machines) -> None:
     assert len(due) == len(set(due)) >= waiting
 
 
-def test_a_refused_password_and_a_result_backend_that_is_down(
+def test_outbox_retries_after_rejected_password_and_result_backend_outage(
     machine: Machines, tmp_path: Path
 ) -> None:
     with closing(Redis(tmp_path / "redis")) as results:

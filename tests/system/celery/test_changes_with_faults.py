@@ -1,4 +1,4 @@
-"""On real nodes with faults, tasks and watchers are told of exactly the rows that clients changed."""
+"""Tests that tasks and watchers are notified of exactly the changed rows, despite faults."""
 
 from __future__ import annotations
 
@@ -68,17 +68,19 @@ def copy_while_the_broker_is_down(machines: Machines) -> None:
         lambda: all(machines.await_status(name)["log_first_index"] > 1 for name in machines.names),
         "all nodes to compact their logs",
     )
-    copies = machines.log_of("n3").count("Took a copy")
+    copies = machines.log_of("n3").count("Downloaded a snapshot")
     machines.kill("n3")
     machines.lose_database("n3")
     machines.start("n3")
-    wait_until(lambda: machines.log_of("n3").count("Took a copy") > copies, "n3 to take a copy")
+    wait_until(
+        lambda: machines.log_of("n3").count("Downloaded a snapshot") > copies, "n3 to take a copy"
+    )
     machines.broker.start()
 
 
-def count_changes(folder: Path, broker: Broker, faults: Iterable[Fault]) -> None:
-    stop, last = folder / "stop", folder / "last"
-    with closing(broker), Machines(folder, broker, COMMIT_TIMEOUT_S=30) as machines:
+def count_changes(directory: Path, broker: Broker, faults: Iterable[Fault]) -> None:
+    stop, last = directory / "stop", directory / "last"
+    with closing(broker), Machines(directory, broker, COMMIT_TIMEOUT_S=30) as machines:
         broker.start()
         machines.start_and_migrate()
         machines.run("beat")

@@ -1,4 +1,4 @@
-"""Queued tasks in a backup that fills a new cluster, and that is then restored once more."""
+"""Tests of queued tasks in a backup that initializes a new cluster and is then restored again."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.system.celery.machines import Machines
 pytestmark = pytest.mark.cluster
 
 
-def one_machine(folder: Path) -> Machines:
-    folder.mkdir()
-    return Machines(folder, Itself(), size=1, COMMIT_TIMEOUT_S=600, **STEADY)
+def one_machine(directory: Path) -> Machines:
+    directory.mkdir()
+    return Machines(directory, Itself(), size=1, COMMIT_TIMEOUT_S=600, **STEADY)
 
 
 def test_restored_tasks_run_at_once_unless_they_are_held(tmp_path: Path) -> None:
@@ -32,7 +32,7 @@ def test_restored_tasks_run_at_once_unless_they_are_held(tmp_path: Path) -> None
         site.raftctl("n1", "backup", backups, "--all")
     with one_machine(tmp_path / "new") as site:
         said = site.raftctl("n1", "restore", backups, "--all", "--yes")
-        assert "already run since the backup: 3" in said
+        assert "will be queued again: 3" in said
         site.start()
         site.run("worker", options=("--pool=solo",))
         wait_until(lambda: len(site.runs("mail")) == 3, "the restored tasks")

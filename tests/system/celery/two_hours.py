@@ -58,7 +58,7 @@ class Count:
 def accelerated(
     machines: Machines, *, minutes: int, speed: int, seed: int, between_s: float = BETWEEN_S
 ) -> Count:
-    """Let so many minutes pass, with kills, and count. Schedulers must not run yet, workers must."""
+    """Simulate the given minutes with kills, and count. Start workers, but no schedulers, first."""
     rng = random.Random(seed)
     begin = datetime.now(UTC).replace(microsecond=0)
     end = begin + timedelta(minutes=minutes)
@@ -153,8 +153,8 @@ def main() -> int:
     parser.add_argument("--between-s", type=float, default=BETWEEN_S, help="from kill to kill")
     options = parser.parse_args()
     with (
-        tempfile.TemporaryDirectory() as folder,
-        Machines(Path(folder), Itself(), COMMIT_TIMEOUT_S=30) as machines,
+        tempfile.TemporaryDirectory() as directory,
+        Machines(Path(directory), Itself(), COMMIT_TIMEOUT_S=30) as machines,
     ):
         machines.start_and_migrate()
         machines.run("worker", options=OPTIONS["worker"])

@@ -1,6 +1,6 @@
-"""What workers, `raftctl` and signals do with a raftnode that is stuck on an entry.
+"""Application processes, `raftctl` and signals work with a raftnode that is stuck on an entry.
 
-How the members of a cluster agree to reject it is in `tests/raftdjango/node/raft/stuck/test_rejection.py`.
+`tests/raftdjango/node/raft/stuck/test_rejection.py` tests how members agree to reject the entry.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ ENDLESS = (
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    folder, settings = tmp_path_factory.mktemp("stuck"), "tests.system.cluster.settings.stuck"
-    with Cluster(folder, 1, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
+    directory, settings = tmp_path_factory.mktemp("stuck"), "tests.system.cluster.settings.stuck"
+    with Cluster(directory, 1, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
         cluster.start_and_migrate()
         yield cluster
         cluster.assert_quiet_logs()
@@ -36,8 +36,8 @@ def running(tmp_path_factory):
 
 @contextmanager
 def reverse_does(cluster, what):
-    """Have SQL's `REVERSE()` "fail" or "die" in the raftnode."""
-    (file := cluster.folder / "n1" / what).touch()
+    """Make SQL's `REVERSE()` raise an error ("fail") or crash ("die") in the raftnode."""
+    (file := cluster.directory / "n1" / what).touch()
     try:
         yield
     finally:
@@ -48,12 +48,12 @@ def test_a_write_that_the_node_cannot_apply_is_an_error_for_its_caller(shared):
     worker = shared.worker("n1")
     with reverse_does(shared, "fail"):
         error = worker.call("make_table", "first")
-    assert "Nothing was written, because no node could apply this write" in error
+    assert "Nothing was written because no node could apply this write" in error
     assert not worker.call("has_table", "first")
     assert worker.call("make_table", "first") == ""
 
 
-def test_a_node_in_an_endless_entry_answers_stops_and_rejects_it(shared):
+def test_node_stuck_on_an_endless_entry_responds_stops_and_can_reject_it(shared):
     worker = shared.worker("n1")
     worker.call("create_item", "before")
     status = shared.await_ready("n1")
@@ -73,10 +73,12 @@ def test_a_node_in_an_endless_entry_answers_stops_and_rejects_it(shared):
     assert requests.get(f"{shared.urls['n1']}/raft/v1/health/live", timeout=TIMEOUT_S).ok
 
     asked = shared.manage("n1", "raftctl", "reject", "--timeout=60")
-    assert f"Entry {index} (tables: project_item):\n  n1 is still applying it" in asked.stdout
+    assert (
+        f"Entry {index} (tables: project_item):\n  n1 is still applying the entry" in asked.stdout
+    )
     assert "Nothing was changed" in asked.stderr
-    refused = shared.manage("n1", "raftctl", "reject", "--lost", "n1", "--yes", "--timeout=60")
-    assert (refused.returncode, "n1 is not lost" in refused.stderr) == (1, True)
+    failed = shared.manage("n1", "raftctl", "reject", "--lost", "n1", "--yes", "--timeout=60")
+    assert (failed.returncode, "n1 is still responding" in failed.stderr) == (1, True)
 
     assert shared.stop("n1") == 0
     shared.start()
@@ -87,7 +89,7 @@ def test_a_node_in_an_endless_entry_answers_stops_and_rejects_it(shared):
     assert worker.call("items", "be").keys() == {"before", "behind"}
 
 
-def test_mistakes_that_the_worker_meets_first_do_not_reach_the_nodes(shared):
+def test_errors_raised_in_the_application_do_not_reach_the_nodes(shared):
     worker = shared.worker("n1")
     rejected = shared.await_ready("n1")["rejected_entries"]
     worker.call(
@@ -115,10 +117,10 @@ def test_an_entry_that_kills_the_raftnode_can_be_rejected(shared):
         error = wait_until(
             lambda: (shared.status("n1").get("stuck_entry") or {}).get("error"), "n1 to give up"
         )
-        assert "has died 3 times in a row" in error
+        assert "has crashed 3 times in a row" in error
         said = shared.raftctl("n1", "reject", "--yes")
-        assert "Restarted since the entry came: n1." in said
-        assert re.search(r"Entry \d+ is rejected", said)
+        assert "restarted since they received the entry: n1." in said
+        assert re.search(r"Entry \d+ was rejected", said)
         worker.result()
     worker.call("create_item", "after")
     assert not worker.call("has_table", "deadly")

@@ -1,4 +1,4 @@
-"""A running cluster changes to TLS, and its status names what a node has wrong."""
+"""A running cluster switches to TLS, and its status reports configuration mistakes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def await_https(cluster: Cluster, *names: str) -> None:
     wait_until(lambda: all(encrypted(n) == set(names) for n in cluster.names), "the new addresses")
 
 
-def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
+def test_cluster_switches_to_tls_one_machine_at_a_time(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
     cluster.start()
     cluster.leader()
@@ -29,7 +29,7 @@ def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
     encryption.make_certificates(cluster)
     worker = cluster.worker("n1")
     for number, name in enumerate(cluster.names, 1):
-        # The nodes whose turn has not come have no CA_FILE, so they cannot call this one.
+        # Nodes that have not switched yet have no CA_FILE, so they cannot connect to this node.
         change_to_tls(cluster, name)
         cluster.restart_with(name, cluster.roots[name])
         await_https(cluster, *cluster.names[:number])
@@ -41,11 +41,13 @@ def test_one_machine_at_a_time(bare_cluster: Cluster) -> None:
     cluster.assert_quiet_logs()
 
 
-def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
+def test_tls_and_secret_mistakes_are_reported_when_all_machines_switch(
+    bare_cluster: Cluster,
+) -> None:
     cluster = bare_cluster
     cluster.start()
     cluster.settle()
-    folder = encryption.make_certificates(cluster)
+    directory = encryption.make_certificates(cluster)
     cluster.kill()
     change_to_tls(cluster, *cluster.names)
 
@@ -53,22 +55,25 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
         wait_until(lambda: text in cluster.await_status(name)["peer_faults"].get(peer, ""), text)
 
     # A certificate is missing, and the others have no CA_FILE.
-    (folder / "n3.crt").rename(folder / "elsewhere")
+    (directory / "n3.crt").rename(directory / "elsewhere")
     for name in ("n1", "n2"):
         del cluster.own_settings[name]["CA_FILE"]
     cluster.start()
     assert cluster.nodes["n3"].wait() == 1
-    assert "n3.crt, cannot be read: No such file" in cluster.log_of("n3")
+    assert "n3.crt): No such file" in cluster.log_of("n3")
     await_said("n1", "n2", "CA_FILE")
     lines = cluster.raftctl("n1", "status").splitlines()
     assert lines[0].startswith(("Read-only:", "Down:"))
-    (line,) = [each for each in lines if "calls n2" in each]
-    assert line.startswith("n1 calls n2 at ")
-    assert "its certificate is refused (unable to get local issuer certificate)" in line
+    (line,) = [each for each in lines if "cannot communicate with n2" in each]
+    assert line.startswith("n1 cannot communicate with n2. Error connecting to ")
+    assert (
+        "The node's certificate could not be verified (unable to get local issuer certificate)"
+        in line
+    )
 
     # One machine has another secret.
     cluster.kill()
-    (folder / "elsewhere").rename(folder / "n3.crt")
+    (directory / "elsewhere").rename(directory / "n3.crt")
     change_to_tls(cluster, "n1", "n2")
     cluster.own_settings["n3"]["SECRET"] = "what somebody has mistyped"
     cluster.start()
@@ -77,9 +82,12 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
         await_said(name, other, "SECRET")
     cluster.settle("n1", "n2")
     for name, other in pairs:
-        assert f"calls {other} at " in (printed := cluster.raftctl(name, "status"))
+        assert f"cannot communicate with {other}. Error connecting to " in (
+            printed := cluster.raftctl(name, "status")
+        )
         assert "Set the same RAFTDJANGO['SECRET']" in printed
-        assert "most likely no majority" not in printed
+        assert "members is probably unreachable" not in printed
+        assert "a majority of the nodes is unreachable" not in printed
 
     cluster.kill("n3")
     change_to_tls(cluster, "n3")
@@ -87,11 +95,14 @@ def test_all_machines_at_once_and_with_mistakes(bare_cluster: Cluster) -> None:
     await_https(cluster, *cluster.names)
     cluster.assert_equal()
 
-    # `recover` must not take members for gone because it cannot verify their certificates.
+    # `recover` must not treat members as lost just because it cannot verify their certificates.
     cluster.kill("n3")
-    for ca_file, said in ((folder / "ca.crt", "so it is not gone"), ("", "may not be gone")):
+    for ca_file, said in (
+        (directory / "ca.crt", "is still responding at"),
+        ("", "may still be running"),
+    ):
         cluster.own_settings["n3"]["CA_FILE"] = str(ca_file)
-        refused = cluster.manage("n3", "raftctl", "recover", "--yes")
-        assert refused.returncode == 1
-        assert said in refused.stderr
+        rejected = cluster.manage("n3", "raftctl", "recover", "--yes")
+        assert rejected.returncode == 1
+        assert said in rejected.stderr
     cluster.assert_quiet_logs()

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import vacuum
 from tests.support.harness import Cluster
 
@@ -27,14 +27,14 @@ DELETE FROM filling
 """
 
 
-def test_a_stopped_node_s_file_shrinks_and_stays_equal(cluster: Cluster) -> None:
+def test_vacuum_shrinks_a_stopped_nodes_file_without_changing_its_data(cluster: Cluster) -> None:
     script = f"for sql in {SCHEMA.split(';')!r}: connection.cursor().execute(sql)"
     made = cluster.manage("n1", "shell", "-c", f"from django.db import connection\n{script}")
     assert made.returncode == 0, made.stderr
     cluster.assert_equal()
-    refused = cluster.manage("n2", "raftctl", "vacuum")
-    assert refused.returncode == 1
-    assert "the raftnode of this machine is running. Stop it" in refused.stderr
+    rejected = cluster.manage("n2", "raftctl", "vacuum")
+    assert rejected.returncode == 1
+    assert "the raftnode is running on this machine. Stop the raftnode" in rejected.stderr
 
     worker = cluster.worker("n2")
     worker.call("create_item", "before")
@@ -49,15 +49,15 @@ def test_a_stopped_node_s_file_shrinks_and_stays_equal(cluster: Cluster) -> None
     cluster.await_ready("n2")
     worker.call("create_item", "after")
     assert worker.call("items") == {"before": 0, "meanwhile": 0, "after": 0}
-    assert cluster.raftctl("n2", "verify").count("as the others") == 3
+    assert cluster.raftctl("n2", "verify").count("matches the other members") == 3
     assert "another program" not in cluster.log_of("n2").lower()
 
 
-def test_too_little_space_is_found_beforehand(tmp_path, monkeypatch) -> None:
+def test_vacuum_checks_free_space_before_it_starts(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(
         shutil, "disk_usage", lambda _: SimpleNamespace(free=5 << 20, total=1 << 40)
     )
     with closing(sqlite3.connect(tmp_path / "db", isolation_level=None)) as connection:
         connection.execute("CREATE TABLE t AS SELECT zeroblob(3000000)")
-        with pytest.raises(CommandRefused, match=r"needs 6 MiB.* 5 MiB are free"):
+        with pytest.raises(OperationAborted, match=r"needs 6 MiB.* 5 MiB are free"):
             vacuum._rebuild(connection, [tmp_path])

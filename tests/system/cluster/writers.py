@@ -10,11 +10,11 @@ from tests.support.waiting import wait_until
 
 
 class Writers:
-    """Workers that create items until told to stop."""
+    """Application processes that create items until they are stopped."""
 
-    def __init__(self, cluster: Cluster, folder: Path, names: list[str], mark: str = "") -> None:
+    def __init__(self, cluster: Cluster, directory: Path, names: list[str], mark: str = "") -> None:
         """Start a writer on each of `names`. The names of their items begin with `mark`."""
-        self._stop = folder / "stop-writers"
+        self._stop = directory / "stop-writers"
         self.workers: list[Worker] = [
             cluster.worker(name).begin("write_until", str(self._stop), f"{mark}{name}-{n}")
             for n, name in enumerate(names)
@@ -39,7 +39,7 @@ class Writers:
 
 
 def assert_there_once(cluster: Cluster, acknowledged: list[str]) -> None:
-    """Assert that every node has every acknowledged item. Names are unique, so none is doubled."""
+    """Assert that every node has every acknowledged item. Unique names rule out duplicates."""
     assert acknowledged
     cluster.assert_equal()
     for name in cluster.names:

@@ -1,4 +1,4 @@
-"""What workers do in the tests with real nodes."""
+"""Scripts that application processes run in the file storage tests."""
 
 import hashlib
 import random
@@ -53,9 +53,9 @@ def exists(name):
 
 def clear_an_hour_later():
     """Return the mebibytes that the database keeps afterwards."""
-    later = tables.now() + tables.UNUSED_S + 1
+    later = tables.now() + tables.UNUSED_RETENTION_S + 1
     tables.now = lambda: later
-    while bucket_of(default_storage).tables.clear_some():
+    while bucket_of(default_storage).tables.purge_batch():
         pass
     with connections["files"].cursor() as cursor:
         return cursor.execute("SELECT sum(length(data)) FROM raft_file_piece").fetchone()[0] / MIB
@@ -65,13 +65,13 @@ def peak_mebibytes():
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
 
 
-def time_both(size, folder):
-    """Return the seconds to save a file in a folder and in the cluster, and to read it there."""
+def time_both(size, directory):
+    """Return the seconds to save a file in a directory and in the cluster, and to read it there."""
     saves, reads = [], []
     with tempfile.TemporaryFile() as source:
         for start in range(0, size, MIB):
             source.write(random.randbytes(min(MIB, size - start)))
-        for storage in (FileSystemStorage(folder), default_storage):
+        for storage in (FileSystemStorage(directory), default_storage):
             began = time.perf_counter()
             name = storage.save("timed", File(source))
             saves.append((saved := time.perf_counter()) - began)

@@ -1,4 +1,4 @@
-"""A staging site gets shards and uploaded files, also from a storage, or `clone` refuses."""
+"""Tests of `raftctl clone` with shards, uploaded files and backups in a storage."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ STORAGE = ("--storage", "backups", "--yes")
 FILES = "from django.core.files import base, storage; files = storage.default_storage; "
 
 
-def sharded_site(folder: Path) -> Cluster:
+def sharded_site(directory: Path) -> Cluster:
     cluster = Cluster(
-        folder, 1, django_settings="tests.system.manual.sharded_site", COMMIT_TIMEOUT_S=60
+        directory, 1, django_settings="tests.system.manual.sharded_site", COMMIT_TIMEOUT_S=60
     )
     cluster.files += [f"{alias}.sqlite3" for alias in ("shard_keys", "shard_0", "shard_1", "files")]
-    (folder / "n1" / "count").write_text("2")
+    (directory / "n1" / "count").write_text("2")
     return cluster
 
 
@@ -32,10 +32,10 @@ def manage(cluster: Cluster, *arguments: str) -> str:
 
 def back_up(production: Cluster, staging: Cluster) -> None:
     production.raftctl("n1", "backup", "site", "--all", "--storage", "backups")
-    shutil.copytree(*(each.folder / "n1" / "raft.backups" for each in (production, staging)))
+    shutil.copytree(*(each.directory / "n1" / "raft.backups" for each in (production, staging)))
 
 
-def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Path) -> None:
+def test_clone_includes_shards_and_files_and_rejects_too_few_shards(tmp_path: Path) -> None:
     with sharded_site(tmp_path / "a") as production, sharded_site(tmp_path / "b") as staging:
         production.start()
         production.settle()
@@ -44,9 +44,12 @@ def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Pa
         manage(production, "shell", "-c", f"{FILES}files.save('a', base.ContentFile(b'kept'))")
         back_up(production, staging)
 
-        (count := staging.folder / "n1" / "count").write_text("1")
-        for name, why in (("site", "keys in shard_1"), ("site/default.sqlite3", "FOLDER --all")):
-            assert why in staging.manage("n1", "raftctl", "clone", name, *STORAGE).stderr
+        (count := staging.directory / "n1" / "count").write_text("1")
+        for name, message in (
+            ("site", "not configured: shard_1"),
+            ("site/default.sqlite3", "DIRECTORY --all"),
+        ):
+            assert message in staging.manage("n1", "raftctl", "clone", name, *STORAGE).stderr
         count.write_text("2")
         staging.raftctl("n1", "clone", "site", *STORAGE)
         staging.start()
@@ -58,7 +61,7 @@ def test_shards_and_files_come_along_and_too_few_shards_are_refused(tmp_path: Pa
         staging.assert_quiet_logs()
 
 
-def test_one_database_comes_from_a_storages_folder_or_file(tmp_path: Path) -> None:
+def test_single_database_is_cloned_from_a_directory_or_file_in_a_storage(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "a", 1, COMMIT_TIMEOUT_S=60) as production,
         Cluster(tmp_path / "b", 1) as staging,
@@ -66,4 +69,4 @@ def test_one_database_comes_from_a_storages_folder_or_file(tmp_path: Path) -> No
         production.start_and_migrate()
         back_up(production, staging)
         for name in ("site", "site/default.sqlite3"):
-            assert "of site/default.sqlite3" in staging.raftctl("n1", "clone", name, *STORAGE)
+            assert "from site/default.sqlite3" in staging.raftctl("n1", "clone", name, *STORAGE)

@@ -25,9 +25,9 @@ def create(file: str) -> None:
     Path(file).write_bytes(connection.connection.serialize())
 
 
-def judge(folder: str, conditions: dict[str, Any], own_keys: bool, next_file: str) -> list[str]:
+def judge(directory: str, conditions: dict[str, Any], own_keys: bool, next_file: str) -> list[str]:
     """Answer how a round differs from stock SQLite, and write the file that the next begins with."""
-    path, records = Path(folder), load(Path(folder))
+    path, records = Path(directory), load(Path(directory))
     stock = Stock(Round(**conditions), own_keys)
     indexes, states = [0], [(path / BEFORE).read_bytes()]
     stock.restore(states[0])
@@ -77,7 +77,7 @@ class Stock:
         self._round, self._own_keys = round_, own_keys
 
     def restore(self, state: bytes) -> None:
-        """Connect anew, since prepared statements and full-text tables do not survive the change."""
+        """Reconnect, because prepared statements and full-text tables do not survive the change."""
         if connection.connection is not None:
             connection.connection.close()
         connection.connect()

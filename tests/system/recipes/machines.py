@@ -1,4 +1,4 @@
-"""Machines made of Linux namespaces, on a network that has no way out.
+"""Simulated machines built from Linux namespaces, on an isolated network.
 
 Each process has a user, mount and PID namespace of its own, made by bubblewrap. It sees this
 computer's files read-only, the project at `/srv/mysite`, and its machine's own `/etc`.
@@ -44,9 +44,9 @@ class Sandbox:
 
     environment: Mapping[str, str] = field(default_factory=dict)
     writable: Sequence[str] = ()
-    """The folders that it may write to, each of which its machine keeps."""
+    """The writable directories, which persist on the machine."""
     user: int = USER_ID
-    folder: str = HOME
+    directory: str = HOME
 
 
 class Service:
@@ -88,11 +88,11 @@ class Service:
 
 
 class Machine:
-    """A network namespace with one address, and a folder that stands for its disk."""
+    """A network namespace with one address, and a directory that serves as its disk."""
 
     def __init__(self, network: Network, address: str, enter: list[str]) -> None:
         self.address, self.enter = address, enter
-        self.disk = network.folder / address
+        self.disk = network.directory / address
         self._network = network
         for name in ("etc", "srv/mysite/data", "archive", "backup", "tmp"):
             (self.disk / name).mkdir(parents=True)
@@ -121,7 +121,7 @@ class Machine:
             options += ["--setenv", name, value]
         log = self.disk / f"{len(self._network.services)}.log"
         service = Service(
-            [*self.enter, "bwrap", *options, "--chdir", sandbox.folder, *command], log
+            [*self.enter, "bwrap", *options, "--chdir", sandbox.directory, *command], log
         )
         self._network.services.append(service)
         return service
@@ -134,8 +134,8 @@ class Machine:
 class Network:
     """Three machines at 10.0.0.1 to 10.0.0.3, and `outside`, which has their switch."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.project = folder, folder / "project"
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.project = directory, directory / "project"
         (self.project / "data").mkdir(parents=True)
         self.services: list[Service] = []
         self.machines: list[Machine] = []

@@ -1,4 +1,4 @@
-"""What the nodes of each earlier release left on disk opens whole. No test here needs git."""
+"""Tests that files written by each earlier release are still readable. They do not need git."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from raftcore.storage import WriteAheadLog
 from raftcore.types import EntryKind
 from raftdjango.applier import Applier, LogEntry, open_database
-from raftdjango.entries import decode_verdict
+from raftdjango.entries import decode_apply_result
 from tests.support.harness import Cluster, applied_index, dump
 from tests.support.harness.releases import COMMITS
 from tests.support.waiting import wait_until
@@ -40,19 +40,21 @@ def read_log(node):
 
 
 @each_release
-def test_the_files_have_what_the_other_tests_rely_on(release, tmp_path):
+def test_stored_files_contain_the_cases_that_other_tests_rely_on(release, tmp_path):
     facts = unpack(release, tmp_path)
     applied = applied_index(tmp_path / "n3/db.sqlite3")
     assert applied < read_log(tmp_path / "n3")[-1].index == facts["index"]
     outcomes = dump(tmp_path / "n1/db.sqlite3")["raftdjango_outcome"]
-    unapplied = [decode_verdict(verdict) for _, _, index, verdict in outcomes if index > applied]
+    unapplied = [
+        decode_apply_result(verdict) for _, _, index, verdict in outcomes if index > applied
+    ]
     assert CONFLICTS[release] <= {verdict.message for verdict in unapplied}
     assert (read_log(tmp_path / "n2")[0].index > 1) == has(release, "0.3"), "a compacted log"
 
 
 @each_release
 @pytest.mark.parametrize("batch", [1, 1000])
-def test_the_whole_log_gives_the_rows_and_verdicts_that_it_gave_then(release, batch, tmp_path):
+def test_replaying_the_stored_log_gives_the_same_rows_and_apply_results(release, batch, tmp_path):
     unpack(release, tmp_path)
     entries = read_log(tmp_path / "n3")
     with closing(open_database(tmp_path / "again.sqlite3")) as connection:
@@ -61,7 +63,7 @@ def test_the_whole_log_gives_the_rows_and_verdicts_that_it_gave_then(release, ba
         for first in range(0, len(entries), batch):
             applier.apply_batch(entries[first : first + batch])
         applier.finish_checkpoint()
-    # The system tables are compared too, and one of them has each entry's verdict.
+    # The system tables are compared too, and one of them has each entry's apply result.
     assert dump(tmp_path / "again.sqlite3") == dump(tmp_path / "n1/db.sqlite3")
 
 
@@ -91,18 +93,18 @@ def assert_takes_writes(cluster, rows):
 
 @pytest.mark.cluster
 @each_release
-def test_nodes_start_on_the_files_and_go_on(release, cluster):
+def test_nodes_start_from_stored_files_and_accept_writes(release, cluster):
     if has(release, "0.3"):
         cluster.add_replica("r1", "n2", start=False)
-    facts = unpack(release, cluster.folder)
+    facts = unpack(release, cluster.directory)
     cluster.start(*cluster.machines)
     cluster.await_level("n1")
     cluster.settle(*cluster.machines)
 
     for name in cluster.machines:
         assert cluster.worker(name).call("read_all") == facts["rows"], name
-        # A node that took a copy would show the rows without having opened its own files.
-        assert not re.search("Took a copy|Copying", cluster.log_of(name))
+        # A node that downloaded a snapshot would show the rows without having opened its own files.
+        assert not re.search("Download(ed|ing) a snapshot", cluster.log_of(name))
     wait_until(lambda: cluster.await_status("n3")["health"]["state"] == "healthy", "health")
     assert_takes_writes(cluster, facts["rows"])
     migrated = cluster.manage("n2", "migrate", "--skip-checks")
@@ -112,10 +114,10 @@ def test_nodes_start_on_the_files_and_go_on(release, cluster):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", ["0.3", "0.4"])
-def test_the_subscription_and_the_archive_go_on(release, cluster):
-    facts = unpack(release, cluster.folder)
+def test_subscription_and_archive_continue_after_upgrade(release, cluster):
+    facts = unpack(release, cluster.directory)
     # The stored archive gets older every day.
-    cluster.settings |= {"ARCHIVE": str(cluster.folder / "archive"), "ARCHIVE_DAYS": 36500}
+    cluster.settings |= {"ARCHIVE": str(cluster.directory / "archive"), "ARCHIVE_DAYS": 36500}
     cluster.start()
     cluster.settle()
     worker = cluster.worker("n3")
@@ -125,7 +127,7 @@ def test_the_subscription_and_the_archive_go_on(release, cluster):
     assert seen[:-2] == facts["changes"] != []
     assert [change[1:] for change in seen[-2:]] == [["insert", key] for key in keys]
 
-    rows, archive = worker.call("read_all"), cluster.folder / "archive"
+    rows, archive = worker.call("read_all"), cluster.directory / "archive"
     wait_until(lambda: archived_index(archive) >= index, "the new entries in the archive")
     for moment, then in [(facts["earlier_index"], facts["earlier_rows"]), (index, rows)]:
         cluster.raftctl("n3", "restore", "--as-of", str(moment), "--yes")
@@ -143,7 +145,7 @@ def test_the_subscription_and_the_archive_go_on(release, cluster):
         ("0.4", "archive"),
     ],
 )
-def test_a_new_cluster_restores(release, source, tmp_path):
+def test_new_cluster_restores_data_of_an_earlier_release(release, source, tmp_path):
     facts = unpack(release, tmp_path / "old")
     if source == "backup":
         rows, arguments = facts["earlier_rows"], [tmp_path / "old/backup.sqlite3"]
@@ -160,7 +162,7 @@ def test_a_new_cluster_restores(release, source, tmp_path):
 
 @pytest.mark.cluster
 def test_the_queued_tasks_of_0_4_are_delivered(cluster):
-    facts = unpack("0.4", cluster.folder)
+    facts = unpack("0.4", cluster.directory)
     cluster.django_settings = BROKER_SETTINGS
     cluster.start()
     cluster.settle()

@@ -1,4 +1,4 @@
-"""The harness' cluster, with links that can be cut and a worker of clients on each node."""
+"""A test cluster with links that can be cut and a client process on each node."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ killed node, so that its clients propose again what the node may already have in
 class WorkloadCluster(Cluster):
     """Three nodes, and clients that run workloads until `finish()` is called."""
 
-    def __init__(self, folder: Path, *, with_replicas: bool = False) -> None:
+    def __init__(self, directory: Path, *, with_replicas: bool = False) -> None:
         super().__init__(
-            folder,
+            directory,
             django_settings="tests.system.workloads.settings",
             COMMIT_TIMEOUT_S=COMMIT_TIMEOUT_S,
         )
@@ -35,7 +35,7 @@ class WorkloadCluster(Cluster):
         self._with_replicas = with_replicas
         self._sites: dict[str, int] = {}
         self._histories: list[Path] = []
-        self._stop = folder / "stop"
+        self._stop = directory / "stop"
         self._generation = 0
         self._order: dict[str, Any] = {}
         self._workloads: Sequence[str] = ()
@@ -91,7 +91,7 @@ class WorkloadCluster(Cluster):
         """
         self.kill_clients()
         self.assert_equal(*self.machines)
-        backup = str(self.folder / "backup.sqlite3")
+        backup = str(self.directory / "backup.sqlite3")
         self.raftctl(name, "backup", backup)
         tries = 0
         with ThreadPoolExecutor() as pool:
@@ -116,7 +116,7 @@ class WorkloadCluster(Cluster):
         def last(name: str) -> tuple[int, int]:
             """Return the term and index of a node's last entry, as `raftctl recover` shows them."""
             said = self.manage(name, "raftctl", "recover").stdout
-            found = re.search(r"up to entry ([\d,]+) of term ([\d,]+)", said)
+            found = re.search(r"last entry is ([\d,]+) in term ([\d,]+)", said)
             assert found, said
             index, term = (int(text.replace(",", "")) for text in found.groups())
             return term, index
@@ -159,7 +159,7 @@ class WorkloadCluster(Cluster):
         return process
 
     def _run_clients(self, name: str) -> None:
-        history = self.folder / name / f"history-{len(self._histories)}.jsonl"
+        history = self.directory / name / f"history-{len(self._histories)}.jsonl"
         self._histories.append(history)
         self.processes[name].begin("run", self._orders(name), str(history), str(self._stop))
 

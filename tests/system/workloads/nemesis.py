@@ -48,7 +48,7 @@ def schema_version(database: Path) -> int:
 
 
 def progress(cluster: WorkloadCluster, *names: str) -> None:
-    """Wait until nodes have applied more entries, which only clients make so many of."""
+    """Wait until nodes have applied more entries than an idle cluster would produce."""
     for name in names:
         before = cluster.await_status(name)["applied_index"]
         wait_until(
@@ -74,7 +74,7 @@ def kill_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def pause_leader(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """The leader stands still until another has been elected, then wakes and believes it leads."""
+    """Pause the leader until another node is elected, then resume it as a stale leader."""
     leader = cluster.leader()
     before = term(cluster, leader)
     others = [name for name in cluster.names if name != leader]
@@ -168,7 +168,7 @@ def slow_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
     """Each sync of one node's log takes long; its clients keep asking, and the others go on."""
     name, seconds = rng.choice(cluster.names), rng.choice((0.1, 0.5, 2))
     others = [other for other in cluster.names if other != name]
-    with slow_syncs(cluster.folder / name, seconds):
+    with slow_syncs(cluster.directory / name, seconds):
         began, before = time.monotonic(), cluster.await_status(name)["log_syncs"]
         while time.monotonic() - began < SLOW_S:
             progress(cluster, *others)
@@ -188,7 +188,7 @@ def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
         problems = cluster.status(other).get("health", {}).get("problems", ())
         return next((p["text"] for p in problems if f"The clock of {name} " in p["text"]), "")
 
-    set_clock(cluster.folder / name, ahead_s)
+    set_clock(cluster.directory / name, ahead_s)
     try:
         if restarts := rng.random() < 0.5:
             cluster.kill(name)
@@ -196,7 +196,7 @@ def wrong_clock(cluster: WorkloadCluster, rng: random.Random) -> str:
         said = wait_until(warning, f"{other} to name the clock of {name}")
         progress(cluster, *cluster.names)
     finally:
-        set_clock(cluster.folder / name, 0)
+        set_clock(cluster.directory / name, 0)
     wait_until(lambda: not warning(), "the end of that warning")
     return f"{name} {'started' if restarts else 'went on'} with a wrong clock: {said}"
 
@@ -221,7 +221,7 @@ def kill_clients(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def pause_clients(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A process with clients stands still, some of them amid a block; the other nodes go on."""
+    """Pause a client process, possibly inside transactions, while the other nodes continue."""
     name = rng.choice(cluster.names)
     others = [other for other in cluster.names if other != name]
     process = cluster.processes[name]
@@ -286,7 +286,7 @@ def resync(cluster: WorkloadCluster, rng: random.Random) -> str:
     cluster.raftctl(name, "resync", "--yes")
     with closing(sqlite3.connect(f"file:{cluster.database(name)}?mode=ro", uri=True)) as found:
         assert not found.execute("SELECT * FROM auth_group").fetchall()
-    return f"{name} took another's copy, since {why.partition(';')[0]}"
+    return f"{name} took another's copy, since {why.partition('. ')[0]}"
 
 
 def restore(cluster: WorkloadCluster, rng: random.Random) -> str:

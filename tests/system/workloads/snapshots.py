@@ -1,4 +1,4 @@
-"""Faults of an operator who uses a snapshot of a machine's disk, while the clients go on."""
+"""Faults that clone or roll back a machine's disk from a snapshot while the clients continue."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from tests.system.workloads.cluster import WorkloadCluster
 def copy_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
     """The snapshot is started as staging, with its own `NODES` and the same `SECRET`."""
     name = rng.choice(cluster.names)
-    with TemporaryDirectory() as folder:
-        with Cluster(Path(folder), django_settings=cluster.django_settings) as staging:
-            _take_snapshot(cluster, name, staging.folder / name)
+    with TemporaryDirectory() as directory:
+        with Cluster(Path(directory), django_settings=cluster.django_settings) as staging:
+            _take_snapshot(cluster, name, staging.directory / name)
             cluster.await_ready(name)
             staging.start(name)
             code = staging.nodes[name].wait(TIMEOUT_S)
@@ -27,17 +27,17 @@ def copy_disk(cluster: WorkloadCluster, rng: random.Random) -> str:
 
 
 def put_disk_back(cluster: WorkloadCluster, rng: random.Random) -> str:
-    """A follower's disk goes back to the snapshot, so it forgets what it has confirmed since."""
+    """Roll a follower's disk back to a snapshot, so that it loses entries it has acknowledged."""
     leader = cluster.leader()
     name = rng.choice([each for each in cluster.names if each != leader])
-    with TemporaryDirectory() as folder:
-        _take_snapshot(cluster, name, Path(folder))
+    with TemporaryDirectory() as directory:
+        _take_snapshot(cluster, name, Path(directory))
         then = cluster.await_status(name)["applied_index"]
         wait_until(lambda: cluster.await_status(name)["applied_index"] > then + 30, "progress")
         cluster.kill(name)
         cluster.processes[name].kill()
         cluster.lose_disk(name)
-        shutil.copytree(folder, cluster.folder / name, dirs_exist_ok=True)
+        shutil.copytree(directory, cluster.directory / name, dirs_exist_ok=True)
     cluster.start(name)
     cluster.await_ready(name)
     cluster.replace_clients(name)

@@ -33,7 +33,9 @@ def node() -> Iterator[OneNode]:
         yield node
 
 
-def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def dbshell(
+    directory: Path, *parameters: str, **environment: str
+) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "manage.py", "dbshell", "--", *parameters],
         cwd=ROOT,
@@ -41,7 +43,7 @@ def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.Co
             **os.environ,
             "DJANGO_SETTINGS_MODULE": "demo_site.settings",
             "RAFTDJANGO_NODE_ID": "n1",
-            "DEMO_FOLDER": str(folder),
+            "DEMO_FOLDER": str(directory),
             **environment,
         },
         capture_output=True,
@@ -53,14 +55,14 @@ def dbshell(folder: Path, *parameters: str, **environment: str) -> subprocess.Co
 
 @needs_program
 def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
-    done = dbshell(node.folder, "-header", "SELECT id, text FROM note")
+    done = dbshell(node.directory, "-header", "SELECT id, text FROM note")
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == ["id|text", "1|kept"]
     assert done.stderr.splitlines() == [
-        "This shell is read-only and shows this machine's database: writes go through Django "
-        "(manage.py shell).",
-        "It has only 'default'. For another database, run for instance: manage.py dbshell "
-        "--database files",
+        "This is a read-only shell for this machine's database file. To make changes, use "
+        "'manage.py shell'.",
+        "Only the database 'default' is open. To open another database, use the --database "
+        "option, for example: manage.py dbshell --database files",
     ]
 
 
@@ -75,17 +77,17 @@ def test_dbshell_reads_beside_a_running_node(node: OneNode) -> None:
     ],
 )
 def test_dbshell_cannot_write(node: OneNode, sql: str) -> None:
-    done = dbshell(node.folder, sql.format(file=node.database))
+    done = dbshell(node.directory, sql.format(file=node.database))
     assert done.returncode != 0
     assert "readonly" in done.stderr
     assert node.rows() == [(1, "kept")]
-    assert dbshell(node.folder, "PRAGMA journal_mode").stdout.strip() == "wal"
+    assert dbshell(node.directory, "PRAGMA journal_mode").stdout.strip() == "wal"
 
 
 @needs_program
 def test_dbshell_reads_what_a_stopped_node_left(node: OneNode) -> None:
     node.kill()
-    assert dbshell(node.folder, "SELECT text FROM note").stdout.strip() == "kept"
+    assert dbshell(node.directory, "SELECT text FROM note").stdout.strip() == "kept"
     node.start()
     assert node.client().refresh(timeout_s=NODE_TIMEOUT_S)
 
@@ -96,7 +98,7 @@ def test_parameters_are_passed_on() -> None:
     assert args == ["sqlite3", "-readonly", "file.db", "-header", "SELECT 1"]
 
 
-def test_without_the_program_django_says_so(tmp_path: Path) -> None:
+def test_missing_sqlite3_program_gives_djangos_error(tmp_path: Path) -> None:
     done = dbshell(tmp_path, PATH=str(tmp_path))
     assert done.returncode == 1
     assert "'sqlite3' program" in done.stderr

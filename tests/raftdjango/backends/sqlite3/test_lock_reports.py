@@ -1,4 +1,4 @@
-"""Workers tell their raftnode who asks for the write lock, and why a transaction has lost it."""
+"""Application processes report who asks for the write lock, and why a transaction lost it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from django.views import View
 from raftdjango.backends.sqlite3 import modes, write_lock
 from raftdjango.client import callers
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from raftdjango.node.status.activity.meter import EVENTS
+from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode
 from tests.support.backend.block_support import (
@@ -37,7 +37,7 @@ from tests.support.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from raftdjango.wire.worker_pb2 import Note
+    from raftdjango.wire.application_pb2 import LockEvent
 
 with_database = pytest.mark.django_db(transaction=True)
 
@@ -68,7 +68,7 @@ urlpatterns = [path("reset/<token>/", view), re_path(r"^page/(?P<token>\w+)/$", 
         ("GET", "/page/s3cret/", f"view GET {__name__}.Page"),
     ],
 )
-def test_a_view_is_named_without_what_the_client_sent(is_async, method, url, name):
+def test_view_name_contains_no_client_data(is_async, method, url, name):
     async def ask() -> Any:
         return await AsyncClient().generic(method, url)
 
@@ -86,11 +86,11 @@ def test_a_request_without_a_view_is_not_named_by_its_path(settings):
 def test_a_view_without_a_route_has_its_dotted_name(rf):
     request = rf.get("/s3cret/")
     request.resolver_match = ResolverMatch(view, (), {})
-    outer = callers.running.set(request)
+    outer = callers.current_caller.set(request)
     try:
         assert callers.current() == f"view GET {__name__}.view"
     finally:
-        callers.running.reset(outer)
+        callers.current_caller.reset(outer)
 
 
 def test_a_command_is_named_without_its_arguments():
@@ -129,25 +129,29 @@ def test_a_task_of_django_is_named_without_its_arguments():
     assert callers.current().startswith("program")
 
 
-class Notes(list["Note"]):
+class Notes(list["LockEvent"]):
     @property
     def events(self) -> list[str]:
         """The events of the test's own thread."""
-        return [EVENTS[each.event] for each in self if each.event and each.caller == "the test"]
+        return [
+            LOCK_EVENT_NAMES[each.event]
+            for each in self
+            if each.event and each.caller == "the test"
+        ]
 
 
 @pytest.fixture
 def notes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Notes]:
     create("ada")
     noted = Notes()
-    monkeypatch.setattr(InProcessClient, "note", lambda _, note: noted.append(note))
-    outer = callers.running.set("the test")
+    monkeypatch.setattr(InProcessClient, "queue_lock_event", lambda _, note: noted.append(note))
+    outer = callers.current_caller.set("the test")
     yield noted
-    callers.running.reset(outer)
+    callers.current_caller.reset(outer)
 
 
 @with_database
-def test_an_ordinary_transaction_notes_no_event(notes):
+def test_ordinary_transaction_reports_no_event(notes):
     with transaction.atomic():
         create("bob")
     with transaction.atomic():
@@ -156,7 +160,7 @@ def test_an_ordinary_transaction_notes_no_event(notes):
 
 
 @with_database
-def test_an_idle_holder(notes):
+def test_idle_holder_reports_lost_idle(notes):
     with transaction.atomic():
         create("bob")
         elsewhere(lambda: create("carl"))
@@ -165,8 +169,8 @@ def test_an_idle_holder(notes):
 
 
 @with_database
-def test_a_busy_holder(notes):
-    with modes.choose(modes.Mode("IMMEDIATE", 60, 0.1), None), transaction.atomic():
+def test_busy_holder_reports_lost_busy(notes):
+    with modes.override(modes.Mode("IMMEDIATE", 60, 0.1), None), transaction.atomic():
         create("bob")
         with beside(lambda: Tag.objects.create(slug="x")) as other:
             wait_until(lambda: names() and other.done(), "the other write")
@@ -174,7 +178,7 @@ def test_a_busy_holder(notes):
 
 
 @with_database
-def test_a_lock_that_was_lost_on_the_way(notes):
+def test_lock_lost_during_the_proposal_reports_lost_outage(notes):
     with overtaken(lambda: Tag.objects.create(slug="x")), transaction.atomic():
         create("bob")
     assert notes.events == ["lost_outage"]
@@ -189,8 +193,8 @@ def test_a_lock_that_was_lost_on_the_way(notes):
         ("IMMEDIATE", ["lost_waiting", "conflict_immediate"]),
     ],
 )
-def test_a_conflict(notes, mode, events):
-    with modes.choose(modes.Mode(mode), None), pytest.raises(TransactionConflict):
+def test_conflict_is_reported_with_its_transaction_mode(notes, mode, events):
+    with modes.override(modes.Mode(mode), None), pytest.raises(TransactionConflict):
         with transaction.atomic():
             change_elsewhere(balance=balance() + 1)
             create("bob")
@@ -198,9 +202,9 @@ def test_a_conflict(notes, mode, events):
 
 
 @with_database
-def test_a_waiter_that_gives_up(notes, monkeypatch, settings):
+def test_waiter_that_times_out_reports_gave_up(notes, monkeypatch, settings):
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 60_000}
-    monkeypatch.setattr(write_lock, "WAIT_S", 0)
+    monkeypatch.setattr(write_lock, "ACQUIRE_TIMEOUT_S", 0)
     monkeypatch.setattr(connection.replication.transaction.lock, "timeout_s", 0.1)
     with kept_open(names), transaction_mode("DEFERRED"), pytest.raises(ClusterUnavailable):
         with transaction.atomic():

@@ -1,4 +1,4 @@
-"""A transaction is refused as soon as it is too large, and a smaller one needs little memory."""
+"""A transaction fails as soon as it is too large, and a smaller one needs little memory."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def journal_bytes():
 @pytest.mark.parametrize("size", [100, 10_000])
 def test_one_statement_is_stopped_at_the_limit(counted, block, size):
     insert_texts(3000, "NULL")
-    with pytest.raises(TransactionTooLarge, match=r"grown beyond.*65,536"), block():
+    with pytest.raises(TransactionTooLarge, match=r"transaction exceeds.*65,536"), block():
         raw(f"UPDATE backend_reading SET text = hex(zeroblob({size // 2})) || counted(id)")
     assert LIMIT * 0.8 < len(counted) * (size + 25) < LIMIT * 2
     assert not Reading.objects.filter(text__isnull=False).exists()
@@ -127,8 +127,8 @@ def test_statements_that_every_node_executes_count_too():
 
 
 @pytest.mark.parametrize("inner", [transaction.atomic, suppress])
-def test_code_that_catches_the_refusal_commits_nothing(inner):
-    refused = []
+def test_transaction_that_catches_the_size_error_commits_nothing(inner):
+    rejected = []
     with pytest.raises(TransactionTooLarge), transaction.atomic():
         create("before")
         for number in range(20):
@@ -136,17 +136,17 @@ def test_code_that_catches_the_refusal_commits_nothing(inner):
                 with inner():
                     Reading.objects.create(text="x" * 10_000)
             except TransactionTooLarge:
-                refused.append(number)
+                rejected.append(number)
         assert not connection.replication.has_write_lock
-    assert 6 <= refused[0] <= 8
-    assert refused == list(range(refused[0], 20))
+    assert 6 <= rejected[0] <= 8
+    assert rejected == list(range(rejected[0], 20))
     assert not Reading.objects.exists()
     create("after")
     assert names() == ["after"]
 
 
 @pytest.mark.parametrize("block", [transaction.atomic, suppress])
-def test_a_huge_value_is_refused_before_it_is_copied(block):
+def test_huge_value_is_rejected_before_it_is_copied(block):
     value, reading = b"x" * 5_000_000, Reading.objects.create()
     for write in (Reading.objects.create, Reading.objects.filter(pk=reading.pk).update):
         with allocating_less_than(1_000_000), pytest.raises(TransactionTooLarge), block():
@@ -163,18 +163,18 @@ def test_a_huge_value_that_is_stored_can_be_saved_unchanged(monkeypatch):
     assert Reading.objects.get().number == 1
 
 
-def test_packing_adds_next_to_nothing_to_the_entry(monkeypatch, sent):
+def test_packing_barely_increases_the_entry_size(monkeypatch, sent):
     def size_of_entry():
         with transaction.atomic():
             raw(f"{NUMBERS} INSERT INTO backend_reading (id) SELECT i FROM n", [2000])
             Reading.objects.update(number=1)
-        size = len(encode_command(Command(bytes(32), 2**40, sent[-1]), level=7))
+        size = len(encode_command(Command(bytes(32), 2**40, sent[-1]), format_version=7))
         raw("DELETE FROM backend_reading")
         return size
 
     monkeypatch.setattr(InProcessClient, "transaction_bytes_max", 2 * LIMIT)
     packed = size_of_entry()
-    monkeypatch.setattr(packing.Packer, "look", lambda self: None)
+    monkeypatch.setattr(packing.Packer, "check_growth", lambda self: None)
     assert LIMIT < packed < size_of_entry() * 1.005
 
 
@@ -217,10 +217,10 @@ def test_a_row_that_refers_to_itself_is_packed_with_its_cascade(monkeypatch):
 
 def test_sql_does_not_notice_the_packing():
     with transaction.atomic():
-        insert_texts(4 * triggers.LOOK_ROWS, "NULL")
+        insert_texts(4 * triggers.GROWTH_CHECK_ROWS, "NULL")
         assert connection.replication.capture.read().packed
         assert select("SELECT changes(), last_insert_rowid() - max(id) FROM backend_reading") == [
-            (4 * triggers.LOOK_ROWS, 0)
+            (4 * triggers.GROWTH_CHECK_ROWS, 0)
         ]
         ada = create("ada")
         raw("UPDATE backend_reading SET number = 1 WHERE id % 2")
@@ -243,7 +243,7 @@ def test_a_missing_parent_is_found_among_packed_rows():
     assert not Reading.objects.exists()
 
 
-def test_a_signal_handler_s_exception_is_not_swallowed(monkeypatch):
+def test_signal_handlers_exception_is_not_swallowed(monkeypatch):
     def time_is_up(*_):
         raise TimeoutError
 
@@ -274,7 +274,10 @@ def test_a_history_that_outgrows_its_memory_is_dropped(monkeypatch, settings):
 
     monkeypatch.setattr(history, "BYTES_MAX", 0)
     settings.RAFTDJANGO = {**getattr(settings, "RAFTDJANGO", {}), "TRANSACTION_BYTES_MAX": LIMIT}
-    with pytest.raises(TransactionConflict, match="too large ones"), transaction.atomic():
+    with (
+        pytest.raises(TransactionConflict, match="too numerous or too large"),
+        transaction.atomic(),
+    ):
         read_much()
         meanwhile(lambda: create("bob"))
     with allocating_less_than(2_500_000), transaction.atomic():
@@ -282,9 +285,9 @@ def test_a_history_that_outgrows_its_memory_is_dropped(monkeypatch, settings):
     assert names() == ["ada", "bob"]
 
 
-def test_answers_that_are_kept_as_a_hash_are_still_compared(monkeypatch):
-    monkeypatch.setattr(history, "FIRST_STEPS", 0)
-    monkeypatch.setattr(history, "NAMING_STEPS_MAX", 0)
+def test_results_kept_as_a_hash_are_still_compared(monkeypatch):
+    monkeypatch.setattr(history, "UNCOMPACTED_STEPS", 0)
+    monkeypatch.setattr(history, "STEPS_WITH_ROWS_MAX", 0)
     with pytest.raises(TransactionConflict), transaction.atomic():
         create(f"after {names()}")
         meanwhile(Reading.objects.create)
@@ -300,7 +303,7 @@ def test_a_large_executemany_keeps_its_parameters_in_a_file(monkeypatch):
 
 
 @pytest.mark.parametrize("has_room", [True, False])
-def test_such_an_executemany_can_be_replayed(monkeypatch, tmp_path, has_room):
+def test_large_executemany_can_be_replayed(monkeypatch, tmp_path, has_room):
     monkeypatch.setattr(parameters, "IN_MEMORY_BYTES_MAX", 1000)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path if has_room else tmp_path / "missing"))
     with transaction.atomic():
@@ -309,7 +312,7 @@ def test_such_an_executemany_can_be_replayed(monkeypatch, tmp_path, has_room):
     assert sorted(map(int, names())) == list(range(99))
 
 
-def cascade(rows, folder):
+def cascade(rows, directory):
     account, columns = create(str(rows)), "account_id, amount, note"
     raw(
         f"{NUMBERS} INSERT INTO backend_booking ({columns}) SELECT %s, 0, '' FROM n",
@@ -318,22 +321,22 @@ def cascade(rows, folder):
     return account.delete
 
 
-def saves(rows, folder):
+def saves(rows, directory):
     return transaction.atomic()(lambda: [Reading().save() for _ in range(rows // 10)])
 
 
-def loaddata(rows, folder):
+def loaddata(rows, directory):
     objects = [
         {"model": "backend.reading", "pk": -rows - n, "fields": {}} for n in range(rows // 10)
     ]
-    (folder / "rows.json").write_text(json.dumps(objects))
-    return lambda: call_command("loaddata", folder / "rows.json", verbosity=0)
+    (directory / "rows.json").write_text(json.dumps(objects))
+    return lambda: call_command("loaddata", directory / "rows.json", verbosity=0)
 
 
 @pytest.mark.parametrize("prepare", [cascade, saves, loaddata])
 def test_ten_times_the_rows_take_ten_times_the_work(monkeypatch, tmp_path, prepare):
     def work(rows):
-        """Return the Python calls of worker and applier, and the worker's steps in SQLite."""
+        """Return the number of Python calls, including the applier's, and of local SQLite steps."""
         run, steps = prepare(rows, tmp_path), itertools.count()
         connection.ensure_connection()
         connection.connection.set_progress_handler(lambda: next(steps) < 0, 100)
@@ -348,7 +351,7 @@ def test_ten_times_the_rows_take_ten_times_the_work(monkeypatch, tmp_path, prepa
 
 def test_a_block_that_ran_out_of_memory_does_not_seem_to_commit(monkeypatch):
     def out_of_memory(*args, **kwargs):
-        with connection.replication.capture.guard.unlocked():
+        with connection.replication.capture.guard.disabled():
             connection.connection.rollback()  # SQLite may do that after SQLITE_NOMEM.
         raise MemoryError
 

@@ -1,4 +1,4 @@
-"""The broker's holders, gates and leases against a model, in one thread and on a clock of its own."""
+"""Model-based tests of the broker's holders, gates and leases, in one thread on virtual time."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from django.db import connection, transaction
 from raftdjango.celery.broker import holder as holder_module
 from raftdjango.celery.broker import leases, queues
 from raftdjango.celery.broker.gate import Gate
-from raftdjango.celery.broker.holder import End, Holder
+from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, ReplicationError
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 State = QueuedTask.State
-LEASE_S = leases.MISSED_S * leases.MISSED_MAX
+LEASE_S = leases.RENEWAL_TIMEOUT_S * leases.MISSED_RENEWALS_MAX
 
 
 def put(name: str, queue: str = "a", priority: int = 0, *, late: bool = True) -> None:
@@ -33,7 +33,7 @@ def put(name: str, queue: str = "a", priority: int = 0, *, late: bool = True) ->
 
 
 class Request:
-    """What the gate uses of Celery's request."""
+    """A stub with the attributes of Celery's request that the gate uses."""
 
     def __init__(self, held: Any) -> None:
         headers = json.loads(held.payload)["headers"]
@@ -45,12 +45,12 @@ class Request:
 
 
 class Worker:
-    """Does what Celery does around a holder and a gate."""
+    """A fake Celery worker that drives a holder and a gate."""
 
     def __init__(self, world: World, size: int, prefetch: int, names: str) -> None:
         self.world, self.size = world, size
         self.holder = Holder("default", lambda: None, lambda: world.now)
-        self.holder.queues, self.holder.limit = list(names), prefetch
+        self.holder.queues, self.holder.prefetch_limit = list(names), prefetch
         self.pool = SimpleNamespace(num_processes=size, is_green=False)
         self.gate = self.holder.gate = Gate(self.holder, self.pool, self._run)
         self.running: list[Request] = []
@@ -60,15 +60,15 @@ class Worker:
     def step(self) -> None:
         with suppress(ReplicationError):
             self.holder.step()
-        self.gate.open()
-        while self.holder.arrived:
-            request = Request(self.holder.arrived.popleft())
+        self.gate.dispatch()
+        while self.holder.undelivered:
+            request = Request(self.holder.undelivered.popleft())
             if request.id == self.crashes_on:
                 self.world.workers.remove(self)
                 return
             state.reserved_requests.add(request)
             self.gate.add(request.held, request)
-            self.holder.note_decoded(request.held)
+            self.holder.mark_decoded(request.held)
 
     def _run(self, request: Request) -> None:
         self.running.append(request)
@@ -77,14 +77,14 @@ class Worker:
         if not request.task.acks_late:
             request.acknowledge()
 
-    def finish(self, request: Request, end: End = End.FINISHED) -> None:
+    def finish(self, request: Request, end: Disposition = Disposition.FINISHED) -> None:
         self.running.remove(request)
         state.reserved_requests.discard(request)
-        self.holder.end(request.held, end)
+        self.holder.settle(request.held, end)
 
 
 class World:
-    """The workers, the clock, and what goes wrong with commits."""
+    """The workers, the clock, and the fault that is injected into commits."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -129,7 +129,7 @@ def rows() -> dict[str, tuple[int, int]]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_no_task_is_lost_and_only_a_death_repeats_one(world: World, seed: int) -> None:  # noqa: C901
+def test_no_task_is_lost_and_only_a_worker_crash_repeats_a_task(world: World, seed: int) -> None:  # noqa: C901
     dice = random.Random(seed)
     is_late: dict[str, bool] = {}
     repeats: Counter[str] = Counter()
@@ -187,7 +187,7 @@ def test_higher_priorities_go_first_and_queues_take_turns(world: World) -> None:
     assert world.runs.index("b1") < 2
 
 
-def test_a_killer_is_dead_lettered_and_its_neighbours_are_not(world: World) -> None:
+def test_task_that_crashes_workers_is_dead_lettered_but_other_tasks_are_not(world: World) -> None:
     for name in ("neighbour", "killer", "prefetched"):
         put(name)
     world.add(size=2)
@@ -206,14 +206,14 @@ def test_a_killer_is_dead_lettered_and_its_neighbours_are_not(world: World) -> N
     assert world.runs.count("killer") == queues.DEATHS_MAX
     world.pass_time(10, finish=True)
     assert list(rows()) == ["killer"]
-    assert "stopped answering" in QueuedTask.objects.get().error
+    assert "stopped responding" in QueuedTask.objects.get().error
 
     assert queues.send_again(QueuedTask.objects.all()) == 1
     world.pass_time(10, finish=True)
     assert not rows()
 
 
-def test_a_message_that_kills_its_worker_while_it_is_decoded(world: World) -> None:
+def test_message_that_crashes_workers_during_decoding_is_dead_lettered(world: World) -> None:
     for name in ("before", "poison", "after"):
         put(name)
     workers_started = 0
@@ -234,7 +234,9 @@ def test_a_message_that_kills_its_worker_while_it_is_decoded(world: World) -> No
 
 
 @pytest.mark.parametrize("fault", ["", "committed", "not committed"])
-def test_a_worker_that_stops_during_a_probation_counts_no_death(world: World, fault: str) -> None:
+def test_clean_shutdown_during_probation_is_not_counted_as_a_crash(
+    world: World, fault: str
+) -> None:
     put("innocent")
     QueuedTask.objects.update(error=queues.PREFETCHED_AT_DEATH)
     holder = world.add().holder
@@ -261,7 +263,7 @@ def test_a_dead_workers_tasks_run_elsewhere_within_30_seconds(world: World) -> N
     assert rows() == {"late": (State.RUNNING, 1), "early": (State.ASIDE, 0)}
 
 
-def test_a_worker_that_was_cut_off_starts_nothing_that_another_has(world: World) -> None:
+def test_partitioned_worker_does_not_start_tasks_that_were_reassigned(world: World) -> None:
     put("running")
     put("prefetched")
     cut_off = world.add()
@@ -312,7 +314,7 @@ def test_an_idle_worker_writes_nothing(world: World) -> None:
         assert not worker.holder.step()
 
 
-def test_taking_reads_no_more_of_a_long_queue(world: World) -> None:
+def test_prefetch_cost_does_not_grow_with_queue_length(world: World) -> None:
     def instructions() -> int:
         counted: list[None] = []
         sqlite = connection.replication.capture.connection
@@ -320,7 +322,7 @@ def test_taking_reads_no_more_of_a_long_queue(world: World) -> None:
             QueuedTask.objects.filter(holder="me").delete()
             sqlite.set_progress_handler(lambda: counted.append(None), 10)
             queues.has_work("default", ["none", "b"])
-            queues.take("default", "me", ["a", "b"], 4)
+            queues.prefetch("default", "me", ["a", "b"], 4)
             assert queues.held_by("default", "me").count() == 4
             sqlite.set_progress_handler(None, 0)
         return len(counted)
@@ -341,7 +343,7 @@ def test_taking_reads_no_more_of_a_long_queue(world: World) -> None:
     [(False, "", None, 0), (True, "", None, 1), (False, "lost", None, 1), (True, "lost", 1, 0)],
     ids=["shutdown", "crash", "unreported failure", "cold shutdown"],
 )
-def test_a_task_that_an_exiting_worker_drops(
+def test_task_dropped_by_an_exiting_worker_is_requeued(
     monkeypatch, has_crashed: bool, reason: str, cold_exit_code: int | None, deaths: int
 ) -> None:
     put("task")
@@ -352,8 +354,8 @@ def test_a_task_that_an_exiting_worker_drops(
     worker.step()
     worker.step()
     (request,) = worker.running
-    request.held.reason = reason
-    monkeypatch.setattr("raftdjango.celery.broker.gate.DROPPED_S", -1)
+    request.held.error_text = reason
+    monkeypatch.setattr("raftdjango.celery.broker.gate.ACK_TIMEOUT_S", -1)
     monkeypatch.setattr(state, "should_terminate", cold_exit_code)
     state.reserved_requests.discard(request)
     worker.holder.close()

@@ -1,4 +1,4 @@
-"""Celery's own consumer and pool of threads in one process, with tasks and messages that go wrong."""
+"""Failing tasks and invalid messages, with Celery's real consumer and pools in one process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from celery.worker import state
 from celery.worker.consumer import Consumer
 
 from raftdjango.celery.broker.queues import DEATHS_MAX
-from raftdjango.celery.broker.worker import Step, ThisProcess
+from raftdjango.celery.broker.worker import GateStep, WorkerProcessState
 from raftdjango.celery.models import QueuedTask
 from tests.raftdjango.celery.broker.test_transport import app, echo, queued
 from tests.support.waiting import wait_until
@@ -47,8 +47,8 @@ def work(
         timer=SimpleNamespace(call_at=None),
         controller=SimpleNamespace(state=state, use_eventloop=False, exitcode=None),
     )
-    with patch.object(ThisProcess, "step"), app.connection() as connection:
-        step = Step(consumer)
+    with patch.object(WorkerProcessState, "step"), app.connection() as connection:
+        step = GateStep(consumer)
         consumer.update_strategies()
         consumer.task_consumer = app.amqp.TaskConsumer(
             connection,
@@ -70,8 +70,8 @@ def work(
 def acks_late(app: Celery):
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
     with (
-        patch("celery._state.default_app", app),  # That is the current one in a thread.
-        patch.object(ThisProcess, "is_worker", new=False),  # The solo pool sets it.
+        patch("celery._state.default_app", app),  # New threads use the default app.
+        patch.object(WorkerProcessState, "is_worker", new=False),  # The solo pool sets it.
     ):
         yield
     state.reset_state()
@@ -118,7 +118,7 @@ def test_a_delayed_task_that_is_sent_after_its_revocation_is_discarded(app: Cele
     assert work(app) == {}
 
 
-def test_pickle_compression_and_expiry(app: Celery) -> None:
+def test_worker_runs_compressed_pickled_task_and_discards_expired_task(app: Celery) -> None:
     @app.task(shared=False)
     def task(value: object) -> None:
         seen.append(value)

@@ -1,4 +1,4 @@
-"""`raftctl status`: what it prints, and the codes it ends with."""
+"""The output, options and exit statuses of `raftctl`, mainly of `raftctl status`."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from raftdjango.client.socket import SocketClient
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.management.commands.raftctl import Command
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.health import overview
-from raftdjango.ops.health.status import ago
+from raftdjango.ops.health.status import format_time_ago
 from raftdjango.ops.repair import reject, verify
-from raftdjango.ops.verbs.formatting import format_table
+from raftdjango.ops.subcommands.formatting import format_table
 from tests import ROOT
 from tests.support.fake_status import (
     CLOSED_STATUS,
@@ -47,7 +47,7 @@ def raftctl(*arguments: str) -> str:
     return out.getvalue()
 
 
-def test_json_is_what_the_node_says() -> None:
+def test_json_output_is_the_nodes_status() -> None:
     status = with_health(LEADER_STATUS)
     with raftnode_says(status):
         assert json.loads(raftctl("status", "--json")) == status
@@ -58,35 +58,35 @@ def test_check_fails_unless_all_databases_are_healthy() -> None:
     healthy = {**LEADER_STATUS, "members": rows}
     with raftnode_says(healthy), raftnode_says(healthy, "other"):
         first = raftctl("status", "--check").splitlines()[0]
-    assert first == "Healthy: survives the loss of 1 more machine."
+    assert first == "Healthy: The cluster can survive the loss of 1 more machine."
     with raftnode_says(healthy), raftnode_says(LEADER_STATUS, "other"):
         raftctl("status", "--check", "--database", "default")
         raftctl("status", "--database", "other")
         with pytest.raises(
-            CommandError, match=r"Degraded: n3 is down.* In database other"
+            CommandError, match=r"Degraded: n3 is down.* applies to database other"
         ) as caught:
             raftctl("status", "--check", "--json")
     assert caught.value.returncode == 1
 
 
-def test_table_shows_all_facts() -> None:
+def test_status_shows_problems_log_and_members() -> None:
     with raftnode_says(LEADER_STATUS):
         down, behind, manual, _, *lines = raftctl("status", "--database=default").splitlines()
     assert down == (
-        "Degraded: n3 is down. Start its raftnode. If the machine is gone for good: manage.py "
-        "raftctl replace n3."
+        "Degraded: n3 is down. Start its raftnode. If the machine is permanently lost, run 'manage.py "
+        "raftctl replace n3'."
     )
     assert behind.startswith("n2 is behind.")
-    assert manual == "In the manual: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
+    assert manual == "Documentation: docs/troubleshooting.md#down, docs/troubleshooting.md#behind"
     assert lines[0] == "cluster 5f0c7d1e9a, group default"
-    assert lines[1] == "asked n1, leader in term 7; leader: n1"
+    assert lines[1] == "reported by n1, leader in term 7; leader: n1"
     assert lines[2] == "commit index 123,456, applied index 123,450"
     assert lines[3] == (
-        "log 3.0 MB from entry 100,001 on, 32.0 MB on disk with the space reserved for more"
+        "log: 3.0 MB starting at entry 100,001 (32.0 MB on disk, including preallocated space)"
     )
     first, second, third = (line.split() for line in lines[-3:])
     assert first[:4] == ["*", "n1", "http://127.0.0.1:7001", "leader"]
-    assert first[-2:] == ["in", "step"]
+    assert first[-2:] == ["in", "sync"]
     assert second[2:5] == ["follower", "120,000", "3,456"]
     assert second[-1] == "behind"
     assert "65 seconds ago" in " ".join(third)
@@ -96,7 +96,7 @@ def test_table_shows_all_facts() -> None:
 def test_a_member_that_holds_up_the_log_is_named() -> None:
     with raftnode_says(LEADER_STATUS | {"log_held_up_by": ["n3"]}):
         text = raftctl("status")
-    assert "The log is long, since part of it is kept for n3" in text
+    assert "old entries are kept so that n3 can catch up" in text
     assert "docs/troubleshooting.md#log\n" in text
 
 
@@ -112,27 +112,27 @@ def test_little_free_space_is_shown() -> None:
         assert "n1: the disk is nearly full: 9 MiB are free" in raftctl("status")
 
 
-def test_a_follower_of_an_earlier_release_does_not_pretend_to_know() -> None:
+def test_follower_of_an_earlier_release_shows_no_member_progress() -> None:
     with raftnode_says(FOLLOWER_STATUS):
         lines = raftctl("status", "--database=default").splitlines()
     assert lines[0].startswith("Degraded: ")
-    assert "asked n2, follower in term 7; leader: n1" in lines
-    assert lines[-1].split()[3:] == ["-", "-", "-", "not", "heard"]
+    assert "reported by n2, follower in term 7; leader: n1" in lines
+    assert lines[-1].split()[3:] == ["-", "-", "-", "no", "contact"]
 
 
-def test_no_leader_is_said() -> None:
+def test_status_reports_that_there_is_no_leader() -> None:
     with raftnode_says({**LEADER_STATUS, "leader": None, "role": "candidate"}):
-        assert "leader: none at the moment: writes wait" in raftctl("status", "--database=default")
+        assert "leader: none (writes wait" in raftctl("status", "--database=default")
 
 
 def test_node_that_is_not_ready_says_why() -> None:
     with raftnode_says(
-        LEADER_STATUS | not_ready(Kind.STOPPED_APPLYING, "stopped applying: disk full")
+        LEADER_STATUS | not_ready(ProblemKind.STOPPED_APPLYING, "stopped applying: disk full")
     ):
         assert "n1 is not ready: stopped applying: disk full" in raftctl("status")
 
 
-def test_unreachable_ends_with_2_and_the_next_command() -> None:
+def test_unreachable_raftnode_exits_with_status_2_and_advice() -> None:
     with raftnode_says(None), pytest.raises(CommandError) as caught:
         raftctl("status", "--timeout", "0.1")
     assert caught.value.returncode == 2
@@ -141,52 +141,52 @@ def test_unreachable_ends_with_2_and_the_next_command() -> None:
     assert "Nothing was written" not in str(caught.value)
 
 
-def test_without_its_raftnode_a_machine_shows_what_another_member_says(tmp_path: Path) -> None:
+def test_status_falls_back_to_another_member_without_a_raftnode(tmp_path: Path) -> None:
     settings = {"DATA_DIR": tmp_path, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
     (tmp_path / "default").mkdir()
     (tmp_path / "default" / "identity.json").touch()
     theirs = mock.patch.object(
-        overview, "ask_other_members", return_value=with_health(LEADER_STATUS)
+        overview, "query_other_members", return_value=with_health(LEADER_STATUS)
     )
     for options, beginning in (([], "Degraded: n3 is down."), (["--json"], "")):
         out = io.StringIO()
         with override_settings(RAFTDJANGO=settings), raftnode_says(None), theirs:
-            with pytest.raises(CommandError, match="gives no status") as caught:
+            with pytest.raises(CommandError, match="did not return a status") as caught:
                 call_command(
                     "raftctl", "status", "--database=default", *options, stdout=out, no_color=True
                 )
         assert (caught.value.returncode, out.getvalue()[:21]) == (2, beginning)
 
 
-def test_only_a_raftnode_that_has_ended_is_not_waited_for() -> None:
+def test_status_timeout_is_short_only_if_the_raftnode_has_exited() -> None:
     ended = subprocess.Popen(["true"])
     ended.wait()
-    with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as listener:
-        settings = {"DATA_DIR": folder, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+    with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as listener:
+        settings = {"DATA_DIR": directory, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
         with override_settings(RAFTDJANGO=settings):
-            lock, path = Path(folder, "lock"), get_settings().socket_path("default")
+            lock, path = Path(directory, "lock"), get_settings().socket_path("default")
             path.parent.mkdir()
             listener.bind(str(path))  # Nobody listens, as after a kill.
             lock.write_text(f"{os.getpid()}\n")
             assert overview.local_timeout_s("default") == overview.TIMEOUT_S
             lock.write_text(f"{ended.pid}\n")
-            assert overview.local_timeout_s("default") == overview.ONE_TRY_S
+            assert overview.local_timeout_s("default") == overview.SINGLE_ATTEMPT_TIMEOUT_S
             listener.listen()  # It runs in another container.
             assert overview.local_timeout_s("default") == overview.TIMEOUT_S
 
 
-def test_a_raftnode_that_had_to_end_left_the_reason(tmp_path: Path) -> None:
+def test_status_shows_why_the_raftnode_exited(tmp_path: Path) -> None:
     lock = DataDirLock(tmp_path)
     lock.acquire()
     lock.release("Node 'n3' was removed from the cluster.")
     settings = {"DATA_DIR": tmp_path, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
     with override_settings(RAFTDJANGO=settings), raftnode_says(None):
-        with pytest.raises(CommandError, match=r"had to end: Node 'n3' was removed"):
+        with pytest.raises(CommandError, match=r"exited with an error: Node 'n3' was removed"):
             raftctl("status", "--timeout", "0.1")
         lock.acquire()  # The next one has started.
         with pytest.raises(CommandError) as caught:
             raftctl("status", "--timeout", "0.1")
-    assert "had to end" not in str(caught.value)
+    assert "exited with an error" not in str(caught.value)
     lock.release()
 
 
@@ -194,20 +194,22 @@ def test_the_advice_to_start_the_raftnode_is_given_once(tmp_path: Path) -> None:
     def complaint() -> str:
         client = SocketClient("default", database=tmp_path / "db")
         with mock.patch("raftdjango.ops.health.status.node_client", return_value=client):
-            with pytest.raises(CommandError, match="gives no status") as caught:
+            with pytest.raises(CommandError, match="did not return a status") as caught:
                 raftctl("status", "--timeout", "0.1")
         assert "Nothing was written" not in str(caught.value)
         return str(caught.value)
 
-    with TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX) as hanging:
-        settings = {"DATA_DIR": folder, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
+    with TemporaryDirectory() as directory, socket.socket(socket.AF_UNIX) as hanging:
+        settings = {"DATA_DIR": directory, "NODES": {"n1": "http://n1"}, "NODE_ID": "n1"}
         with override_settings(RAFTDJANGO=settings):
-            assert complaint().endswith("node.sock; start it with: manage.py raftnode.")
+            assert complaint().endswith("node.sock. Start it with 'manage.py raftnode'.")
             path = get_settings().socket_path("default")
             path.parent.mkdir()
             hanging.bind(str(path))
             hanging.listen()
-            assert complaint().endswith("time. Is it running? Start it with: manage.py raftnode.")
+            assert complaint().endswith(
+                "time. If the raftnode is not running, start it with 'manage.py raftnode'."
+            )
 
 
 def test_the_members_are_shown_once_the_database_is_open() -> None:
@@ -216,7 +218,7 @@ def test_the_members_are_shown_once_the_database_is_open() -> None:
         assert "n3" in raftctl("members", "--timeout", "600")
 
 
-def test_a_comparison_of_no_members_is_no_success() -> None:
+def test_verify_fails_while_the_database_is_closed() -> None:
     with raftnode_says(CLOSED_STATUS), mock.patch.object(verify, "begin_verify", return_value=9):
         with pytest.raises(CommandError, match="it reopens its database"):
             raftctl("verify", "--timeout", "0.1")
@@ -229,16 +231,16 @@ def test_a_rejection_is_awaited_while_the_database_is_closed() -> None:
     with (
         raftnode_says(None),
         mock.patch.object(FakeClient, "status", side_effect=statuses),
-        mock.patch.multiple(reject, Caller=mock.DEFAULT, note=mock.DEFAULT),
+        mock.patch.multiple(reject, Caller=mock.DEFAULT, record_event=mock.DEFAULT),
     ):
-        assert "Entry 9 is rejected" in raftctl("reject", "--yes")
+        assert "Entry 9 was rejected" in raftctl("reject", "--yes")
 
 
 def test_the_resync_that_reject_advises_is_of_the_same_database() -> None:
     entry = {"index": 9, "members": {"n1": "failed", "n2": "applied"}}
     with (
         mock.patch.object(reject, "wait_for_leader", return_value={"stuck_entry": entry}),
-        pytest.raises(CommandError, match=r"raftctl resync --database other\.$"),
+        pytest.raises(CommandError, match=r"raftctl resync --database other'\.$"),
     ):
         raftctl("reject", "--database=other")
 
@@ -246,39 +248,41 @@ def test_the_resync_that_reject_advises_is_of_the_same_database() -> None:
 def test_members_says_that_it_shows_one_database(capsys: Any) -> None:
     with raftnode_says(LEADER_STATUS):
         raftctl("members")
-    assert "For all: manage.py raftctl status" in capsys.readouterr().err
+    assert "all databases, run: manage.py raftctl status" in capsys.readouterr().err
 
 
-def test_interrupted_it_says_what_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_reports_whether_the_change_may_still_complete(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(
         "raftdjango.ops.health.status.node_client", mock.Mock(side_effect=KeyboardInterrupt)
     )
     with pytest.raises(CommandError, match="Nothing was changed") as caught:
         raftctl("verify")
     assert caught.value.returncode == 1
-    with pytest.raises(CommandError, match="may still be done"):
+    with pytest.raises(CommandError, match="may still complete"):
         raftctl("remove", "n3")
 
 
 @pytest.mark.parametrize("seconds", ["0", "-1", "nan", "inf", "soon"])
-def test_a_timeout_is_a_time(seconds: str) -> None:
+def test_invalid_timeout_is_rejected(seconds: str) -> None:
     with pytest.raises(CommandError, match="--timeout"):
         raftctl("status", f"--timeout={seconds}")
 
 
 @pytest.mark.parametrize("alias", ["plain", "nowhere"])
-def test_alias_that_is_not_replicated_ends_with_2(alias: str) -> None:
+def test_non_replicated_alias_exits_with_status_2(alias: str) -> None:
     with pytest.raises(CommandError, match=r"default, other") as caught:
         raftctl("status", "--database", alias)
     assert caught.value.returncode == 2
 
 
-def test_other_alias_is_asked() -> None:
+def test_database_option_selects_the_alias() -> None:
     with raftnode_says({**LEADER_STATUS, "node": "n3"}, alias="other"):
         assert "group other" in raftctl("status", "--database", "other")
 
 
-def test_no_replicated_database(settings: Any) -> None:
+def test_project_without_replicated_database_exits_with_status_2(settings: Any) -> None:
     settings.DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3"}}
     with pytest.raises(CommandError, match="ENGINE") as caught:
         raftctl("status")
@@ -286,9 +290,7 @@ def test_no_replicated_database(settings: Any) -> None:
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_the_options_of_all_commands_stand_before_the_verb_or_after_it(
-    first: bool, tmp_path: Path
-) -> None:
+def test_common_options_work_before_or_after_the_subcommand(first: bool, tmp_path: Path) -> None:
     options = ["--settings", "demo_site.settings", "--pythonpath", ".", "-v", "2", "--traceback"]
     options += ["--no-color", "--skip-checks"]
     environment = {**os.environ, "DEMO_FOLDER": str(tmp_path), "DEMO_ENGINE": ""}
@@ -315,7 +317,7 @@ def test_the_options_of_all_commands_stand_before_the_verb_or_after_it(
 
 
 @pytest.mark.parametrize("arguments", [["--verbosity", "0", "status"], ["status", "-v", "0"]])
-def test_an_option_before_the_verb_is_not_forgotten(arguments: list[str]) -> None:
+def test_verbosity_is_parsed_before_or_after_the_subcommand(arguments: list[str]) -> None:
     parser = Command().create_parser("manage.py", "raftctl")
     assert parser.parse_args(arguments).verbosity == 0
     assert Command().create_parser("manage.py", "raftctl").parse_args(["status"]).verbosity == 1
@@ -343,7 +345,9 @@ def test_shell_sees_exit_code_2(arguments: list[str], tmp_path: Path) -> None:
 
 
 def test_columns_line_up() -> None:
-    text = format_table(["node", "lag"], [["n1", "5"], ["a-long-name", "12,345"]], right={"lag"})
+    text = format_table(
+        ["node", "lag"], [["n1", "5"], ["a-long-name", "12,345"]], right_aligned={"lag"}
+    )
     assert text.splitlines() == [
         "node            lag",
         "n1                5",
@@ -363,4 +367,4 @@ def test_columns_line_up() -> None:
     ],
 )
 def test_ages_are_shown_in_words(milliseconds: int | None, words: str) -> None:
-    assert ago(milliseconds) == words
+    assert format_time_ago(milliseconds) == words

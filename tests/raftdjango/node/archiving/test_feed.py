@@ -1,4 +1,4 @@
-"""The feed gives every applied entry with its verdict and time, also after a crash."""
+"""The feed returns every applied entry with its apply result and time, even after a crash."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from raftdjango.applier import Applier, Gate, open_database
 from raftdjango.entries import Barrier, Command, KeyLease, encode_command
 from raftdjango.node.archiving import feed as feed_module
 from raftdjango.node.archiving.applied import FeedGap
-from raftdjango.node.archiving.feed import Feed, remove_notes
+from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
 from raftdjango.node.archiving.times import CommitTimes
 from raftdjango.node.database.applier_runner import AppliedBatch, log_entries
-from raftdjango.node.problems import Kind, Problems
+from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.system_tables.schema import stored_outcome
 
 REJECTED = {6: "it never ends"}
@@ -34,9 +34,9 @@ COMMANDS = [
 class Node:
     """A log, an applier and a feed."""
 
-    def __init__(self, folder):
-        self.folder, self.log = folder, MemoryLog()
-        self.connection = open_database(folder / "db")
+    def __init__(self, directory):
+        self.directory, self.log = directory, MemoryLog()
+        self.connection = open_database(directory / "db")
         self.applier = Applier(self.connection)
         self.applier.prepare()
         self.applier.gate = Gate(REJECTED)
@@ -51,7 +51,7 @@ class Node:
             term=1,
             cluster_time_ms=lambda: self.applier.state.time_ms,
             has_caught_up=True,
-            folder=self.folder,
+            directory=self.directory,
             problems=Problems("n1", "default"),
             opened=SimpleNamespace(
                 store=self.log,
@@ -64,7 +64,7 @@ class Node:
 
     def close_feed(self):
         if hasattr(self, "feed"):
-            self.feed._notes.close()
+            self.feed._metadata.close()
 
     def apply(self, *commands, time_ms=10):
         for command in commands:
@@ -78,7 +78,7 @@ class Node:
     def outcomes(self, after=0):
         self.feed.catch_up()
         entries = self.feed.read(after, 10**6)
-        return [(bool(each.verdict), each.is_applied, each.rejection) for each in entries]
+        return [(bool(each.apply_result), each.is_applied, each.rejection) for each in entries]
 
 
 @pytest.fixture
@@ -96,6 +96,7 @@ def test_each_kind_of_entry_has_its_outcome(node, killed):
     node.apply(*COMMANDS[1:])
     if killed:
         node.restart()
+    # Each outcome is (has an apply result, is applied, rejection reason).
     nothing = (False, False, "")
     assert node.outcomes() == [
         nothing,
@@ -107,7 +108,7 @@ def test_each_kind_of_entry_has_its_outcome(node, killed):
     ]
 
 
-def test_verdicts_outlast_those_in_the_database_but_are_never_guessed(node):
+def test_feed_keeps_pruned_apply_results_or_reports_a_gap(node):
     node.apply(*COMMANDS)
     before = node.outcomes()
     node.apply(*[None] * 256, time_ms=10**6)
@@ -121,7 +122,7 @@ def test_verdicts_outlast_those_in_the_database_but_are_never_guessed(node):
         node.outcomes(262)
 
 
-def test_notes_that_are_ahead_after_a_power_cut_are_made_again(node, tmp_path):
+def test_metadata_ahead_of_database_after_power_loss_is_rebuilt(node, tmp_path):
     node.apply(*COMMANDS[:2])
     with closing(sqlite3.connect(":memory:")) as earlier:
         node.connection.backup(earlier)
@@ -138,7 +139,7 @@ def test_notes_that_are_ahead_after_a_power_cut_are_made_again(node, tmp_path):
 
 
 @pytest.mark.parametrize("why", ["damaged file", "changed note", "copy", "differs"])
-def test_doubtful_notes_are_dropped_and_the_feed_goes_on(node, tmp_path, why):
+def test_untrusted_metadata_is_dropped_and_feed_continues(node, tmp_path, why):
     node.apply(*COMMANDS)
     node.outcomes()
     if why == "damaged file":
@@ -150,10 +151,10 @@ def test_doubtful_notes_are_dropped_and_the_feed_goes_on(node, tmp_path, why):
             notes.execute("UPDATE notes SET crc = crc + 1")
     elif why == "copy":
         node.close_feed()
-        remove_notes(tmp_path)
+        remove_entry_metadata(tmp_path)
         node.restart()
     else:
-        node.feed.forget()
+        node.feed.discard_apply_results()
     with pytest.raises(FeedGap):
         node.outcomes()
     node.apply(Command(b"next", 0, Barrier()))
@@ -165,50 +166,50 @@ def test_the_log_is_kept_for_the_archive_within_a_bound(node, monkeypatch, caplo
     node.feed.read_index = 2
     assert node.feed.unneeded_index(6) == 2
     monkeypatch.setattr(feed_module, "LOG_COMPACT_BYTES", 1)
-    node.state.problems[Kind.DISK_LOW] = "nearly full"
+    node.state.problems[ProblemKind.DISK_LOW] = "nearly full"
     assert [node.feed.unneeded_index(6) for _ in range(2)] == [6, 6]
-    assert caplog.text.count("the archive has not read") == 1
-    node.state.problems[Kind.DISK_LOW] = ""
+    assert caplog.text.count("have not been archived") == 1
+    node.state.problems[ProblemKind.DISK_LOW] = ""
     assert node.feed.unneeded_index(6) == 2
-    monkeypatch.setattr(feed_module, "FEED_KEPT_BYTES", 1)
+    monkeypatch.setattr(feed_module, "FEED_RETAINED_BYTES_MAX", 1)
     assert node.feed.unneeded_index(6) == 6
 
 
-def test_removed_notes_leave_no_file(node, tmp_path):
+def test_removing_entry_metadata_leaves_no_file(node, tmp_path):
     node.apply(None)
     node.outcomes()
     assert list(tmp_path.glob("feed*"))
-    remove_notes(tmp_path)
+    remove_entry_metadata(tmp_path)
     assert not list(tmp_path.glob("feed*"))
 
 
-def test_times_are_those_of_the_commit_by_this_clock():
+def test_entry_time_is_commit_time_on_the_local_clock():
     clock = SimpleNamespace(monotonic=9000, wall=5_009_000)
     times = CommitTimes(lambda: clock.monotonic, lambda: clock.wall)
     times.observe(2, cluster_ms=100, applied_at_ms=1100)
     times.observe(2, cluster_ms=200, applied_at_ms=8000)  # It has waited for the applier.
-    times.read_clock(0)
-    assert [times.time_of(2, each, None) for each in (100, 200)] == [5_001_100, 5_001_200]
+    times.update_offsets(0)
+    assert [times.unix_time_ms(2, each, None) for each in (100, 200)] == [5_001_100, 5_001_200]
     clock.wall -= 3_000_000  # The clock was set.
-    times.read_clock(0)
-    assert times.time_of(2, 300, None) == 2_001_300
+    times.update_offsets(0)
+    assert times.unix_time_ms(2, 300, None) == 2_001_300
 
 
 def test_entries_from_before_an_outage_keep_their_time():
     times = CommitTimes(lambda: 0, lambda: 9_000_000)
     times.resume(2, cluster_ms=100, time_ms=5_000_000)
-    times.read_clock(700)
+    times.update_offsets(700)
     proposed = (5_000_700 * 10**6).to_bytes(8)
-    assert times.time_of(2, 300, proposed) == 5_000_200
-    assert times.time_of(3, 400, None) == 5_000_300
-    assert times.time_of(3, 500, proposed) == 5_000_700
-    assert times.time_of(3, 600, b"\xff" * 8) == 8_999_900
+    assert times.unix_time_ms(2, 300, proposed) == 5_000_200
+    assert times.unix_time_ms(3, 400, None) == 5_000_300
+    assert times.unix_time_ms(3, 500, proposed) == 5_000_700
+    assert times.unix_time_ms(3, 600, b"\xff" * 8) == 8_999_900
 
 
 @pytest.mark.parametrize("hours", [-3, 3])
-def test_a_workers_clock_does_not_date_the_entries_that_a_node_has_missed(hours):
+def test_proposers_clock_does_not_date_entries_that_node_missed(hours):
     times = CommitTimes(lambda: 0, lambda: 90_000_000)
     times.resume(2, cluster_ms=1000, time_ms=81_000_000)
-    times.read_clock(9_001_000)
+    times.update_offsets(9_001_000)
     proposed = ((82_000_000 + hours * 3_600_000) * 10**6).to_bytes(8)
-    assert times.time_of(3, 1_001_000, proposed) == 82_000_000
+    assert times.unix_time_ms(3, 1_001_000, proposed) == 82_000_000

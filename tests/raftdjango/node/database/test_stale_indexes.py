@@ -17,12 +17,12 @@ from django.db import OperationalError
 
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import database, open_database
-from raftdjango.data_dir.damage_report import is_damage_reported, report_damage
+from raftdjango.data_dir.corruption_report import is_corruption_reported, report_corruption
 from raftdjango.entries import Compare
 from raftdjango.exceptions import ReplicationError
-from raftdjango.node.database import examining, stale_indexes
+from raftdjango.node.database import integrity_check, stale_indexes
 from raftdjango.node.members.majority import MemberComparer
-from raftdjango.node.problems import Kind
+from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.catching_up import catch_up
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.repair.recover import apply_whole_log
@@ -72,7 +72,7 @@ def software(cluster, monkeypatch):
 
     monkeypatch.setattr(database, "register_functions", register_with_hex)
     monkeypatch.setattr(
-        stale_indexes, "software", lambda: {"SQLite": functions[running_on()].__name__}
+        stale_indexes, "software_versions", lambda: {"SQLite": functions[running_on()].__name__}
     )
     cluster.kill()
     cluster.start().leader()
@@ -99,11 +99,11 @@ def await_all_healthy(cluster):
 
 def assert_none_has_left_service(cluster):
     for name in cluster.running:
-        assert "takes a copy" not in cluster.log_of(name)
+        assert "download a snapshot" not in cluster.log_of(name)
         assert cluster.status(name)["ready"]
 
 
-def test_machines_are_upgraded_one_at_a_time(cluster, software):
+def test_rolling_upgrade_rebuilds_indexes_and_keeps_nodes_in_service(cluster, software):
     for name in cluster.names:
         software.upgrade(name)
         assert software.findings(name) == []
@@ -116,16 +116,18 @@ def test_machines_are_upgraded_one_at_a_time(cluster, software):
 def test_a_restart_with_the_same_software_rebuilds_nothing(cluster, software):
     software.upgrade("n2")
     software.upgrade("n2")
-    assert cluster.log_of("n2").count("rebuilt the indexes by_code") == 1
+    assert cluster.log_of("n2").count("Rebuilt these indexes: by_code") == 1
 
 
-@carries_out(Kind.REBUILDING_INDEXES)
+@carries_out(ProblemKind.REBUILDING_INDEXES)
 def test_a_node_is_not_ready_until_its_indexes_are_rebuilt(cluster, software):
     may_finish = Event()
     cluster.stop("n2")
     software.functions["n2"] = lambda text: may_finish.wait() and NEW(text)
     cluster.start("n2")
-    assert "Wait until" in await_problem(Kind.REBUILDING_INDEXES, partial(cluster.status, "n1"))
+    assert "Wait for" in await_problem(
+        ProblemKind.REBUILDING_INDEXES, partial(cluster.status, "n1")
+    )
     assert not cluster.status("n2")["may_serve_reads"]
     may_finish.set()
     await_all_healthy(cluster)
@@ -140,13 +142,13 @@ def test_a_snapshot_of_other_software_is_rebuilt(cluster, software, is_new):
     else:
         software.upgrade(name)
         cluster.lose_database(name)
-        wait_until(lambda: "healed with a copy" in cluster.log_of(name), "the snapshot")
+        wait_until(lambda: "healed itself from a snapshot" in cluster.log_of(name), "the snapshot")
         cluster.await_ready(name)
     assert software.findings(name) == []
 
 
 @pytest.mark.parametrize("found_by", ["comparison", "application", "write"])
-def test_results_change_while_the_nodes_run(cluster, software, found_by):
+def test_indexes_are_rebuilt_if_function_results_change_at_run_time(cluster, software, found_by):
     software.functions.update(dict.fromkeys(cluster.names, NEW))
     assert software.findings("n1")
     if found_by == "comparison":
@@ -155,7 +157,7 @@ def test_results_change_while_the_nodes_run(cluster, software, found_by):
         run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 1")
     else:
         for name in cluster.names:
-            report_damage(cluster.settings(name).group_dir(GROUP))
+            report_corruption(cluster.settings(name).group_dir(GROUP))
     wait_until(lambda: not any(map(software.findings, cluster.names)), "the rebuilds")
     for name in cluster.names:
         wait_until(lambda name=name: cluster.status(name)["compared_index"], "a comparison")
@@ -174,7 +176,7 @@ def test_a_replica_rebuilds_its_indexes_without_a_new_snapshot(cluster, software
     assert software.findings("r1") == []
     assert cluster.rows("r1", NAMES) == [("Bergen",)]
     # The replica avoids the leader, so its source depends on the election.
-    assert sum(cluster.log_of(name).count("Copied ") for name in ("n1", "n2", "n3")) == 1
+    assert sum(cluster.log_of(name).count("Created a snapshot") for name in ("n1", "n2", "n3")) == 1
 
 
 def test_a_backup_gets_rebuilt_indexes(cluster, software, tmp_path):
@@ -205,19 +207,19 @@ def test_the_log_is_applied_to_a_file_of_other_software(cluster, software, tmp_p
     assert software.findings("n2", old_file) == []
 
 
-@carries_out(Kind.STALE_INDEX)
+@carries_out(ProblemKind.STALE_INDEX)
 def test_a_unique_index_that_cannot_be_rebuilt_is_a_warning(cluster, software):
     for name in cluster.names:
         software.upgrade(name, len)
-    advice = await_problem(Kind.STALE_INDEX, partial(cluster.status, "n1"))
+    advice = await_problem(ProblemKind.STALE_INDEX, partial(cluster.status, "n1"))
     assert "by_code (UNIQUE constraint failed" in advice
     compare(cluster)
     assert_none_has_left_service(cluster)
     client = cluster.client("n1")
     with pytest.raises((AssertionError, OperationalError), match="malformed"):
         run_sql(client, "DELETE FROM place WHERE id = 2")
-    await_problem(Kind.STALE_INDEX, partial(cluster.status, "n1"))
-    assert "Drop the index or constraint with a migration, correct the rows" in advice
+    await_problem(ProblemKind.STALE_INDEX, partial(cluster.status, "n1"))
+    assert "Drop the index or constraint in a migration, correct the rows" in advice
     run_sql(
         client,
         "DROP INDEX by_code",
@@ -231,9 +233,9 @@ def test_a_corrupt_row_under_a_computed_index_takes_its_node_out(cluster, softwa
     cluster.stop("n2")
     path = cluster.database("n2")
     damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
-    report_damage(cluster.settings("n2").group_dir(GROUP))
+    report_corruption(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2")
-    assert "place" in await_reason(cluster, "n2", "differs from the other nodes'")
+    assert "in place" in await_reason(cluster, "n2", "diverged from the other nodes")
 
 
 def test_a_corrupt_row_is_not_forgotten_once_its_index_is_rebuilt(cluster, software):
@@ -241,13 +243,13 @@ def test_a_corrupt_row_is_not_forgotten_once_its_index_is_rebuilt(cluster, softw
     cluster.stop("n2")
     path = cluster.database("n2")
     damage.flip_bit(path, path.read_bytes().index(b"Bergen"))
-    report_damage(cluster.settings("n2").group_dir(GROUP))
+    report_corruption(cluster.settings("n2").group_dir(GROUP))
     cluster.start("n2", wait=False)
-    wait_until(lambda: "rebuilt the indexes by_code" in cluster.log_of("n2"), "the rebuild")
+    wait_until(lambda: "Rebuilt these indexes: by_code" in cluster.log_of("n2"), "the rebuild")
     cluster.stop("n2")
     # With only two members up, no majority can tell which of them is wrong.
     cluster.start("n1", "n2", wait=False)
-    assert "place" in await_reason(cluster, "n2", "differs from the other nodes'")
+    assert "in place" in await_reason(cluster, "n2", "diverged from the other nodes")
     cluster.await_ready("n1")
 
 
@@ -275,16 +277,16 @@ def test_a_mismatch_that_a_majority_shares_is_repaired_in_place(
     directories = [cluster.settings(name).group_dir(GROUP) for name in names]
     if is_reported:
         for directory in directories:
-            report_damage(directory)
+            report_corruption(directory)
     else:
         change(cluster, "n1", Compare())
     wait_until(lambda: not any(map(software.findings, names)), "the rebuilds")
-    wait_until(lambda: not any(map(is_damage_reported, directories)), "the second check")
+    wait_until(lambda: not any(map(is_corruption_reported, directories)), "the second check")
     assert_none_has_left_service(cluster)
 
 
 @pytest.mark.parametrize("running", [["n1", "n2"], ["n1", "n2", "n3"]], ids=["most", "all"])
-def test_a_write_meets_a_mismatch_that_all_members_share(cluster, software, running):
+def test_write_succeeds_after_repair_of_mismatch_shared_by_all_members(cluster, software, running):
     spoil_plain_index(cluster, cluster.names)
     if "n3" not in running:
         cluster.stop("n3")
@@ -297,23 +299,25 @@ def test_a_write_meets_a_mismatch_that_all_members_share(cluster, software, runn
     compare(cluster)
 
 
-def test_a_write_meets_a_mismatch_of_one_node(cluster, software):
+def test_node_heals_if_write_finds_mismatch_only_there(cluster, software):
     spoil_plain_index(cluster, ["n2"])
     run_sql(cluster.client("n1"), "DELETE FROM place WHERE id = 2")
-    wait_until(lambda: "healed with a copy" in cluster.log_of("n2"), "n2 to heal")
+    wait_until(lambda: "healed itself from a snapshot" in cluster.log_of("n2"), "n2 to heal")
 
 
 def test_a_mismatch_of_one_node_is_corruption(cluster, software):
     spoil_plain_index(cluster, ["n2"])
-    report_damage(cluster.settings("n2").group_dir(GROUP))
-    wait_until(lambda: "healed with a copy" in cluster.log_of("n2"), "n2 to heal")
+    report_corruption(cluster.settings("n2").group_dir(GROUP))
+    wait_until(lambda: "healed itself from a snapshot" in cluster.log_of("n2"), "n2 to heal")
     assert software.findings("n2") == []
 
 
 def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, monkeypatch):
     waiting, released = [], []
 
-    async def is_shared_later(comparer, index, damage, is_shared=MemberComparer._is_shared):
+    async def is_shared_later(
+        comparer, index, damage, is_shared=MemberComparer._is_corruption_shared
+    ):
         result = await is_shared(comparer, index, damage)
         waiting.append(comparer)
         while not released:
@@ -321,9 +325,9 @@ def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, mon
         waiting.remove(comparer)
         return result
 
-    monkeypatch.setattr(MemberComparer, "_is_shared", is_shared_later)
+    monkeypatch.setattr(MemberComparer, "_is_corruption_shared", is_shared_later)
     with monkeypatch.context() as patch:
-        patch.setattr(examining, "find_damage", lambda *_, **__: "Page 7: never used")
+        patch.setattr(integrity_check, "find_corruption", lambda *_, **__: "Page 7: never used")
         change(cluster, "n1", Compare())
         wait_until(lambda: len(waiting) == 3, "all members to find the corruption shared")
     compare(cluster)
@@ -332,12 +336,12 @@ def test_a_late_result_does_not_bring_back_a_warning_that_has_ended(cluster, mon
     await_all_healthy(cluster)
 
 
-@carries_out(Kind.SHARED_DAMAGE)
-def test_corruption_that_all_members_share_is_a_warning(cluster, monkeypatch):
+@carries_out(ProblemKind.SHARED_DAMAGE)
+def test_corruption_shared_by_all_members_is_a_warning(cluster, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(examining, "find_damage", lambda *_, **__: "Page 7: never used")
+        patch.setattr(integrity_check, "find_corruption", lambda *_, **__: "Page 7: never used")
         change(cluster, "n1", Compare())
-        advice = await_problem(Kind.SHARED_DAMAGE, partial(cluster.status, "n1"))
+        advice = await_problem(ProblemKind.SHARED_DAMAGE, partial(cluster.status, "n1"))
         run_sql(cluster.client("n2"), "CREATE TABLE more (id INTEGER PRIMARY KEY)")
         assert_none_has_left_service(cluster)
     # The finding is gone now, as it is after a restore has replaced all pages.

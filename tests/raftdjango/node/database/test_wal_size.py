@@ -1,4 +1,4 @@
-"""A node gives back the space of a large `-wal` file, although no further write comes."""
+"""A node truncates a large `-wal` file even if no further write arrives."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ LARGE = 500_000
 
 @pytest.fixture
 def cluster(monkeypatch):
-    monkeypatch.setattr(local, "WAL_KEPT_BYTES", LARGE)
+    monkeypatch.setattr(local, "WAL_SIZE_LIMIT_BYTES", LARGE)
     with formed(2) as cluster:
         yield cluster
         cluster.assert_equal()
-        assert not any("another program" in cluster.log_of(name) for name in cluster.running)
+        assert not any("Another program" in cluster.log_of(name) for name in cluster.running)
 
 
 def wal_bytes(cluster, name: str) -> int:
@@ -39,7 +39,7 @@ def await_small(cluster, name: str) -> None:
     wait_until(lambda: wal_bytes(cluster, name) <= LARGE, f"the -wal of {name} to shrink", 30)
 
 
-def test_after_a_restore(cluster, tmp_path):
+def test_wal_shrinks_after_a_restore(cluster, tmp_path):
     with closing(sqlite3.connect(tmp_path / "new")) as new:
         new.execute(f"CREATE TABLE restored AS SELECT zeroblob({LARGE}) AS data")
     data = (tmp_path / "new").read_bytes()
@@ -53,20 +53,20 @@ def test_after_a_restore(cluster, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["n2", "r1"])
-def test_once_a_reader_has_ended_which_holds_up_no_write(cluster, name):
+def test_wal_shrinks_after_reader_ends_and_writes_continue_meanwhile(cluster, name):
     add_chain(cluster, cluster.followers()[0], "r1")
     with closing(sqlite3.connect(cluster.database(name), isolation_level=None)) as reader:
         reader.execute("BEGIN")
         assert reader.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
         write_long_note(cluster, name, 1, LARGE)
-        cluster.pass_time(2 * local.WAL_LOOK_S)
+        cluster.pass_time(2 * local.WAL_CHECK_INTERVAL_S)
         write(cluster, cluster.client(name), 2)
         assert wal_bytes(cluster, name) > LARGE
     await_small(cluster, name)
     write(cluster, cluster.client(name), 3)
 
 
-def test_the_event_loop_applies_nothing_meanwhile(cluster, monkeypatch):
+def test_nothing_is_applied_during_wal_truncation(cluster, monkeypatch):
     """Only one thread at a time may use the applier's connection."""
     begun, ends = [], Event()
     monkeypatch.setattr(Applier, "truncate_wal", lambda self: begun.append(self) or ends.wait())
@@ -79,11 +79,11 @@ def test_the_event_loop_applies_nothing_meanwhile(cluster, monkeypatch):
     wait_until(lambda: len(cluster.rows("n1")) == 2, "the write")
 
 
-def test_it_does_not_hide_the_write_of_another_program(monkeypatch):
-    monkeypatch.setattr(local, "WAL_KEPT_BYTES", LARGE)
+def test_wal_truncation_does_not_hide_external_write(monkeypatch):
+    monkeypatch.setattr(local, "WAL_SIZE_LIMIT_BYTES", LARGE)
     with formed(2) as cluster:
         with closing(sqlite3.connect(cluster.database("n2"))) as shell, shell:
             shell.execute("INSERT INTO note (id, text) VALUES (9, ?)", ["x" * LARGE])
         await_small(cluster, "n2")
         write(cluster, cluster.client("n2"), 1)
-        wait_until(lambda: "another program has written" in cluster.log_of("n2"), "n2 to notice")
+        wait_until(lambda: "Another program has written" in cluster.log_of("n2"), "n2 to notice")

@@ -1,4 +1,4 @@
-"""A member with writes that the others have lost says so, and no step of the advice loses them."""
+"""A member reports writes that the cluster has lost, and no advised step destroys them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcore.types import Entry, EntryKind
-from raftdjango.entries import ChangeMember, HandOver, MemberRole
+from raftdjango.entries import ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.guards.history import extend, first_difference
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
@@ -26,7 +26,7 @@ LOST = [(key, "lost") for key in range(1001, 1011)]
 
 
 def lose_writes(cluster, *, in_a_new_term=False):
-    """Leave n1, which is then down, the only member with ten acknowledged writes."""
+    """Pause n1 as the only member with ten acknowledged writes, by rolling back n2's disk."""
     transfer(cluster, "n2" if in_a_new_term else "n1")
     cluster.settle()
     cluster.kill("n3")
@@ -53,7 +53,7 @@ def await_advice(cluster, words, *names):
 
 @pytest.mark.parametrize("in_a_new_term", [False, True], ids=["old term", "same new term"])
 @pytest.mark.parametrize("writes", [0, 15, 4 * ENOUGH], ids=["fewer", "more", "compacted"])
-def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
+def test_all_nodes_report_lost_writes_and_resync_saves_them(
     cluster, small_logs, in_a_new_term, writes
 ):
     lose_writes(cluster, in_a_new_term=in_a_new_term)
@@ -68,14 +68,16 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
     for _ in range(2):
         cluster.start("n1")
         await_advice(
-            cluster, "n1 is not ready: it has writes that the cluster has lost", *cluster.names
+            cluster,
+            "n1 is not ready. The node has writes that the cluster has lost",
+            *cluster.names,
         )
         cluster.pass_time(20)
         notes.through("n3").write()
         assert not cluster.status("n1")["may_serve_reads"]
         assert set(LOST) <= set(cluster.rows("n1"))
         cluster.kill("n1")
-        await_advice(cluster, "Wipe neither", "n2", "n3")
+        await_advice(cluster, "Do not wipe either", "n2", "n3")
         assert "replace" not in str(cluster.status("n2")["health"])
 
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
@@ -86,12 +88,12 @@ def test_all_say_who_has_the_writes_and_a_resync_keeps_them(
     assert set(LOST) <= set(take_kept_rows(cluster))
 
 
-def take_kept_rows(cluster, folder=None):
-    """Return the rows of the file that all members name, and end the problem as they advise."""
-    (kept,) = (folder or cluster["n1"].folder).glob("db.sqlite3.lost-writes-*")
+def take_kept_rows(cluster, directory=None):
+    """Return the rows of the lost-writes file, and move it away as the members advise."""
+    (kept,) = (directory or cluster["n1"].directory).glob("db.sqlite3.lost-writes-*")
     await_advice(cluster, f"raftctl restore {kept} --missing-rows TABLE", *cluster.names)
     assert kept.stat().st_mode & 0o077 == 0
-    with closing(sqlite3.connect(kept.rename(cluster.folder / "saved"))) as connection:
+    with closing(sqlite3.connect(kept.rename(cluster.directory / "saved"))) as connection:
         rows = connection.execute("SELECT id, text FROM note").fetchall()
     await_advice_ends(cluster)
     return rows
@@ -101,7 +103,7 @@ def await_advice_ends(cluster):
     wait_until(lambda: not any(first_problem(cluster, name) for name in cluster.names), "health")
 
 
-def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_compared(
+def test_lost_writes_are_not_overwritten_before_resynced_leader_compares_histories(
     cluster, small_logs
 ):
     lose_writes(cluster)
@@ -110,22 +112,22 @@ def test_no_copy_replaces_them_before_a_leader_that_has_itself_taken_one_has_com
     await_compaction(cluster, "n2", "n3", beyond=30)
     ask(cluster, "n3", Resync(), through="n2")
     wait_until(lambda: (s := cluster.status("n3")).get("from_copy") and s["ready"], "the copy")
-    change(cluster, "n2", HandOver("n3"))
+    change(cluster, "n2", TransferLeadership("n3"))
     wait_until(lambda: cluster.leader() == "n3", "n3 to lead")
 
     def is_lost(sender, to, item):
-        is_verdict = isinstance(item, MemberReport) and "n1" in {sender, to}
-        return is_verdict and cluster.now < until
+        is_report = isinstance(item, MemberReport) and "n1" in {sender, to}
+        return is_report and cluster.now < until
 
     until = cluster.now + 10
     cluster.network.lose(is_lost)
     cluster.start("n1").pass_time(20)
-    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    await_advice(cluster, "n1 is not ready. The node has writes", *cluster.names)
     assert cluster.rows("n1") == LOST
 
 
 @pytest.mark.parametrize("writes", [0, 15], ids=["fewer", "more"])
-def test_a_member_that_heals_its_log_keeps_them(cluster, writes):
+def test_member_that_heals_its_log_saves_lost_writes(cluster, writes):
     lose_writes(cluster)
     cluster.kill("n1")
     notes = Notes(cluster, "n2")
@@ -139,33 +141,33 @@ def test_a_member_that_heals_its_log_keeps_them(cluster, writes):
     assert take_kept_rows(cluster) == LOST
 
 
-def test_a_power_cut_that_takes_them_from_the_database_leaves_them_in_the_log(cluster):
+def test_lost_writes_are_saved_from_the_log_after_power_loss(cluster):
     cluster.settle()
     before = cluster["n1"].take_image()
     lose_writes(cluster)
     cluster["n1"].lose_power()
     for name in ("db.sqlite3", "db.sqlite3-wal"):  # The worst that a power cut can do.
-        shutil.copy(before / name, cluster["n1"].folder)
+        shutil.copy(before / name, cluster["n1"].directory)
     Notes(cluster, "n2").write(3)
     cluster.start("n1")
-    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    await_advice(cluster, "n1 is not ready. The node has writes", *cluster.names)
     ask(cluster, "n1", Resync(), through="n2")
     wait_until(lambda: cluster.status("n1").get("from_copy"), "the copy")
     assert take_kept_rows(cluster) == LOST
 
 
-def test_a_member_that_was_removed_meanwhile_says_that_it_has_them(cluster):
+def test_removed_member_exits_and_reports_lost_writes(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
     change(cluster, "n2", ChangeMember("n1", role=MemberRole.LEAVING))
     members = "SELECT node_id FROM raftdjango_member"
     wait_until(lambda: all(len(cluster.rows(n, members)) == 2 for n in ("n2", "n3")), "the removal")
     cluster.start("n1", wait=False)
-    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert "contains writes that the cluster has lost" in cluster.await_end("n1")
     assert cluster.rows("n1") == LOST
 
 
-def test_a_former_disk_of_a_member_says_that_it_has_them(cluster):
+def test_old_disk_of_a_member_exits_and_reports_lost_writes(cluster):
     lose_writes(cluster)
     image = cluster["n1"].take_image()
     wipe(cluster, "n1")
@@ -175,11 +177,11 @@ def test_a_former_disk_of_a_member_says_that_it_has_them(cluster):
     cluster.start("n2", "n3").leader("n2", "n3")
     cluster["n1"].put_image(image)
     cluster.start("n1", wait=False)
-    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert "contains writes that the cluster has lost" in cluster.await_end("n1")
     assert cluster.rows("n1") == LOST
 
 
-def test_a_former_disk_that_is_further_does_not_displace_the_member(cluster):
+def test_old_disk_with_longer_log_does_not_displace_the_member(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
     image = cluster["n1"].take_image()
@@ -190,63 +192,63 @@ def test_a_former_disk_that_is_further_does_not_displace_the_member(cluster):
     cluster.kill("n1")
     cluster["n1"].put_image(image)
     cluster.start("n1", wait=False)
-    assert "it has writes that the cluster has lost" in cluster.await_end("n1")
+    assert "contains writes that the cluster has lost" in cluster.await_end("n1")
     assert cluster["n2"].group().state.roster.rows == members
 
 
-def test_the_file_is_kept_on_the_disk_of_a_linked_database(cluster):
+def test_lost_writes_are_saved_next_to_target_of_symlinked_database(cluster):
     lose_writes(cluster)
     cluster.kill("n1")
-    (disk := cluster.folder / "disk").mkdir()
-    for path in cluster["n1"].folder.glob("db.sqlite3*"):
+    (disk := cluster.directory / "disk").mkdir()
+    for path in cluster["n1"].directory.glob("db.sqlite3*"):
         path.rename(disk / path.name)
     cluster.database("n1").symlink_to(disk / "db.sqlite3")
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
     ask(cluster, "n1", Resync(), through="n2")
-    await_advice(cluster, "n1 has kept writes", *cluster.names)
+    await_advice(cluster, "n1 has saved them", *cluster.names)
     assert take_kept_rows(cluster, disk) == LOST
 
 
 @pytest.mark.parametrize("in_a_new_term", [False, True], ids=["old term", "same new term"])
-def test_a_crash_before_a_copy_is_installed_that_is_just_as_far(cluster, in_a_new_term):
+def test_lost_writes_survive_crash_before_installing_snapshot_of_same_index(cluster, in_a_new_term):
     lose_writes(cluster, in_a_new_term=in_a_new_term)
     cluster.kill("n1")
     notes, n1 = Notes(cluster, "n2"), cluster["n1"]
     await_reason(cluster.start("n1"), "n1", "manage.py raftctl resync n1")
     index = cluster.status("n1")["applied_index"]
-    while cluster.status("n2")["last_index"] < index - 1:  # The last entry lets n1 in again.
+    while cluster.status("n2")["last_index"] < index - 1:  # The last entry readmits n1.
         notes.write()
     with mock.patch("raftdjango.node.members.plans.install", lambda context: n1.die()):
         ask(cluster, "n1", Resync(), through="n2")
         cluster.await_end("n1")
-    assert f"as of index {index}:" in cluster.log_of("n1")
+    assert f"at log index {index} (" in cluster.log_of("n1")
     cluster.start("n1").await_ready("n1")
     notes.assert_everywhere()
     assert take_kept_rows(cluster) == LOST
 
 
-def test_a_member_that_only_stalled_finds_it_out(cluster):
+def test_paused_member_detects_lost_writes_when_it_resumes(cluster):
     lose_writes(cluster)
     Notes(cluster, "n2").write(3)
     cluster["n1"].process.go_on()
-    await_advice(cluster, "it has writes that the cluster has lost", *cluster.names)
+    await_advice(cluster, "node has writes that the cluster has lost", *cluster.names)
     assert cluster.rows("n1") == LOST
 
 
-def test_without_a_majority_to_judge_neither_is_resynced(cluster):
+def test_resync_is_rejected_until_majority_decides_between_histories(cluster):
     lose_writes(cluster)
     Notes(cluster, "n2").write(3)
     cluster.kill("n1", "n3")
     cluster.start("n1")
-    await_advice(cluster, "Wipe neither. Start all raftnodes", "n1", "n2")
+    await_advice(cluster, "Do not wipe either machine. Start all raftnodes", "n1", "n2")
     for name in ("n1", "n2"):
-        with pytest.raises(CallFailed, match="may be the only one with them"):
+        with pytest.raises(CallFailed, match="may hold the only copy"):
             ask(cluster, name, Resync())
     cluster.start("n3")
-    await_advice(cluster, "n1 is not ready: it has writes", *cluster.names)
+    await_advice(cluster, "n1 is not ready. The node has writes", *cluster.names)
 
 
-def test_a_snapshot_that_loses_nothing_raises_no_alarm(cluster):
+def test_disk_rollback_that_loses_no_writes_raises_no_alarm(cluster):
     notes, image = Notes(cluster, "n1"), cluster["n2"].take_image()
     notes.write(5)
     cluster.kill("n2")
@@ -254,7 +256,7 @@ def test_a_snapshot_that_loses_nothing_raises_no_alarm(cluster):
     cluster.start("n2")
     notes.assert_everywhere()
     await_advice_ends(cluster)
-    assert not list(cluster["n2"].folder.glob("*lost-writes*"))
+    assert not list(cluster["n2"].directory.glob("*lost-writes*"))
     assert not any("different entries" in cluster.log_of(name) for name in cluster.names)
 
 
@@ -262,7 +264,7 @@ leaders = st.lists(st.tuples(st.integers(1, 2), st.integers(1, 3), st.integers(1
 
 
 def log_of(terms):
-    """Each leader has a step in the term, a number of entries, and the time at which it began."""
+    """Build a log from one (term increment, entry count, start time) tuple per leader."""
     entries, term = [], 0
     for step, count, began_ms in terms:
         term += step

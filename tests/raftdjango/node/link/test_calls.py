@@ -13,25 +13,25 @@ from raftdjango.node.link.calls import (
     Declined,
     GetActivity,
     GetChunk,
-    GetCopy,
     GetDigests,
+    GetSnapshot,
     GetStatus,
     JoinCluster,
     RejectEntry,
     Resync,
     Upload,
-    answer_call,
     decode_call,
+    handle_call,
 )
 from raftdjango.node.link.client import CallFailed
-from raftdjango.node.link.remote import NO_ANSWER, read_answer
+from raftdjango.node.link.remote import NO_ANSWER, read_result
 from raftdjango.node.link.signing import PeerIdentity
-from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join, StuckEntry
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join, StuckEntry
 from tests.support.peers.callers import HEARTBEAT
 
 
 def copy(**fields):
-    return Batch(copy=CopyPart(**fields))
+    return Batch(call=CallEnvelope(**fields))
 
 
 def received(batch):
@@ -40,7 +40,7 @@ def received(batch):
 
 
 def answered(call, handler):
-    return received(asyncio.run(answer_call({type(call): handler}, call, PeerIdentity("n1"))))
+    return received(asyncio.run(handle_call({type(call): handler}, call, PeerIdentity("n1"))))
 
 
 def name_of(value):
@@ -48,14 +48,14 @@ def name_of(value):
 
 
 STUCK = StuckEntry(index=9, lost=["n3"], restarted=["n2"])
-JOIN = Join(url="http://n4:7001", level=8, versions={"raftdjango": "0.1.0"})
-FACTS = ClusterFacts(id=b"c" * 16, names=["n1"])
+JOIN = Join(url="http://n4:7001", format_version=8, versions={"raftdjango": "0.1.0"})
+FACTS = ClusterInfo(id=b"c" * 16, names=["n1"])
 FILE = {"until_ms": 77, "name": b"n1", "digest": b"sum", "size": 5}
-HEAD = CopyPart(name=b"id", size=5, digest=b"sum", meta=b"meta")
+HEAD = CallEnvelope(name=b"id", size=5, digest=b"sum", meta=b"meta")
 
 REQUESTS_OF_0_3 = [
-    ("copy", copy(index_min=7), GetCopy(7)),
-    ("copy", copy(index_min=0), GetCopy(0)),
+    ("copy", copy(index_min=7), GetSnapshot(7)),
+    ("copy", copy(index_min=0), GetSnapshot(0)),
     ("copy", copy(name=b"id", offset=0), GetChunk(b"id", 0)),
     ("copy", copy(name=b"id", offset=3), GetChunk(b"id", 3)),
     ("copy", copy(**FILE, offset=0, data=b"abc"), Upload(77, b"n1", b"sum", 5, 0, b"abc")),
@@ -66,25 +66,25 @@ REQUESTS_OF_0_3 = [
     ("copy", copy(reject=StuckEntry()), RejectEntry(StuckEntry())),
     ("members", Batch(join=JOIN), JoinCluster(JOIN)),
     ("messages", Batch(cluster=FACTS), CompareClusters(FACTS)),
-    ("messages", Batch(cluster=ClusterFacts()), CompareClusters(ClusterFacts())),
+    ("messages", Batch(cluster=ClusterInfo()), CompareClusters(ClusterInfo())),
 ]
 UNREAD_REQUESTS_OF_0_3 = [("overview", copy(), GetStatus()), ("activity", copy(), GetActivity())]
 """At these routes, 0.3 does not look into the batch."""
 ANSWERS_OF_0_3 = [
-    (GetCopy(7), HEAD, Batch(copy=HEAD)),
-    (GetCopy(7), CopyPart(), copy()),
-    (GetChunk(b"id", 3), CopyPart(offset=3, data=b"de"), copy(offset=3, data=b"de")),
-    (Upload(**FILE, offset=0, data=b"abc"), CopyPart(offset=3), copy(offset=3)),
-    (Upload(**FILE, offset=3, data=b"de"), CopyPart(offset=0), copy()),
-    (GetDigests(9), CopyPart(data=b'{"shop_item": "ab"}'), copy(data=b'{"shop_item": "ab"}')),
-    (GetDigests(9), CopyPart(), copy()),
+    (GetSnapshot(7), HEAD, Batch(call=HEAD)),
+    (GetSnapshot(7), CallEnvelope(), copy()),
+    (GetChunk(b"id", 3), CallEnvelope(offset=3, data=b"de"), copy(offset=3, data=b"de")),
+    (Upload(**FILE, offset=0, data=b"abc"), CallEnvelope(offset=3), copy(offset=3)),
+    (Upload(**FILE, offset=3, data=b"de"), CallEnvelope(offset=0), copy()),
+    (GetDigests(9), CallEnvelope(data=b'{"shop_item": "ab"}'), copy(data=b'{"shop_item": "ab"}')),
+    (GetDigests(9), CallEnvelope(), copy()),
     (Resync(), None, copy()),
     (RejectEntry(STUCK), None, copy()),
     (GetStatus(), {"leader": None}, copy(data=b'{"leader": null}')),
     (GetActivity(), {"steps": [1]}, copy(data=b'{"steps": [1]}')),
     (JoinCluster(JOIN), Join(index=12), Batch(join=Join(index=12))),
     (CompareClusters(FACTS), FACTS, Batch(cluster=FACTS)),
-    (CompareClusters(FACTS), ClusterFacts(), Batch(cluster=ClusterFacts())),
+    (CompareClusters(FACTS), ClusterInfo(), Batch(cluster=ClusterInfo())),
 ]
 
 
@@ -109,11 +109,11 @@ def test_an_answer_is_encoded_and_decoded_as_0_3_does(call, answer, batch):
         return answer
 
     assert answered(call, handler) == batch
-    assert read_answer(call, received(batch)) == answer
+    assert read_result(call, received(batch)) == answer
 
 
 @pytest.mark.parametrize("items", [[], [HEARTBEAT]])
-def test_a_batch_of_messages_is_no_call(items):
+def test_batch_of_messages_is_not_decoded_as_a_call(items):
     assert decode_call("messages", Batch.FromString(encode_batch(items))) is None
 
 
@@ -125,21 +125,21 @@ async def decline(call, caller):
     raise Declined("not now", "busy")
 
 
-@pytest.mark.parametrize("call", [GetCopy(7), GetDigests(9), Resync()], ids=name_of)
-def test_a_refusal_travels_in_the_field_that_0_3_reads(call):
-    assert answered(call, decline) == copy(refusal="not now")
+@pytest.mark.parametrize("call", [GetSnapshot(7), GetDigests(9), Resync()], ids=name_of)
+def test_declined_call_uses_the_error_field_that_0_3_reads(call):
+    assert answered(call, decline) == copy(error="not now")
     with pytest.raises(CallFailed, match=r"^not now$"):
-        read_answer(call, copy(refusal="not now"))
+        read_result(call, copy(error="not now"))
 
 
-def test_a_refusal_to_join_is_never_sent_as_an_answer():
+def test_declined_join_is_never_sent_as_a_successful_response():
     """Release 0.3 would take any successful response for its admission."""
     with pytest.raises(Declined):
         answered(JoinCluster(JOIN), decline)
 
 
 @pytest.mark.parametrize("call", [Resync(), JoinCluster(JOIN), CompareClusters(FACTS)], ids=name_of)
-def test_an_empty_batch_is_no_answer(call):
+def test_empty_batch_fails_with_no_answer_code(call):
     with pytest.raises(CallFailed) as caught:
-        read_answer(call, Batch())
+        read_result(call, Batch())
     assert caught.value.code == NO_ANSWER

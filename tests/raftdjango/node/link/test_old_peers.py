@@ -8,7 +8,7 @@ from raftcore.messages import HeartbeatResponse
 from raftdjango import __version__
 from raftdjango.node.link import signing
 from raftdjango.node.link.old_peers import OldPeers
-from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, Signer
+from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, Signer
 from raftdjango.wire import releases
 from raftdjango.wire.peer_pb2 import MemberReport
 from tests.support.peers.nodes import make_node, running
@@ -40,7 +40,7 @@ def test_an_old_peer_is_logged_once_and_rejected_until_it_is_upgraded(version, c
         peers.on_report(old, URL, report(version))
     assert peers.may_be_old("n2")
     assert "runs raftdjango 0.3 or older" in peers.faults["n2"]
-    assert caplog.text.count("rejects peer n2") == 1
+    assert caplog.text.count("rejected peer n2") == 1
     peers.on_contact(PeerIdentity("n2"))
     assert not peers.may_be_old("n2")
     assert peers.faults == {}
@@ -97,7 +97,7 @@ def test_supported_and_newer_releases_are_accepted(release):
 
 
 @pytest.mark.parametrize(("release", "named"), [("", "0.4 or older"), ("0.5.2", "0.5.2")])
-def test_one_constant_moves_the_window(release, named, monkeypatch):
+def test_releases_before_oldest_supported_are_rejected(release, named, monkeypatch):
     monkeypatch.setattr(releases, "OLDEST_SUPPORTED", "0.6")
-    with pytest.raises(SignatureRefused, match=f"'n2' runs raftdjango {named}, .* 0.6 or later"):
+    with pytest.raises(InvalidSignature, match=f"'n2' runs raftdjango {named}, .* 0.6 or later"):
         request_from(signer_of(release))

@@ -13,15 +13,15 @@ from raftdjango.conf import Settings
 from raftdjango.node.link import remote
 from raftdjango.node.link.calls import CompareClusters, Declined, GetStatus, JoinCluster, Resync
 from raftdjango.node.link.client import UNREACHABLE, CallFailed, PostClient, Reply
-from raftdjango.node.link.remote import FIRST_ATTEMPTS, RETRY_PAUSE_S, RETRY_S, Caller
-from raftdjango.node.link.signing import PeerIdentity, SignatureRefused, Signer
-from raftdjango.wire.peer_pb2 import Batch, ClusterFacts, CopyPart, Join
+from raftdjango.node.link.remote import FIRST_ATTEMPTS, RETRY_DELAY_S, RETRY_TIMEOUT_S, Caller
+from raftdjango.node.link.signing import InvalidSignature, PeerIdentity, Signer
+from raftdjango.wire.peer_pb2 import Batch, CallEnvelope, ClusterInfo, Join
 from tests.support.peers.callers import with_node
 from tests.support.peers.nodes import GROUP, nowhere
 from tests.support.waiting import TIMEOUT_S
 
 N2 = PeerIdentity("n2")
-DONE = Reply(N2, Batch(copy=CopyPart()))
+DONE = Reply(N2, Batch(call=CallEnvelope()))
 DOWN = ConnectionRefusedError("refused")
 NODES = {"n1": "http://n1.invalid:7001", "n2": "http://n2.invalid:7001"}
 MOVED = "http://moved.invalid:7001"
@@ -34,7 +34,7 @@ def caller(**settings):
 
 @pytest.fixture
 def network(monkeypatch, tmp_path):
-    """Stand in for the network and the clock. The last of the `outcomes` lasts."""
+    """Replace the network and the clock. The last item of `outcomes` is repeated."""
     network = SimpleNamespace(outcomes=[DONE], urls=[], certified_host=None, now=0.0)
 
     def post(client, batch, identity, route):
@@ -56,7 +56,7 @@ def network(monkeypatch, tmp_path):
 
 def failure_of(node, call):
     with pytest.raises(CallFailed) as caught:
-        node.ask(call)
+        node.call_blocking(call)
     return caught.value
 
 
@@ -65,16 +65,16 @@ class TestAddresses:
     def test_the_settings_come_first_and_the_address_that_answers_is_kept(self, network, failure):
         network.outcomes = [failure, DONE]
         with caller().member("n2", MOVED) as n2:
-            n2.ask(Resync())
-            n2.ask(Resync())
+            n2.call_blocking(Resync())
+            n2.call_blocking(Resync())
         assert network.urls == [NODES["n2"], MOVED, MOVED]
         assert n2.identity == N2
 
     def test_a_member_that_has_joined_has_only_the_address_that_the_cluster_knows(self, network):
         with caller().member("n4", MOVED) as n4:
-            n4.ask(Resync())
+            n4.call_blocking(Resync())
         assert network.urls == [MOVED]
-        with pytest.raises(CallFailed, match="its address is not known"):
+        with pytest.raises(CallFailed, match="address of the node is not known"):
             caller().member("n4")
 
     @pytest.mark.parametrize(
@@ -91,42 +91,42 @@ class TestAddresses:
     )
     def test_the_own_node_is_called_where_it_listens(self, network, settings, url):
         with caller(**settings).member("n1", MOVED) as n1:
-            n1.ask(Resync())
+            n1.call_blocking(Resync())
         assert (network.urls, network.certified_host) == ([url], "n1.invalid")
 
     def test_a_node_that_was_started_on_demand_is_called_at_its_port(self, network):
         with mock.patch.object(remote, "on_demand_port", return_value=7200):
             with caller().member("n1") as n1:
-                n1.ask(Resync())
+                n1.call_blocking(Resync())
         assert network.urls == ["http://127.0.0.1:7200"]
 
 
 class TestRetries:
-    def test_a_node_that_has_never_answered_is_given_up_at_once(self, network):
+    def test_call_fails_quickly_if_node_has_never_answered(self, network):
         network.outcomes = [DOWN]
         with caller().member("n2", MOVED) as n2:
             assert failure_of(n2, Resync()).code == UNREACHABLE
         assert (len(network.urls), network.now, n2.identity) == (FIRST_ATTEMPTS, 0, None)
 
     def test_a_fault_is_reported_rather_than_a_silent_address(self, network):
-        network.outcomes = [DOWN, CallFailed("http_401", "it has another secret.")]
+        network.outcomes = [DOWN, CallFailed("http_401", "The node uses a different secret.")]
         with caller().member("n2", MOVED) as n2:
             failure = failure_of(n2, Resync())
-        assert (failure.code, str(failure)) == ("http_401", "it has another secret")
+        assert (failure.code, str(failure)) == ("http_401", "The node uses a different secret.")
 
-    def test_a_node_that_has_answered_may_be_away_for_a_while(self, network):
+    def test_call_is_retried_for_a_while_if_node_has_answered_before(self, network):
         network.outcomes = [DONE, *[DOWN] * 10, DONE, DOWN]
         with caller().member("n2") as n2:
-            n2.ask(Resync())
-            n2.ask(Resync())
+            n2.call_blocking(Resync())
+            n2.call_blocking(Resync())
             began = network.now
             assert failure_of(n2, Resync()).code == UNREACHABLE
-        assert RETRY_S <= network.now - began <= RETRY_S + RETRY_PAUSE_S
+        assert RETRY_TIMEOUT_S <= network.now - began <= RETRY_TIMEOUT_S + RETRY_DELAY_S
 
     def test_closing_ends_the_retries_of_a_thread_that_was_left_behind(self, network, monkeypatch):
         network.outcomes = [DONE, DOWN]
         n2 = caller().member("n2")
-        n2.ask(Resync())
+        n2.call_blocking(Resync())
         monkeypatch.setattr(remote.time, "sleep", lambda seconds: n2.__exit__())
         failure_of(n2, Resync())
         assert len(network.urls) == 1 + FIRST_ATTEMPTS
@@ -135,11 +135,11 @@ class TestRetries:
         ("outcome", "code"),
         [
             (CallFailed("not_a_member", "no", N2), "not_a_member"),
-            (SignatureRefused("bad_signature", "no"), "bad_signature"),
-            (Reply(N2, Batch(copy=CopyPart(refusal="no"))), "declined"),
+            (InvalidSignature("bad_signature", "no"), "bad_signature"),
+            (Reply(N2, Batch(call=CallEnvelope(error="no"))), "declined"),
         ],
     )
-    def test_a_refusal_is_final(self, network, outcome, code):
+    def test_rejected_call_is_not_retried(self, network, outcome, code):
         network.outcomes = [outcome, DONE]
         with caller().member("n2", MOVED) as n2:
             failure = failure_of(n2, Resync())
@@ -149,18 +149,18 @@ class TestRetries:
 class TestOldReleases:
     def facts(self):
         with caller().member("n2") as n2:
-            return asyncio.run(n2.cluster_facts(ClusterFacts()))
+            return asyncio.run(n2.exchange_cluster_info(ClusterInfo()))
 
     @pytest.mark.parametrize(
         "code", ["", "wrong_cluster", "different_nodes", "not_a_member", "other_incarnation"]
     )
-    def test_they_take_the_question_for_an_empty_batch(self, network, code):
+    def test_cluster_info_is_none_for_old_release(self, network, code):
         network.outcomes = [CallFailed(code, "no", N2) if code else Reply(N2, Batch())]
         assert self.facts() is None
 
     def test_a_node_without_a_cluster_or_a_silent_one_is_not_old(self, network):
-        network.outcomes = [Reply(N2, Batch(cluster=ClusterFacts())), DOWN]
-        assert self.facts() == ClusterFacts()
+        network.outcomes = [Reply(N2, Batch(cluster=ClusterInfo())), DOWN]
+        assert self.facts() == ClusterInfo()
         with pytest.raises(CallFailed):
             self.facts()
 
@@ -183,16 +183,16 @@ class TestWithARealServer:
             n2.group.handlers = {GetStatus: status, CompareClusters: facts}
             n2.group.applied_index = 7
             with self.to_n2(n2, n1) as node:
-                assert node.ask(GetStatus()) == {"asked_by": "n1"}
+                assert node.call_blocking(GetStatus()) == {"asked_by": "n1"}
                 assert node.identity == n2.roster.identity
             with self.to_n2(n2, n1, "n9") as node:
                 failure = failure_of(node, GetStatus())
                 assert (failure.code, failure.applied_index) == ("not_a_member", 7)
-                assert node.ask(CompareClusters(ClusterFacts(id=b"c"))).id == b"c"
+                assert node.call_blocking(CompareClusters(ClusterInfo(id=b"c"))).id == b"c"
 
         with_node(scenario)
 
-    def test_a_refusal_to_join_is_signed_and_keeps_its_code(self):
+    def test_declined_join_is_signed_and_keeps_its_code(self):
         async def decline(call, caller):
             raise Declined("its name is taken", "not_let_in")
 
@@ -210,12 +210,12 @@ class TestWithARealServer:
             with self.to_n2(n2, n1) as node:
                 n2.kind = "replica"
                 assert "n2 is a replica" in str(failure_of(node, GetStatus()))
-                n2.group.why_closed = "its log is lost"
-                assert "closed for now, because its log is lost" in str(
-                    failure_of(node, GetStatus())
-                )
+                n2.group.closed_reason = "its log is lost"
+                assert "temporarily closed: its log is lost" in str(failure_of(node, GetStatus()))
                 stop = SimpleNamespace(is_set=lambda: True)
-                n2.group.context = SimpleNamespace(need=None, process=SimpleNamespace(stop=stop))
-                assert str(failure_of(node, GetStatus())) == "its raftnode is stopping"
+                n2.group.context = SimpleNamespace(
+                    snapshot_needed=None, process=SimpleNamespace(stop=stop)
+                )
+                assert str(failure_of(node, GetStatus())) == "The raftnode is stopping."
 
         with_node(scenario)

@@ -17,12 +17,12 @@ from raftcore.messages import AppendEntries, Heartbeat, HeartbeatResponse
 from raftcore.types import Entry, EntryKind
 from raftdjango.node.link import lanes as links
 from raftdjango.node.link import stream
-from raftdjango.node.link.batches import cut, encode_batch
+from raftdjango.node.link.batches import encode_batch, encode_fragments
 from raftdjango.node.link.client import PROTOCOL
 from raftdjango.node.link.http.wire import HttpReply, exchange
 from raftdjango.node.link.interface import Forward
 from raftdjango.node.link.signing import frame_keys
-from raftdjango.node.link.sockets import streams_of
+from raftdjango.node.link.sockets import wrap_in_streams
 from raftdjango.node.link.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
 from tests.raftdjango.node.link.http.test_tls import issue
@@ -114,7 +114,7 @@ def on_stream(scenario: Callable[[Node, Peer], Awaitable[None]], **settings: Any
     asyncio.run(main())
 
 
-def test_frames_in_any_portions() -> None:
+def test_frames_are_parsed_across_packet_boundaries() -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         batches = [encode_batch([replace(HEARTBEAT, sequence=n)]) for n in range(5)]
         for byte in b"".join(map(peer.frame, batches[:2])):
@@ -127,9 +127,9 @@ def test_frames_in_any_portions() -> None:
     on_stream(scenario)
 
 
-def test_a_large_batch_in_pieces_and_a_small_one_behind() -> None:
+def test_fragmented_batch_and_following_batch_arrive_in_order() -> None:
     async def scenario(node: Node, peer: Peer) -> None:
-        peer.write(*cut([LARGE]), encode_batch([HEARTBEAT]))
+        peer.write(*encode_fragments([LARGE]), encode_batch([HEARTBEAT]))
         await await_until(lambda: len(node.group.items) == 2, "the items")
         assert node.group.items == [LARGE, HEARTBEAT]
 
@@ -178,18 +178,22 @@ def of_another_cluster(peer: Peer) -> bytes:
 @pytest.mark.parametrize(
     ("wrong", "why", "taken"),
     [
-        (replayed, "sent frame 1 in place of 2", 1),
-        (left_out, "sent frame 2 in place of 1", 0),
-        (counted_anew, "signature does not fit", 1),
-        (changed, "signature does not fit", 0),
-        (sent_back, "signature does not fit", 0),
-        (too_long, "sent a frame of 524289 bytes", 0),
-        (of_another_cluster, "Nodes of two clusters", 0),
-        (lambda peer: peer.frame(b"\xff"), "is no batch", 0),
-        (lambda peer: peer.frame(Batch(raft=[b"\xff"]).SerializeToString()), "is no batch", 0),
+        (replayed, "Expected frame 2, but received frame 1", 1),
+        (left_out, "Expected frame 1, but received frame 2", 0),
+        (counted_anew, "invalid signature", 1),
+        (changed, "invalid signature", 0),
+        (sent_back, "invalid signature", 0),
+        (too_long, "Received a frame of 524289 bytes", 0),
+        (of_another_cluster, "Nodes from different clusters", 0),
+        (lambda peer: peer.frame(b"\xff"), "is not a valid batch", 0),
+        (
+            lambda peer: peer.frame(Batch(raft=[b"\xff"]).SerializeToString()),
+            "is not a valid batch",
+            0,
+        ),
         (
             lambda peer: peer.frame(Batch(fragment=Fragment(size=1 << 40)).SerializeToString()),
-            "is no batch",
+            "is not a valid batch",
             0,
         ),
     ],
@@ -206,7 +210,7 @@ def test_a_wrong_frame_ends_the_stream_and_harms_nothing(
     on_stream(scenario)
 
 
-def test_a_fault_of_this_node_ends_it_too(caplog: pytest.LogCaptureFixture) -> None:
+def test_error_in_local_handler_ends_the_stream(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         def broken(sender: str, item: object) -> None:
             node.group.on_arrival = None
@@ -220,18 +224,18 @@ def test_a_fault_of_this_node_ends_it_too(caplog: pytest.LogCaptureFixture) -> N
     assert "no such thing" in caplog.text
 
 
-def test_a_silent_peer_is_given_up(caplog: pytest.LogCaptureFixture) -> None:
+def test_stream_of_silent_peer_times_out(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         for _ in range(20):
             peer.write(b"")
             await asyncio.sleep(0.02)
-        assert "nothing is heard" not in caplog.text
-        await await_until(lambda: "nothing is heard" in caplog.text, "the log message")
+        assert "no data was received" not in caplog.text
+        await await_until(lambda: "no data was received" in caplog.text, "the log message")
 
     on_stream(scenario, election_timeout_ms=400)
 
 
-def test_a_stream_is_for_members_who_ask_for_it() -> None:
+def test_stream_requires_upgrade_header_signature_and_membership() -> None:
     async def scenario(node: Node, peer: Peer) -> None:
         other = Peer(node)
         assert (await other.open(Upgrade="h2c")).status == 426
@@ -245,7 +249,7 @@ def test_a_stream_is_for_members_who_ask_for_it() -> None:
     on_stream(scenario)
 
 
-def test_what_a_node_has_of_its_cluster_is_told_when_it_changes() -> None:
+def test_changed_cluster_id_is_sent_on_open_stream() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
             n1.transport.send("n2", HEARTBEAT)
@@ -270,7 +274,7 @@ def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened
         await n1.join(urls)
         await n2.join(urls)
         try:
-            link = n1.transport._links["n2"]
+            link = n1.transport._link_by_name["n2"]
             await await_until(
                 lambda: link.control.incoming and link.entries.incoming, "the streams"
             )
@@ -288,7 +292,7 @@ def test_a_peer_that_cannot_be_called_is_served_by_the_stream_that_it_has_opened
 def test_large_entries_delay_no_heartbeat() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, n2):
-            lanes = n1.transport._links["n2"].lanes.values()
+            lanes = n1.transport._link_by_name["n2"].lanes.values()
             await await_until(lambda: all(lane.outgoing for lane in lanes), "the streams")
             huge = Forward(b"id", bytes(20_000_000))
             n1.transport.send("n2", huge)
@@ -300,7 +304,7 @@ def test_large_entries_delay_no_heartbeat() -> None:
     asyncio.run(main())
 
 
-def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_queue_reports_further_items_as_undelivered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(links, "CONTROL_BYTES_MAX", 640)
 
     async def main() -> None:
@@ -319,10 +323,10 @@ def test_a_full_queue_takes_no_more_and_says_so(monkeypatch: pytest.MonkeyPatch)
     asyncio.run(main())
 
 
-def test_a_way_that_is_stopped_just_after_it_opened_opens_no_more() -> None:
+def test_lane_stopped_just_after_opening_does_not_reconnect() -> None:
     async def main() -> None:
         async with running(make_node("n1"), make_node("n2")) as (n1, _):
-            lane = n1.transport._links["n2"].entries
+            lane = n1.transport._link_by_name["n2"].entries
             await await_until(lambda: lane.outgoing, "the streams")
             lane.outgoing.end()
             lane.stop()
@@ -347,7 +351,7 @@ def test_a_stream_on_a_closed_tls_connection_ends_quietly(run, tmp_path, caplog)
     async def main() -> None:
         here, there = socket.socketpair()
         (_, writer), (_, caller) = await asyncio.gather(
-            streams_of(here, ssl=server),
+            wrap_in_streams(here, ssl=server),
             asyncio.open_connection(sock=there, ssl=client, server_hostname="127.0.0.1"),
         )
         caller.transport.abort()

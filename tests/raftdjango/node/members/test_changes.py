@@ -1,4 +1,4 @@
-"""Machines join, are replaced and move, while the others go on."""
+"""Machines join, move and are replaced while the other members keep running."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from dataclasses import replace
 import django
 import pytest
 
-from raftdjango.entries import LEVEL, ChangeMember, MemberRole
+from raftdjango.entries import FORMAT_VERSION, ChangeMember, MemberRole
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.calls import Resync
 from raftdjango.node.link.client import CallFailed
 from tests.support.harness import damage
@@ -84,8 +84,8 @@ def test_a_machine_that_lost_its_disk_comes_back_under_its_name(cluster):
     with closing(sqlite3.connect(cluster.database("n2"), isolation_level=None)) as shell:
         shell.execute("DELETE FROM note")
     write(cluster, cluster.client("n1"), 2)
-    await_reason(cluster, "n2", "its database differs")
-    with pytest.raises(ClusterUnavailable, match="on node n2 its database differs"):
+    await_reason(cluster, "n2", "The database has diverged")
+    with pytest.raises(ClusterUnavailable, match=r"n2.*The database has diverged"):
         write(cluster, cluster.client("n2"), 3)
 
 
@@ -97,7 +97,7 @@ def test_a_lost_machine_is_replaced_at_another_address_while_no_write_fails(clus
     await_reason(cluster.start("other"), "other", "manage.py raftctl replace n2")
 
     expect(cluster, "n2", "http://n2")
-    done = "done: node n2 is a voting"
+    done = "Node n2 is now a voting"
     wait_until(lambda: done in cluster.log_of("n1") + cluster.log_of("n3"), "the leader to say so")
     await_voters(cluster, "n1", "n2", "n3")
     await_writes(*writers)
@@ -106,7 +106,7 @@ def test_a_lost_machine_is_replaced_at_another_address_while_no_write_fails(clus
 
 @pytest.mark.parametrize("replaces", [False, True], ids=["a new name", "a lost machine's name"])
 def test_a_member_that_missed_a_join_votes_for_the_new_machine(cluster, replaces):
-    """The two are all that is left, and a majority."""
+    """Only these two members are left, and they form a majority."""
     cluster.stop("n3")
     join(cluster, "n4")
     await_voters(cluster, "n1", "n2", "n3", "n4")
@@ -122,11 +122,11 @@ def test_a_member_that_missed_a_join_votes_for_the_new_machine(cluster, replaces
     assert voters(cluster, "n3") == sorted(["n1", "n3", "n2" if replaces else "n4"])
 
 
-def test_a_join_that_was_interrupted_goes_on():
-    """The machine was let in, and is started again without the flag."""
+def test_interrupted_join_resumes():
+    """The machine was admitted, and is restarted without `--join`."""
 
     def fail(path):
-        if path == cluster.database("n3") and "Took a copy" in cluster.log_of("n3"):
+        if path == cluster.database("n3") and "Downloaded a snapshot" in cluster.log_of("n3"):
             raise sqlite3.OperationalError("database or disk is full")
 
     with formed(2) as cluster:
@@ -138,31 +138,31 @@ def test_a_join_that_was_interrupted_goes_on():
         await_voters(cluster, "n1", "n2", "n3")
 
 
-def test_a_machine_that_joins_says_so_to_those_who_call_it(cluster):
+def test_joining_machine_declines_calls_with_reason(cluster):
     cluster.add("n4", joins=True)
     cluster.network.cut |= {("n4", name) for name in cluster.names}
     cluster.start("n4")
-    with pytest.raises(CallFailed, match="It is joining a cluster"):
+    with pytest.raises(CallFailed, match="node is joining a cluster"):
         ask(cluster, "n4", Resync())
 
 
-def test_a_database_file_is_not_joined_over():
-    """It is that of a machine whose `DATA_DIR` alone was lost, or of another cluster."""
+def test_join_does_not_overwrite_existing_database_file():
+    """The file may belong to another cluster, or to a machine that lost only its `DATA_DIR`."""
     with formed(1) as cluster:
         cluster.stop("n1")
         shutil.rmtree(cluster.data_dir("n1"))
-        with pytest.raises(StartRefused, match=r"move .* away and start with: .* --join"):
+        with pytest.raises(StartupError, match=r"move .* elsewhere and run .* --join"):
             join(cluster, "n1")
 
 
-def test_a_name_that_answers_is_not_taken():
+def test_name_of_running_member_cannot_be_taken():
     with formed(2) as cluster:
         cluster.add("other", node_id="n2", joins=True).start()
-        await_log(cluster, "other", "n2 is a member already and answers at")
+        await_log(cluster, "other", "n2 is already a member and is running at")
         assert stored_members(cluster).keys() == {"n1", "n2"}
 
 
-def test_a_machine_moves_to_an_address_that_the_settings_of_the_others_lack(cluster):
+def test_machine_can_move_to_address_missing_from_other_settings(cluster):
     cluster.stop("n3")
     cluster["n3"].move("http://moved")
     cluster.start("n3").await_ready("n3")
@@ -184,7 +184,7 @@ def test_all_machines_move_at_once(cluster):
 
 
 def test_an_empty_machine_joins_by_itself_unless_it_was_removed():
-    """It is started as the first nodes were, without a word of joining."""
+    """The machine is started like the first nodes, without `--join`."""
     with formed(2) as cluster:
         cluster.add("n3").start()
         await_voters(cluster, "n1", "n2", "n3")
@@ -226,7 +226,7 @@ def test_an_observer_notices_an_outage():
         cluster.start("n1").await_ready("n2")
 
 
-def test_an_observer_with_a_damaged_log_returns_as_one_unless_it_was_removed():
+def test_observer_with_corrupt_log_rejoins_as_observer_unless_removed():
     """Only the others know its role, since its database is lost, too."""
 
     def damaged_start():
@@ -249,43 +249,43 @@ def test_an_observer_with_a_damaged_log_returns_as_one_unless_it_was_removed():
         await_reason(cluster, "n2", "n2 was removed")
 
 
-def test_other_versions_are_told_to_both_machines_with_what_they_mean(monkeypatch):
+def test_django_version_mismatch_is_logged_on_both_machines(monkeypatch):
     monkeypatch.setattr(django, "get_version", lambda: "5.9" if running_on() == "n2" else "5.8")
     with formed(1) as cluster:
         join(cluster, "n2")
-        assert "n2 has Django 5.9, and this machine 5.8" in cluster.log_of("n1")
-        assert "n1 has Django 5.8, and this machine 5.9" in cluster.log_of("n2")
+        assert "n2 runs Django 5.9, but this machine runs 5.8" in cluster.log_of("n1")
+        assert "n1 runs Django 5.8, but this machine runs 5.9" in cluster.log_of("n2")
         assert all("before the next migration" in cluster.log_of(name) for name in cluster.names)
 
 
-def test_a_release_that_does_not_know_the_cluster_s_level_is_not_let_in():
+def test_release_without_clusters_format_version_is_not_admitted():
     def of_an_earlier_release(sender, to, request):
         if request.HasField("join"):
-            request.join.level = LEVEL - 1
+            request.join.format_version = FORMAT_VERSION - 1
         return request
 
     with formed(1) as cluster:
         cluster.network.carry_call = of_an_earlier_release
         cluster.add("n2", joins=True).start()
-        await_log(cluster, "n2", "install the one that the members have")
+        await_log(cluster, "n2", "Install the same release")
         assert list(stored_members(cluster)) == ["n1"]
 
 
-def test_a_machine_that_waits_to_be_let_in_says_so_once(cluster):
-    """It hears the leader now and then, which is worth no line each time."""
+def test_machine_awaiting_admission_logs_it_once(cluster):
+    """The machine hears from the leader repeatedly, which must not be logged each time."""
     make_unheard_successor(cluster)
     before = cluster.log_of("n3")
     cluster.start("n3").pass_time(30)
     assert cluster.status("n3")["term"] == cluster.status("n1")["term"], "it hears the leader"
     said = cluster.log_of("n3").removeprefix(before)
-    assert said.count("asks to be let in") == 1
+    assert said.count("is asking to join it") == 1
     assert "in term" not in said
 
 
-def test_a_machine_that_waits_to_be_let_in_refuses_a_resync(cluster):
-    """It takes a copy when it is let in, and must not wait for a second one."""
+def test_machine_awaiting_admission_rejects_resync(cluster):
+    """The machine downloads a snapshot on admission, and must not wait for a second snapshot."""
     remove(cluster, "n3")
     wipe(cluster, "n3")
-    await_reason(cluster.start("n3"), "n3", "asks to be let in")
-    with pytest.raises(OSError, match="it is in no cluster yet"):
+    await_reason(cluster.start("n3"), "n3", "is asking to join it")
+    with pytest.raises(OSError, match="has not joined a cluster yet"):
         ask(cluster, "n3", Resync())

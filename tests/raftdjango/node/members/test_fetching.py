@@ -1,4 +1,4 @@
-"""A node whose database the log cannot complete fetches another member's snapshot."""
+"""A node that cannot rebuild its database from the log fetches another member's snapshot."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import shutil
 
 import pytest
 
-from raftdjango.node.database import copies
-from raftdjango.node.errors import StartRefused
-from raftdjango.node.limits import COPY_IDLE_S
-from raftdjango.node.link.calls import GetChunk, GetCopy
+from raftdjango.node.database import snapshots
+from raftdjango.node.errors import StartupError
+from raftdjango.node.limits import SNAPSHOT_IDLE_TIMEOUT_S
+from raftdjango.node.link.calls import GetChunk, GetSnapshot
 from raftdjango.node.link.remote import Caller
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import CallEnvelope
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import (
     ENOUGH,
@@ -28,13 +28,13 @@ from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("small_logs")
-NO_COPY_FROM_N1 = "n1 does not give this machine a copy of the database"
+NO_SNAPSHOT_FROM_N1 = "Could not download a snapshot from n1"
 
 
 @pytest.fixture
 def notes(cluster, monkeypatch):
     """All nodes have compacted their logs, and n3 is down and has lost its database."""
-    monkeypatch.setattr(copies, "CHUNK_BYTES", 32 * 1024)
+    monkeypatch.setattr(snapshots, "CHUNK_BYTES", 32 * 1024)
     notes = Notes(cluster, "n1")
     notes.write(ENOUGH)
     await_compaction(cluster)
@@ -43,23 +43,23 @@ def notes(cluster, monkeypatch):
     return notes
 
 
-def test_a_lost_database_comes_back(cluster, notes):
+def test_lost_database_is_replaced_by_snapshot(cluster, notes):
     cluster.start("n3")
     notes.assert_everywhere()
-    assert "Took a copy of the database from" in cluster.log_of("n3")
-    assert not list(cluster.folder.rglob("copy.*"))
+    assert "Downloaded a snapshot from" in cluster.log_of("n3")
+    assert not list(cluster.directory.rglob("copy.*"))
     notes.write(3)
     notes.assert_everywhere()
 
 
-def test_it_may_be_of_a_later_time_than_the_log(cluster, notes):
-    """The others went on without it: its log is older than any copy."""
+def test_snapshot_may_be_newer_than_the_local_log(cluster, notes):
+    """The other nodes kept writing, so n3's log ends before any snapshot."""
     notes.write(3)
     last = cluster.status("n1")["applied_index"]
     cluster.start("n3")
     notes.assert_everywhere()
     assert first_index(cluster, "n3") > last
-    # It counts as before: with it, one of the others may be away.
+    # n3 still counts towards the majority, so another node may fail.
     cluster.kill("n2")
     notes.write(3)
     cluster.start("n2")
@@ -67,8 +67,8 @@ def test_it_may_be_of_a_later_time_than_the_log(cluster, notes):
 
 
 @pytest.mark.parametrize("moment", ["download", "log", "database"])
-def test_killed_in_the_middle_it_comes_back(cluster, notes, moment):
-    """During the download, once the log goes on from the copy, and once the database is there."""
+def test_node_recovers_if_killed_while_fetching_snapshot(cluster, notes, moment):
+    """The kill comes during the download, after the log is reset, or after the install."""
     log = log_folder(cluster, "n3")
     taken, base = log.parent / "copy.taken", (log / "base").read_bytes()
     has_come = {
@@ -80,16 +80,16 @@ def test_killed_in_the_middle_it_comes_back(cluster, notes, moment):
         cluster.start("n3", wait=False)
         cluster.kill_when("n3", has_come[moment])
         if moment == "database":
-            # The power went as well, and took what was not synced.
+            # Simulate a power loss, which discards the unsynced database.
             cluster.lose_database("n3")
         cluster.start("n3").await_ready("n3")
     notes.assert_everywhere()
     assert not list(log.parent.glob("copy.*"))
 
 
-def test_the_sender_is_killed_in_the_middle(cluster, notes):
+def test_node_recovers_if_snapshot_sender_is_killed(cluster, notes):
     def kill_n1(sender, to, answer):
-        if sender == "n1" and answer.copy.offset:
+        if sender == "n1" and answer.call.offset:
             cluster.network.mend()
             cluster.loop.in_the_world(0, cluster["n1"].kill)
         return answer
@@ -99,37 +99,37 @@ def test_the_sender_is_killed_in_the_middle(cluster, notes):
         cluster.start("n3").await_end("n1")
         cluster.start("n1").await_ready("n3")
     notes.assert_everywhere()
-    assert f"{NO_COPY_FROM_N1}: it has another copy by now" in cluster.log_of("n3")
-    assert not list(cluster.folder.rglob("copy.*"))
+    assert f"{NO_SNAPSHOT_FROM_N1}. The requested snapshot is no longer" in cluster.log_of("n3")
+    assert not list(cluster.directory.rglob("copy.*"))
 
 
-def test_a_transfer_that_broke_off_goes_on_where_it_was(cluster, notes):
+def test_interrupted_download_resumes_at_its_offset(cluster, notes):
     offsets = []
 
     def break_off(sender, to, answer):
-        if answer.copy.data:
-            offsets.append(answer.copy.offset)
+        if answer.call.data:
+            offsets.append(answer.call.offset)
             if len(offsets) == 3:
                 cluster.network.isolate("n3")
         return answer
 
     cluster.network.carry_answer = break_off
     cluster.start("n3")
-    wait_until(lambda: NO_COPY_FROM_N1 in cluster.log_of("n3"), "n3 to give up")
+    wait_until(lambda: NO_SNAPSHOT_FROM_N1 in cluster.log_of("n3"), "n3 to give up")
     cluster.network.cut_between("n2", "n3")
     cluster.network.cut -= {("n1", "n3"), ("n3", "n1")}
-    wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "the copy")
+    wait_until(lambda: "Downloaded a snapshot" in cluster.log_of("n3"), "the copy")
     cluster.network.mend()
     notes.assert_everywhere()
     assert offsets.count(0) == 1
 
 
-def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
+def test_snapshot_is_sent_during_its_check_but_installed_only_if_it_passes(
     cluster, notes, monkeypatch
 ):
     checked = Event()
     findings = iter(["page 3 is never used"])
-    monkeypatch.setattr(copies, "check_file", lambda path: checked.wait() and next(findings, ""))
+    monkeypatch.setattr(snapshots, "check_file", lambda path: checked.wait() and next(findings, ""))
     cluster.start("n3")
 
     def has_all():
@@ -137,76 +137,77 @@ def test_a_copy_travels_during_its_check_and_is_not_installed_unless_it_passes(
         return 0 < received == size
 
     wait_until(has_all, "the last chunk")
-    cluster.pass_time(COPY_IDLE_S + 5)
+    cluster.pass_time(SNAPSHOT_IDLE_TIMEOUT_S + 5)
     assert not ask(cluster).name, "a node of 0.3 installs what has a name"
-    assert "Took a copy" not in cluster.log_of("n3")
+    assert "Downloaded a snapshot" not in cluster.log_of("n3")
     checked.set()
     notes.assert_everywhere()
-    assert "Took a copy of the database from n2" in cluster.log_of("n3")
-    assert "Took a copy of the database from n1" not in cluster.log_of("n3")
+    assert "Downloaded a snapshot from n2" in cluster.log_of("n3")
+    assert "Downloaded a snapshot from n1" not in cluster.log_of("n3")
     assert cluster.status("n3")["copied_bytes"] is None
 
 
-def test_a_replica_leaves_a_source_that_cannot_check_its_copy(cluster, monkeypatch):
+def test_replica_leaves_source_that_cannot_check_its_snapshot(cluster, monkeypatch):
     def check_file(path):
         cluster.pass_time(2)
         raise MemoryError("out of memory")
 
-    monkeypatch.setattr(copies, "check_file", check_file)
+    monkeypatch.setattr(snapshots, "check_file", check_file)
     cluster.add_replica("r1", "n1")
-    wait_until(lambda: "it could not make one" in cluster.log_of("r1"), "r1 to give up", 20)
+    wait_until(lambda: "could not create a snapshot" in cluster.log_of("r1"), "r1 to give up", 20)
     cluster.kill("n1", "n2", "n3")
     wait_until(lambda: cluster.status("r1")["copied_bytes"] is None, "r1 to show no copy", 20)
 
 
-def test_a_copy_fills_no_disk(cluster, notes):
-    """Neither that of the node that makes it nor that of the one that needs it."""
+def test_snapshot_needs_free_space_on_sender_and_receiver(cluster, notes):
+    """Neither the sender nor the receiver may fill its disk with the snapshot."""
     cluster["n1"].free_bytes, cluster["n3"].free_bytes = 9 << 20, 1000
     cluster.start("n3")
-    wait_until(lambda: "has to wait for room" in cluster.log_of("n3"), "n3 to wait")
+    wait_until(lambda: "not enough space for a snapshot" in cluster.log_of("n3"), "n3 to wait")
     cluster.pass_time(3)
-    assert not list(cluster.folder.rglob("copy.*"))
+    assert not list(cluster.directory.rglob("copy.*"))
     cluster["n3"].free_bytes = 9 << 20
     notes.assert_everywhere()
     log = cluster.log_of("n3")
-    assert f"{NO_COPY_FROM_N1}: it could not make one (the disk is nearly full: 9 MiB" in log
-    assert log.count("has to wait for room: the disk is nearly full: 0 MiB are free") == 1
+    error = "The node could not create a snapshot. The disk is nearly full: 9 MiB"
+    assert f"{NO_SNAPSHOT_FROM_N1}. {error}" in log
+    assert log.count("MiB. The disk is nearly full: 0 MiB are free") == 1
 
 
-def test_a_peer_that_is_no_use_is_named_and_the_next_one_asked(cluster, notes):
+def test_corrupt_download_is_logged_and_next_peer_is_asked(cluster, notes):
     def flip(sender, to, answer):
-        if sender == "n1" and (data := answer.copy.data):
-            answer.copy.data = bytes([data[0] ^ 1]) + data[1:]
+        if sender == "n1" and (data := answer.call.data):
+            answer.call.data = bytes([data[0] ^ 1]) + data[1:]
         return answer
 
     cluster.network.carry_answer = flip
     cluster.start("n3")
     notes.assert_everywhere()
-    assert f"{NO_COPY_FROM_N1}: it was damaged on its way" in cluster.log_of("n3")
+    assert f"{NO_SNAPSHOT_FROM_N1}. The file was corrupted in transit" in cluster.log_of("n3")
 
 
-def test_without_a_peer_it_waits_until_it_is_told_to_stop(cluster, notes):
+def test_node_waits_for_a_peer_and_can_be_stopped_meanwhile(cluster, notes):
     cluster.kill()
     cluster.start("n3")
-    await_reason(cluster, "n3", "waits (n1, n2: not reachable")
-    assert "n2 does not give this machine" in cluster.log_of("n3")
+    await_reason(cluster, "n3", "request to n1, n2 failed. The node is not reachable")
+    assert "Could not download a snapshot from n2" in cluster.log_of("n3")
     cluster.stop("n3")
     cluster.start()
     notes.assert_everywhere()
 
 
-def test_a_node_alone_says_what_helps():
+def test_single_node_with_lost_database_advises_using_a_backup():
     with Cluster(1) as cluster:
         notes = form_with_notes(cluster)
         notes.write(ENOUGH)
         await_compaction(cluster)
         cluster.stop("n1")
-        backup = shutil.copy(cluster.database("n1"), cluster.folder / "backup")
+        backup = shutil.copy(cluster.database("n1"), cluster.directory / "backup")
         cluster.start()
         notes.write(2)
         cluster.kill()
         cluster.lose_database("n1")
-        with pytest.raises(StartRefused, match="Put a copy of this file there"):
+        with pytest.raises(StartupError, match="Replace the file with a copy"):
             cluster.start()
         cluster.lose_database("n1")
         shutil.copy(backup, cluster.database("n1"))
@@ -214,37 +215,39 @@ def test_a_node_alone_says_what_helps():
         notes.assert_everywhere()
 
 
-def ask(cluster, **request) -> CopyPart:
-    """Send a request for a copy from n2 to n1. A refusal raises `OSError`."""
+def ask(cluster, **request) -> CallEnvelope:
+    """Request a snapshot or a chunk from n1 as n2. Raise `OSError` if n1 declines."""
     call = (
-        GetChunk(request["name"], 0) if "name" in request else GetCopy(request.get("index_min", 0))
+        GetChunk(request["name"], 0)
+        if "name" in request
+        else GetSnapshot(request.get("index_min", 0))
     )
     with Caller.of_machine(cluster.settings("n2"), GROUP).member("n1") as node:
-        return run_command(cluster["n2"], node.ask, call)
+        return run_command(cluster["n2"], node.call_blocking, call)
 
 
-def await_copy(cluster, index_min: int) -> CopyPart:
+def await_snapshot(cluster, index_min: int) -> CallEnvelope:
     return wait_until(lambda: (part := ask(cluster, index_min=index_min)).name and part, "a copy")
 
 
-def test_a_copy_that_is_not_asked_for_any_more_is_dropped(cluster):
-    assert ask(cluster) == CopyPart()
-    head = await_copy(cluster, 0)
+def test_idle_snapshot_is_dropped(cluster):
+    assert ask(cluster) == CallEnvelope()
+    head = await_snapshot(cluster, 0)
     assert ask(cluster, name=head.name).data
-    with pytest.raises(OSError, match="another copy"):
+    with pytest.raises(OSError, match="no longer available"):
         ask(cluster, name=b"another")
-    cluster.pass_time(COPY_IDLE_S + 5)
-    with pytest.raises(OSError, match="another copy"):
+    cluster.pass_time(SNAPSHOT_IDLE_TIMEOUT_S + 5)
+    with pytest.raises(OSError, match="no longer available"):
         ask(cluster, name=head.name)
 
 
-def test_a_copy_is_as_new_as_asked_for(cluster):
-    first = await_copy(cluster, 1)
+def test_served_snapshot_meets_requested_minimum_index(cluster):
+    first = await_snapshot(cluster, 1)
     Notes(cluster, "n1").write()
-    assert await_copy(cluster, 1) == first
+    assert await_snapshot(cluster, 1) == first
     index = cluster.status("n1")["applied_index"]
-    second = await_copy(cluster, index)
+    second = await_snapshot(cluster, index)
     assert second.name != first.name
-    with pytest.raises(OSError, match=f"behind index {index + 1000}"):
-        await_copy(cluster, index + 1000)
-    assert await_copy(cluster, 1).name == second.name
+    with pytest.raises(OSError, match=f"not reached index {index + 1000}"):
+        await_snapshot(cluster, index + 1000)
+    assert await_snapshot(cluster, 1).name == second.name

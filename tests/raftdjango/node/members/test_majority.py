@@ -1,4 +1,4 @@
-"""Nodes compare their databases on a schedule, and one that differs fetches a copy by itself."""
+"""Nodes compare their databases on a schedule, and a diverged node resyncs automatically."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.waiting import wait_until
 
 
 def change(cluster, name: str) -> None:
-    """As a repair with the `sqlite3` shell does."""
+    """Change a row outside the cluster, as with the `sqlite3` shell."""
     with closing(sqlite3.connect(cluster.database(name))) as shell, shell:
         shell.execute("UPDATE note SET text = 'changed' WHERE id = 1")
 
 
-def test_a_node_that_differs_makes_itself_whole():
+def test_diverged_node_resyncs_automatically_up_to_the_limit():
     with Cluster(3, auto_resync=True, verify_hours=5 / 3600) as cluster:
         notes = form_with_notes(cluster)
         notes.write()
@@ -27,28 +27,30 @@ def test_a_node_that_differs_makes_itself_whole():
         original = cluster.rows("n1")
 
         def await_copies(count: int) -> None:
-            wait_until(lambda: cluster.log_of("n2").count("Took a copy") == count, "a copy")
+            wait_until(
+                lambda: cluster.log_of("n2").count("Downloaded a snapshot") == count, "a copy"
+            )
             notes.assert_everywhere()
             assert cluster.rows("n2")[:1] == original
 
-        # No node notices that, and no entry comes: the next comparison tells.
+        # A change made while the node is stopped is detected only by the next comparison.
         cluster.stop("n2")
         change(cluster, "n2")
         cluster.start("n2")
-        # Killed amid that, it is no healthy node when it is back.
-        cluster.kill_when("n2", lambda: "it takes another's copy" in cluster.log_of("n2"))
-        assert "Took a copy" not in cluster.log_of("n2")
+        # A node that is killed during the resync is not ready when it restarts.
+        cluster.kill_when("n2", lambda: "is downloading a snapshot" in cluster.log_of("n2"))
+        assert "Downloaded a snapshot" not in cluster.log_of("n2")
         assert not cluster.start("n2").status("n2").get("ready")
         await_copies(1)
 
-        # What changes it again and again is not to be copied after forever.
+        # If the database keeps diverging, automatic resyncs stop at the limit.
         for count in (2, 3):
             change(cluster, "n2")
             notes.write()
             await_copies(count)
         change(cluster, "n2")
         notes.write()
-        assert "raftctl resync" in await_reason(cluster, "n2", "again after 3 copies")
+        assert "raftctl resync" in await_reason(cluster, "n2", "been resynced 3 times")
         cluster.pass_time(10)
         assert not cluster.status("n2")["ready"]
         timeouts = {"timeout_s": NODE_TIMEOUT_S, "copy_timeout_s": NODE_TIMEOUT_S}

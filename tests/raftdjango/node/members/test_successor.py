@@ -1,4 +1,4 @@
-"""A node with a damaged log never speaks as the member that it was, and returns as a new one."""
+"""A node with a corrupt log never acts as its former member, and rejoins as a new member."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from raftcore import Config
 from raftdjango.data_dir import layout
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.raft import opening as startup
-from tests.raftdjango.node.database.test_damage import (
+from tests.raftdjango.node.database.test_corruption import (
     await_healing,
     kept_files,
     overwrite_the_header,
@@ -42,7 +42,7 @@ def await_three_voters(cluster, group: str = GROUP) -> None:
 
 
 @pytest.mark.parametrize("harm", damage.OF_THE_LOG)
-def test_a_leader_with_a_damaged_log_returns_as_a_new_member(cluster, notes, harm):
+def test_leader_with_corrupt_log_rejoins_as_new_member(cluster, notes, harm):
     victim = cluster.leader()
     log, was = log_folder(cluster, victim), member(cluster.status(victim), victim)["member"]
     with notes.through(victim).steadily():
@@ -75,10 +75,14 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
 
     cluster.start(victim, behind)
     cluster.pass_time(10)
-    reason = await_reason(cluster, victim, f"{behind}: it has not heard from a leader")
-    assert f"{leader}: " in reason
-    assert "its log has lost its end" in reason
-    assert "it does not vote" in reason
+    reason = await_reason(
+        cluster,
+        victim,
+        f"{behind} failed. The member that received the join request has not caught up",
+    )
+    assert f"{leader} failed" in reason
+    assert "The log is truncated" in reason
+    assert "will not vote" in reason
     assert cluster.status(behind)["leader"] is None
     assert path.read_bytes() == damaged
 
@@ -88,23 +92,23 @@ def test_a_node_that_lost_an_entry_does_not_vote_for_one_that_lacks_it(cluster, 
     notes.assert_everywhere()
 
 
-def test_the_leader_knows_of_entries_that_an_older_folder_lacks(cluster, notes):
+def test_member_with_rolled_back_directory_is_detected_by_leader_and_heals(cluster, notes):
     victim, other = cluster.followers()
     cluster.stop(victim)
-    older = shutil.copytree(cluster[victim].folder, cluster.folder / "older")
+    older = shutil.copytree(cluster[victim].directory, cluster.directory / "older")
     cluster.start(victim)
     notes.through(other).write()
     cluster.settle()
     cluster.kill(victim)
     cluster.lose_disk(victim)
-    older.replace(cluster[victim].folder)
+    older.replace(cluster[victim].directory)
     cluster.start(victim)
     assert "acknowledged to the leader" in await_healing(cluster, victim)
     await_three_voters(cluster)
     notes.assert_everywhere()
 
 
-def test_the_leader_meets_damage_when_it_reads_old_entries(monkeypatch):
+def test_leader_heals_after_reading_corrupt_old_entry(monkeypatch):
     monkeypatch.setattr(startup, "Config", partial(Config, cache_bytes_max=2 * NOTE_BYTES))
     with Cluster(3) as cluster:
         notes = form_with_notes(cluster)
@@ -115,7 +119,7 @@ def test_the_leader_meets_damage_when_it_reads_old_entries(monkeypatch):
         notes.write(5)  # More than the leader keeps in memory.
         damage.flip_bit(path, offsets[-1] - 2)
         cluster.start(behind)
-        assert "its log is damaged" in await_healing(cluster, victim)
+        assert "The log is corrupt" in await_healing(cluster, victim)
         await_three_voters(cluster)
         notes.assert_everywhere()
 
@@ -132,8 +136,8 @@ def test_the_leader_meets_damage_when_it_reads_old_entries(monkeypatch):
         "../../db.sqlite3.damaged-1",
     ],
 )
-def test_killed_while_it_heals(cluster, notes, moment):
-    """It is killed as soon as it has written this file."""
+def test_healing_completes_after_kill_at_any_step(cluster, notes, moment):
+    """The node is killed as soon as it has written the file `moment`."""
     log = log_folder(cluster, "n3")
     path = log.parent / moment
 
@@ -147,24 +151,24 @@ def test_killed_while_it_heals(cluster, notes, moment):
         before = inode()
         cluster.start("n3", wait=False)
         cluster.kill_when("n3", lambda: inode() != before)
-        assert "healed with a copy" not in cluster.log_of("n3")
+        assert "healed itself from a snapshot" not in cluster.log_of("n3")
         cluster.start("n3").await_ready("n3")
     await_three_voters(cluster)
     notes.assert_everywhere()
     assert len(list(log.parent.glob("log.damaged*"))) <= 2
 
 
-def test_two_damaged_logs_wait_until_the_operator_decides(cluster, notes):
+def test_two_corrupt_logs_require_manual_recovery(cluster, notes):
     cluster.kill("n2", "n3")
     for name in ("n2", "n3"):
         damage.flip_a_bit_in_the_middle(log_folder(cluster, name))
     cluster.start("n2", "n3")
     cluster.pass_time(10)
     for name in ("n2", "n3"):
-        assert "a majority" in await_reason(cluster, name, "Its database is closed for now")
+        assert "a majority" in await_reason(cluster, name, "The database is temporarily closed")
     for name in cluster.names:
         cluster.stop(name)
-    assert not list(cluster.folder.rglob("*.damaged*"))
+    assert not list(cluster.directory.rglob("*.damaged*"))
     recover(cluster, "n1")
     cluster.start("n1")
     notes.assert_everywhere()
@@ -187,18 +191,18 @@ def test_each_of_several_databases_heals_while_the_other_runs(monkeypatch):
         cluster.assert_equal()
         for name in ("n2", "n3"):
             assert cluster[name].is_announced
-            assert cluster.log_of(name).count("healed with a copy") == 1
+            assert cluster.log_of(name).count("healed itself from a snapshot") == 1
 
 
-def test_the_only_node_keeps_its_log_and_says_what_to_do():
+def test_single_node_keeps_corrupt_log_and_advises_recover():
     with Cluster(1) as cluster:
         notes = form_with_notes(cluster)
         notes.write(2)
         cluster.stop("n1")
         damage.cut_inside_a_record(log_folder(cluster, "n1"))
-        with pytest.raises(StartRefused, match="raftctl recover"):
+        with pytest.raises(StartupError, match="raftctl recover"):
             cluster.start()
-        assert not list(cluster.folder.rglob("*.damaged*"))
+        assert not list(cluster.directory.rglob("*.damaged*"))
         recover(cluster, "n1")
         cluster.start()
         notes.assert_everywhere()

@@ -1,4 +1,4 @@
-"""The log drops its beginning once no member needs it, and nothing else."""
+"""The log is compacted only up to the entries that no member still needs."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from raftcore.status import MemberStatus
-from raftdjango.entries import MemberRole, VerdictKind
+from raftdjango.entries import ApplyResultKind, MemberRole
 from raftdjango.node.database import installing
-from raftdjango.node.limits import AWAY_MS
+from raftdjango.node.limits import ABSENCE_TIMEOUT_MS
 from raftdjango.node.link.peers import Peers
-from raftdjango.node.members import facts
+from raftdjango.node.members import info_exchange
 from raftdjango.node.raft import compaction
-from raftdjango.ops.health.status import notes_of
+from raftdjango.ops.health.status import collect_notes
 from tests.support.node.nodes import NODE_TIMEOUT_S, make_table
 from tests.support.node.notes import (
     ENOUGH,
@@ -41,7 +41,7 @@ def await_held_up(cluster, by: list[str]) -> None:
     )
 
 
-def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
+def test_all_nodes_compact_and_keep_membership_and_apply_results(cluster):
     notes = Notes(cluster, "n1")
     notes.write(2 * ENOUGH)
     cluster.settle()
@@ -58,19 +58,19 @@ def test_it_goes_on_every_node_and_what_was_remembered_stays(cluster):
     formed = cluster.status("n1")["cluster_id"]
     cluster.kill()
     cluster.start().leader()
-    # It may have been compacted further since, never less.
+    # The log may have been compacted further in the meantime.
     assert all(first_index(cluster, name) >= before[name] for name in cluster.names)
     assert cluster.status("n1")["cluster_id"] == formed
     assert len(cluster.status("n1")["members"]) == 3
-    # Its entry is gone; its verdict is not.
+    # The proposal's entry was compacted, but its apply result is still known.
     first = notes.client.propose(*notes.proposals[0], timeout_s=NODE_TIMEOUT_S)
-    assert first.verdict.kind is VerdictKind.APPLIED
+    assert first.apply_result.kind is ApplyResultKind.APPLIED
     notes.write(ENOUGH)
     await_compaction(cluster, beyond=max(before.values()))
     notes.assert_everywhere()
 
 
-def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
+def test_absent_member_catches_up_from_retained_log(cluster):
     away = cluster.followers()[0]
     notes = Notes(cluster, cluster.leader())
     notes.write(ENOUGH)
@@ -82,7 +82,7 @@ def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
     await_held_up(cluster, [away])
     present = cluster.running
     assert all(1 < first_index(cluster, name) < lacks for name in present)
-    # The next leader has kept it, too, and does not know yet how far the one that is away came.
+    # The next leader keeps the entries too, although it does not know the absent member's index.
     cluster.kill()
     cluster.start(*present).leader()
     notes.write(ENOUGH)
@@ -92,64 +92,64 @@ def test_a_member_that_is_away_finds_all_that_it_lacks(cluster):
     await_compaction(cluster, *present, beyond=lacks)
     await_held_up(cluster, [])
     notes.assert_everywhere()
-    assert "Took a copy" not in cluster.log_of(away)
+    assert "Downloaded a snapshot" not in cluster.log_of(away)
 
 
-def test_a_member_that_was_away_for_long_takes_a_copy(cluster):
-    """Much of the log is kept for it, but not without end."""
+def test_long_absent_member_downloads_a_snapshot(cluster):
+    """The log is kept for an absent member only up to a size limit."""
     notes = Notes(cluster, "n1")
     cluster.kill("n3")
     notes.write(2 * ENOUGH)
-    cluster.pass_time(AWAY_MS / 1000 + 3)
+    cluster.pass_time(ABSENCE_TIMEOUT_MS / 1000 + 3)
     await_held_up(cluster, ["n3"])
     assert [first_index(cluster, name) for name in cluster.running] == [1, 1]
-    shown = {note.code: note.text for note in notes_of(cluster.status("n1"), "default")}
-    assert "The log is long, since part of it is kept for n3" in shown["log"]
+    shown = {note.code: note.text for note in collect_notes(cluster.status("n1"), "default")}
+    assert "old entries are kept so that n3 can catch up" in shown["log"]
     notes.write(2 * ENOUGH)
     await_compaction(cluster)
-    # A connection that stays open sees the copy.
+    # A connection that stays open sees the snapshot's data.
     with closing(sqlite3.connect(cluster.database("n3"))) as reading:
         assert reading.execute("SELECT count(*) FROM note").fetchall() == [(0,)]
         with notes.steadily():
             cluster.start("n3")
-            wait_until(lambda: "Took a copy" in cluster.log_of("n3"), "n3 to take a copy")
+            wait_until(lambda: "Downloaded a snapshot" in cluster.log_of("n3"), "n3 to take a copy")
             cluster.await_ready("n3")
         notes.assert_everywhere()
         assert reading.execute("SELECT count(*) FROM note").fetchall() == [(notes.written,)]
-    assert "needs a copy of another node's database" in cluster.log_of("n3")
-    # It counts as before.
+    assert "Requesting a snapshot from another node" in cluster.log_of("n3")
+    # n3 still counts towards the majority.
     cluster.kill("n1")
     notes.through("n3").write(3)
     cluster.start("n1")
     notes.assert_everywhere()
 
 
-def test_a_machine_that_joins_a_large_and_busy_database_needs_one_copy(cluster, monkeypatch):
+def test_joining_large_busy_database_needs_only_one_snapshot(cluster, monkeypatch):
     def install(context):
         notes_are_written.wait()
         return installing.install(context)
 
     notes, notes_are_written = Notes(cluster, "n1"), Event()
-    monkeypatch.setattr(compaction, "AWAY_MS", 2000)
+    monkeypatch.setattr(compaction, "ABSENCE_TIMEOUT_MS", 2000)
     cluster.pass_time(3)
-    monkeypatch.setattr(compaction, "AWAY_DATABASE_BYTES", 1)
+    monkeypatch.setattr(compaction, "ABSENCE_DATABASE_BYTES", 1)
     monkeypatch.setattr("raftdjango.node.members.plans.install", install)
     leader = cluster.leader()
     cluster.add("n4", joins=True)
     cluster.start("n4", wait=False)
-    wait_until(lambda: "Took a copy" in cluster.log_of("n4"), "n4 to take a copy")
+    wait_until(lambda: "Downloaded a snapshot" in cluster.log_of("n4"), "n4 to take a copy")
     wait_until(lambda: "AddLearner n4" in cluster.log_of(leader), "a learner")
     notes.write(4 * ENOUGH)
     cluster.pass_time(6)
     notes_are_written.set()
     notes.assert_everywhere()
-    assert cluster.log_of("n4").count("Took a copy") == 1
+    assert cluster.log_of("n4").count("Downloaded a snapshot") == 1
 
 
 @pytest.mark.parametrize("file", ["base.unfinished", "base"])
 @pytest.mark.parametrize("is_leader", [True, False])
-def test_killed_while_it_compacts(cluster, file, is_leader):
-    """Before the new beginning of the log is in place, and as soon as it is."""
+def test_kill_during_compaction_loses_nothing(cluster, file, is_leader):
+    """The node is killed just before, or just after, the log's new base file is in place."""
     victim = cluster.leader() if is_leader else cluster.followers()[0]
     notes = Notes(cluster, victim)
     killing = cluster.begin(cluster.kill_when, victim, (log_folder(cluster, victim) / file).exists)
@@ -165,8 +165,8 @@ def test_killed_while_it_compacts(cluster, file, is_leader):
     notes.assert_everywhere()
 
 
-def test_not_before_all_members_can_take_copies(monkeypatch):
-    monkeypatch.setattr(facts, "LEVEL", 1)
+def test_compaction_waits_for_format_version_with_snapshots(monkeypatch):
+    monkeypatch.setattr(info_exchange, "FORMAT_VERSION", 1)
     with Cluster(3) as cluster:
         cluster.start().leader()
         cluster.version = make_table(cluster.client("n1"))
@@ -174,7 +174,7 @@ def test_not_before_all_members_can_take_copies(monkeypatch):
         notes.write(2 * ENOUGH)
         cluster.pass_time(3)
         assert all(first_index(cluster, name) == 1 for name in cluster.names)
-        monkeypatch.setattr(facts, "LEVEL", 2)
+        monkeypatch.setattr(info_exchange, "FORMAT_VERSION", 2)
         notes.write()
         await_compaction(cluster)
 
@@ -183,22 +183,22 @@ def test_not_before_all_members_can_take_copies(monkeypatch):
     ("match_index", "silent_ms", "led_ms", "known_s", "database_mib", "needed"),
     [
         (70, 0, 90_000, 99, 0, 70),
-        (10, 0, 90_000, 99, 0, 10),  # It is there.
-        (10, 59_000, 90_000, 99, 0, 10),  # It was there a moment ago.
+        (10, 0, 90_000, 99, 0, 10),  # It is online.
+        (10, 59_000, 90_000, 99, 0, 10),  # It was online recently.
         (10, 61_000, 90_000, 99, 0, 90),
-        (40, 61_000, 90_000, 99, 0, 40),  # It does not lack much.
+        (40, 61_000, 90_000, 99, 0, 40),  # It is not far behind.
         (0, None, 59_000, 99, 0, 0),  # A new leader has not heard of it yet.
         (0, None, 61_000, 99, 0, 90),
         (0, None, 90_000, 59, 0, 0),  # It has just joined.
-        (10, 299_000, 900_000, 999, 1024, 10),  # It may be installing a copy.
+        (10, 299_000, 900_000, 999, 1024, 10),  # It may be installing a snapshot.
         (10, 301_000, 900_000, 999, 1024, 90),
     ],
 )
-def test_what_a_member_lacks_is_kept_unless_it_is_away(
+def test_entries_are_kept_for_a_member_unless_long_absent_and_far_behind(
     match_index, silent_ms, led_ms, known_s, database_mib, needed
 ):
-    """Of entries of which 128 are as much as is kept."""
-    size = compaction.LOG_KEPT_BYTES // 128
+    """The entries are sized so that 128 of them fill `LOG_RETAINED_BYTES_MAX`."""
+    size = compaction.LOG_RETAINED_BYTES_MAX // 128
     store: Any = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
     state: Any = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=database_mib << 20))
@@ -212,7 +212,7 @@ def test_what_a_member_lacks_is_kept_unless_it_is_away(
         MemberStatus("n3", True, match_index, silent_ms),
     )
     status: Any = SimpleNamespace(commit_index=90, members=members)
-    assert found.lead(status, led_ms) == needed
+    assert found.update_unneeded_index(status, led_ms) == needed
 
 
 @pytest.mark.parametrize(
@@ -225,27 +225,27 @@ def test_what_a_member_lacks_is_kept_unless_it_is_away(
     ],
 )
 def test_the_log_is_kept_for_a_machine_that_is_not_yet_a_learner(role, admitted_at, needed):
-    size = compaction.LOG_KEPT_BYTES // 128
+    size = compaction.LOG_RETAINED_BYTES_MAX // 128
     store = SimpleNamespace(snapshot=None, bytes_after=lambda index: (150 - index) * size)
     state = SimpleNamespace(core=None, opened=SimpleNamespace(store=store))
     state.database = SimpleNamespace(stat=lambda: SimpleNamespace(st_size=0))
     row = SimpleNamespace(node_id="n2", role=role)
     state.roster = SimpleNamespace(rows={"n2": row}, rows_index=admitted_at)
     compactor = compaction.LogCompactor(state, None, on_failure=None)
-    compactor.hold(50)
+    compactor.record_unneeded_index(50)
     status = SimpleNamespace(
         commit_index=90,
         members=[MemberStatus("n1", True, 100, 0)],
         membership=SimpleNamespace(members={"n1"}),
     )
-    assert compactor.lead(status, 90_000) == needed
+    assert compactor.update_unneeded_index(status, 90_000) == needed
 
 
 def test_a_node_alone_compacts_its_log():
-    """Also where the database is reached by a link."""
+    """The database is a symlink here, to cover that case too."""
     with Cluster(1) as cluster:
-        (cluster.folder / "disk").mkdir()
-        cluster.database("n1").symlink_to(cluster.folder / "disk" / "n1.db")
+        (cluster.directory / "disk").mkdir()
+        cluster.database("n1").symlink_to(cluster.directory / "disk" / "n1.db")
         notes = form_with_notes(cluster)
         notes.write(ENOUGH)
         await_compaction(cluster)
@@ -263,7 +263,7 @@ def test_a_database_that_cannot_be_synced_keeps_the_log(cluster):
     notes = Notes(cluster, "n1")
     notes.write(ENOUGH)
     await_compaction(cluster, "n2", "n3")
-    wait_until(lambda: "cannot sync the database" in cluster.log_of("n1"), "the warning")
+    wait_until(lambda: "could not be synced" in cluster.log_of("n1"), "the warning")
     assert first_index(cluster, "n1") == 1
     cluster["n1"].before_io = lambda path: None
     await_compaction(cluster, "n1")

@@ -1,4 +1,4 @@
-"""Followers write and pass the write lock on while the leader has heard of no acknowledgement."""
+"""Followers commit and pass on the write lock even if the leader gets no acknowledgements."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from raftcore.messages import AppendEntriesResponse
 from raftdjango.client import proposal_ids
-from raftdjango.entries import Command, VerdictKind, encode_command
+from raftdjango.entries import ApplyResultKind, Command, encode_command
 from raftdjango.exceptions import ClusterUnavailable
 from tests.support.node.nodes import NODE_TIMEOUT_S, insert, lock, make_table, write
 from tests.support.simulated_nodes.cluster import Cluster
@@ -30,11 +30,11 @@ def test_followers_do_not_wait_for_the_leaders_commit():
         wait_until(lambda: cluster.status(leader)["turns"]["waiting"] == 2, "the second request")
         command = encode_command(Command(token, 0, insert(cluster.version, 2, "two")))
         outcome = one.propose(token, command, timeout_s=NODE_TIMEOUT_S)
-        assert outcome.verdict.kind is VerdictKind.APPLIED
+        assert outcome.apply_result.kind is ApplyResultKind.APPLIED
         assert next_holder.result().index == outcome.log_index
         assert [len(cluster.rows(name)) for name in followers] == [2, 2]
 
-        # The leader lacks two writes that have returned, so it must serve no fresh read.
+        # The leader is missing two acknowledged writes, so it must serve no consistent read.
         assert (cluster.status(leader)["commit_index"], cluster.rows(leader)) == (committed, [])
         with pytest.raises(ClusterUnavailable):
             cluster.client(leader).refresh(timeout_s=0.2)

@@ -1,4 +1,4 @@
-"""Fresh reads share barrier entries, but never one that was proposed before they began."""
+"""Consistent reads share barrier entries, but never use a barrier proposed before they began."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.applier import Applied
-from raftdjango.entries import Barrier, Verdict, VerdictKind, decode_command
-from raftdjango.node.raft.proposals.pending import NodeRefusal, Reason
+from raftdjango.entries import ApplyResult, ApplyResultKind, Barrier, decode_command
+from raftdjango.node.raft.proposals.pending import FailureReason, RequestFailure
 from raftdjango.node.raft.reads import BarrierReads
 
 
@@ -17,16 +17,16 @@ class Rounds:
         self.begun: list = []
         self.reads = BarrierReads(SimpleNamespace(cluster_time_ms=lambda: 0, now=lambda: 0.0), self)
 
-    def submit(self, proposal_id, command, *, deadline, settled):
+    def submit(self, proposal_id, command, *, deadline, on_settled):
         assert decode_command(command).body == Barrier()
-        self.begun.append(settled)
+        self.begun.append(on_settled)
 
     def end(self, index: int) -> None:
-        self.begun.pop(0)(Applied(index, b"id", Verdict(VerdictKind.APPLIED), 0))
+        self.begun.pop(0)(Applied(index, b"id", ApplyResult(ApplyResultKind.APPLIED), 0))
 
     def ask(self) -> list:
         got: list = []
-        self.reads.refresh(deadline=10.0, refreshed=got.append)
+        self.reads.refresh(deadline=10.0, on_refreshed=got.append)
         return got
 
 
@@ -35,7 +35,7 @@ def rounds() -> Rounds:
     return Rounds()
 
 
-def test_those_who_come_during_a_round_share_the_next(rounds):
+def test_reads_that_arrive_during_a_round_share_the_next_barrier(rounds):
     first = rounds.ask()
     second, third = rounds.ask(), rounds.ask()
     assert len(rounds.begun) == 1
@@ -47,9 +47,9 @@ def test_those_who_come_during_a_round_share_the_next(rounds):
     assert rounds.begun == []
 
 
-def test_doubt_about_an_empty_entry_is_plain_unavailability(rounds):
+def test_uncertain_barrier_is_reported_as_unavailable(rounds):
     got = rounds.ask()
-    rounds.begun.pop()(NodeRefusal(Reason.UNCERTAIN, "?"))
-    assert got[0].reason is Reason.UNAVAILABLE
+    rounds.begun.pop()(RequestFailure(FailureReason.UNCERTAIN, "?"))
+    assert got[0].reason is FailureReason.UNAVAILABLE
     rounds.ask()
     assert len(rounds.begun) == 1

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sqlite3
 from contextlib import closing
 
 import pytest
 
-from raftdjango.data_dir.database_marker import note_database
-from raftdjango.entries import LEVEL
+from raftdjango.data_dir.database_marker import record_database
+from raftdjango.entries import FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.replica import follower
 from raftdjango.ops.repair.recover import start_new_cluster
 from tests.support.harness import damage
@@ -44,44 +45,45 @@ def await_reason(cluster, text: str) -> dict:
 
 
 def await_copy(cluster, why: str) -> None:
-    wait_until(lambda: f"Group default: {why}" in cluster.log_of("r1"), f"r1 to copy: {why}")
+    pattern = rf"Group default: Downloading a snapshot from \S+ {re.escape(why)}"
+    wait_until(lambda: re.search(pattern, cluster.log_of("r1")), f"r1 to copy: {why}")
     cluster.assert_equal()
 
 
 def kept_keys(cluster) -> list[int]:
     """Return the keys of the notes in the database that r1 has set aside."""
-    (kept,) = cluster["r1"].folder.glob(f"{cluster.database('r1').name}.former-?")
+    (kept,) = cluster["r1"].directory.glob(f"{cluster.database('r1').name}.former-?")
     with closing(sqlite3.connect(kept)) as shell:
         return [key for (key,) in shell.execute("SELECT id FROM note ORDER BY id")]
 
 
 def swap_disk(cluster, image) -> None:
-    """Start n1 with the files in `image`, which gets those that n1 has now."""
+    """Restart n1 with the files in `image`, and move its current files to `image`."""
     cluster.kill("n1")
-    folder, aside = cluster["n1"].folder, image.with_name("aside")
-    shutil.copytree(folder, aside)
+    directory, aside = cluster["n1"].directory, image.with_name("aside")
+    shutil.copytree(directory, aside)
     cluster.lose_disk("n1")
-    shutil.copytree(image, folder, dirs_exist_ok=True)
+    shutil.copytree(image, directory, dirs_exist_ok=True)
     shutil.rmtree(image)
     aside.rename(image)
     cluster.start("n1")
 
 
-def test_the_folders_of_members_and_replicas_are_not_confused(cluster):
+def test_members_and_replicas_cannot_use_each_others_files(cluster):
     def refusal(machine) -> str:
-        with pytest.raises(StartRefused) as refused:
+        with pytest.raises(StartupError) as refused:
             cluster.start(machine.name)
         return str(refused.value)
 
     def replica(name: str, **settings):
         return cluster.add_replica(name, follow="n1", start=False, **settings)
 
-    assert "'r2' is a member's" in refusal(replica("r2", nodes={"r2": "http://r2"}))
+    assert "cannot use the name 'r2'" in refusal(replica("r2", nodes={"r2": "http://r2"}))
     assert "the DATA_DIR of a member" in refusal(replica("r3", data_dir=cluster.data_dir("n1")))
     replica("r4").database.symlink_to(cluster.database("n1"))
-    assert "n1 is using this file" in refusal(cluster["r4"])
+    assert "is in use by n1" in refusal(cluster["r4"])
     cluster.stop("n1")
-    assert "it may be a member's" in refusal(cluster["r4"])
+    assert "it may belong to a member" in refusal(cluster["r4"])
     cluster.start("n1")
     assert not cluster.data_dir("r4").exists()
     cluster.stop("r1")
@@ -89,7 +91,7 @@ def test_the_folders_of_members_and_replicas_are_not_confused(cluster):
     assert "the DATA_DIR of a replica" in refusal(member)
 
 
-def test_a_fresh_read_waits_for_the_first_copy(cluster):
+def test_consistent_read_waits_for_the_first_snapshot(cluster):
     cluster.network.isolate(cluster.add_replica("r2", follow="r1", start=False).name)
     reading = cluster.begin(cluster.start("r2").client("r2").refresh, timeout_s=NODE_TIMEOUT_S)
     cluster.pass_time(1)
@@ -99,41 +101,41 @@ def test_a_fresh_read_waits_for_the_first_copy(cluster):
     assert cluster.rows("r2") == FIRST
 
 
-def test_a_lost_or_damaged_database_is_copied_anew(cluster):
+def test_lost_or_corrupt_database_is_downloaded_again(cluster):
     cluster.database("r1").unlink()
-    await_copy(cluster, "its database file was deleted or replaced")
+    await_copy(cluster, "The database file was deleted or replaced")
     cluster.kill("r1")
     damage.checkpoint(cluster.database("r1"))
     damage.overwrite_page(cluster.database("r1"), 1)
     cluster.start("r1")
-    await_copy(cluster, "its database is damaged")
+    await_copy(cluster, "The database is corrupt")
 
 
-def test_another_verdict_shows_that_the_database_was_changed(cluster):
+def test_different_apply_result_triggers_resync(cluster):
     cluster.stop("r1")
     with closing(sqlite3.connect(cluster.database("r1"))) as shell, shell:
         shell.execute("INSERT INTO note VALUES (2, 'by hand')")
     cluster.start("r1").settle()
     index = write(cluster, cluster.client("n1"), 2).log_index
-    await_copy(cluster, f"its database gives entry {index} another verdict")
+    await_copy(cluster, f"Entry {index} produced a different result")
 
 
-def test_a_replica_of_an_earlier_level_stops_until_it_is_upgraded(cluster, monkeypatch):
+def test_replica_with_older_format_version_stops_until_upgraded(cluster, monkeypatch):
     cluster.kill("r1")
     write(cluster, cluster.client("n1"), 2)
-    monkeypatch.setattr(follower, "LEVEL", LEVEL - 1)
+    monkeypatch.setattr(follower, "FORMAT_VERSION", FORMAT_VERSION - 1)
     cluster.start("r1")
     assert not await_reason(cluster, "Upgrade this node")["may_serve_reads"]
     with pytest.raises(ClusterUnavailable, match="Upgrade this node"):
         write(cluster, cluster.client("r1"), 3)
     assert cluster.rows("r1") == FIRST
     cluster.kill("r1")
-    monkeypatch.setattr(follower, "LEVEL", LEVEL)
+    monkeypatch.setattr(follower, "FORMAT_VERSION", FORMAT_VERSION)
     cluster.start("r1").settle()
     assert copies(cluster) == [1]
 
 
-def test_without_a_source_it_reads_and_then_ignores_another_cluster(cluster, tmp_path):
+def test_replica_serves_reads_without_source_and_ignores_another_cluster(cluster, tmp_path):
     cluster.kill("n1")
     wait_until(lambda: cluster.status("r1")["read_only"], "r1 to notice the outage")
     status = cluster.status("r1")
@@ -142,16 +144,18 @@ def test_without_a_source_it_reads_and_then_ignores_another_cluster(cluster, tmp
         write(cluster, cluster.client("r1"), 2)
     (image := tmp_path / "image").mkdir()
     swap_disk(cluster, image)
-    await_reason(cluster, f"it belongs to cluster {cluster.await_ready('n1')['cluster_id']}")
+    await_reason(
+        cluster, f"The source belongs to cluster {cluster.await_ready('n1')['cluster_id']}"
+    )
     assert cluster.rows("r1") == FIRST
     swap_disk(cluster, image)
 
 
 @pytest.mark.parametrize("writes", [0, 30], ids=["behind the replica", "past the replica"])
-def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
+def test_replica_resyncs_after_cluster_was_rolled_back(cluster, tmp_path, writes):
     """The member's whole disk is restored from an earlier image."""
     cluster.stop("n1")
-    image = shutil.copytree(cluster["n1"].folder, tmp_path / "image")
+    image = shutil.copytree(cluster["n1"].directory, tmp_path / "image")
     member, undone, instead = cluster.client("n1"), range(10, 20), range(100, 100 + writes)
     cluster.start("n1")
     for key in undone:
@@ -163,7 +167,7 @@ def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
     for key in instead:
         write(cluster, member, key)
     cluster.start("r1")
-    await_copy(cluster, "its cluster has gone back")
+    await_copy(cluster, "The cluster has reverted")
     assert [key for key, _ in cluster.rows("r1")] == [1, *instead]
     assert kept_keys(cluster) == [1, *undone]
 
@@ -173,7 +177,7 @@ def test_a_cluster_that_has_gone_back_is_copied(cluster, tmp_path, writes):
 def test_another_write_at_the_same_index_term_and_time_is_noticed(
     cluster, tmp_path, restarts, elects
 ):
-    """Cluster time stands still while no member runs, so the same times come again."""
+    """Cluster time pauses while no member runs, so the same timestamps can recur."""
 
     def write_at(time_ms: int, key: int) -> list:
         while (left_ms := time_ms - cluster.client("n1").cluster_time_ms()) > 0:
@@ -186,7 +190,7 @@ def test_another_write_at_the_same_index_term_and_time_is_noticed(
 
     cluster.loop.wakes_s = 1e-6  # No thread delays a write into the next millisecond.
     cluster.stop("n1")
-    image = shutil.copytree(cluster["n1"].folder, tmp_path / "image")
+    image = shutil.copytree(cluster["n1"].directory, tmp_path / "image")
     cluster.start("n1").settle()
     time_ms = cluster.client("n1").cluster_time_ms() + 1000
     state = write_at(time_ms, 2)
@@ -199,21 +203,21 @@ def test_another_write_at_the_same_index_term_and_time_is_noticed(
     assert write_at(time_ms, 3) == state
     cluster.network.mend()
     cluster.start("r1")
-    await_copy(cluster, "its cluster has gone back")
+    await_copy(cluster, "The cluster has reverted")
     assert kept_keys(cluster) == [1, 2]
 
 
-def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
+def test_replica_switches_permanently_to_recovered_cluster(cluster, tmp_path):
     cluster.stop("n1")
-    old = shutil.copytree(cluster["n1"].folder, tmp_path / "old")
+    old = shutil.copytree(cluster["n1"].directory, tmp_path / "old")
     start_new_cluster(cluster.settings("n1"), GROUP, cluster.database("n1"))
     write(cluster, cluster.start("n1").client("n1"), 2)
-    await_copy(cluster, "its cluster was recovered")
+    await_copy(cluster, "The cluster was recovered")
     assert kept_keys(cluster) == [1]
 
     swap_disk(cluster, old)
-    await_reason(cluster, "which this replica has left")
-    # Nor does a replica follow it that has only known the recovered cluster.
+    await_reason(cluster, "already switched from that cluster")
+    # A replica that has only known the recovered cluster does not follow the old cluster either.
     cluster.kill("r1")
     (cluster.settings("r1").group_dir(GROUP) / "former-clusters").unlink()
     cluster.start("r1")
@@ -222,24 +226,24 @@ def test_it_goes_over_to_a_recovered_cluster_for_good(cluster, tmp_path):
     swap_disk(cluster, old)
 
 
-def test_a_copy_with_another_sites_settings_calls_no_member_that_it_remembers(cluster):
+def test_clone_with_another_sites_settings_calls_no_remembered_member(cluster):
     """The other site has the same secret and the same names."""
     nodes = {"n1": "http://s1"}
     cluster.add("s1", node_id="n1", nodes=nodes)
     copy = cluster.add_replica("s2", follow="s1", start=False, node_id="r1", nodes=nodes)
     cluster.stop("r1")
-    shutil.copytree(cluster["r1"].folder, copy.folder, dirs_exist_ok=True)
-    note_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
+    shutil.copytree(cluster["r1"].directory, copy.directory, dirs_exist_ok=True)
+    record_database(copy.settings.group_dir(GROUP), copy.database)  # Its paths would be the same.
     cluster.start("r1", "s1", "s2").pass_time(10)
     write(cluster, cluster.client("n1"), 2)
-    with pytest.raises(ClusterUnavailable, match="http://s1: it belongs to cluster"):
+    with pytest.raises(ClusterUnavailable, match=r"s1 as a source\. The source belongs to"):
         write(cluster, cluster.client("s2"), 3)
     assert cluster.rows("s2") == FIRST
     assert cluster.status("n1")["replicas"]["count"] == 1
     cluster.kill("s1", "s2")
 
 
-def test_it_finds_a_member_that_only_its_database_names(cluster):
+def test_replica_finds_member_listed_only_in_its_database(cluster):
     cluster.add("n2", joins=True)
     cluster.add("n3", joins=True)
     cluster.start("n2", "n3")

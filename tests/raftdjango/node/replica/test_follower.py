@@ -1,4 +1,4 @@
-"""Replicas serve their workers as members do, while machines die and hang.
+"""Replicas serve application processes as members do, while machines crash and hang.
 
 `r1` follows a member that does not lead, and `r2` follows `r1`.
 """
@@ -15,18 +15,18 @@ from django.db.backends.sqlite3 import _functions
 
 from raftdjango.client import proposal_ids
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindUpdate,
     Command,
     Pins,
     Reads,
     Restore,
     Statement,
-    VerdictKind,
-    Wanted,
+    WaitPolicy,
     WriteSet,
     encode_command,
 )
-from raftdjango.node.database.uploads import keep
+from raftdjango.node.database.uploads import finalize_upload
 from raftdjango.ops.backups.backup import write_backup
 from tests.support.node.nodes import (
     GROUP,
@@ -71,17 +71,17 @@ def count(cluster, name: str) -> int:
 
 
 def increment(cluster, name: str) -> None:
-    """Add one to the first note under the write lock, as a worker's transaction does."""
+    """Increment the first note under the write lock, as an application's transaction does."""
     client, kind = cluster.client(name), None
-    while kind is not VerdictKind.APPLIED:
+    while kind is not ApplyResultKind.APPLIED:
         token = proposal_ids.next()
-        state = lock(client, token, silence_ms=1000)
-        assert state.granted, state.why
+        state = lock(client, token, keep_alive_timeout_ms=1000)
+        assert state.granted, state.reason
         ((value, index),) = cluster.rows(name, COUNT)
         update = BlindUpdate(NOTES, ((1,),), ((1, f"{value + 1}"),))
         body = WriteSet(cluster.version, (update,), reads=Reads(index, ("",), ()))
         entry = encode_command(Command(token, client.cluster_time_ms() + 60_000, body))
-        kind = client.propose(token, entry, timeout_s=NODE_TIMEOUT_S).verdict.kind
+        kind = client.propose(token, entry, timeout_s=NODE_TIMEOUT_S).apply_result.kind
     client.close()
 
 
@@ -98,30 +98,30 @@ def test_replicas_that_start_before_their_cluster_serve_each_of_its_databases():
         cluster.assert_equal()
 
 
-def test_a_write_shows_when_it_returns_however_large_it_is(chain):
+def test_write_of_any_size_is_visible_when_it_returns(chain):
     for key, size in enumerate((1, 3 << 20, 1)):
         write_long_note(chain, "r2", key, size)
         assert chain.rows("r2", "SELECT length(text) FROM note ORDER BY id")[key] == (size,)
     assert copies(chain) == [1, 1]
 
 
-def test_a_row_that_is_locked_on_a_replica_is_taken_on_all_machines(chain):
+def test_row_lock_from_a_replica_holds_on_all_machines(chain):
     holder, token = chain.client("r2"), proposal_ids.next()
     assert lock(holder, token, 1).granted
 
     def taken(name: str) -> list[int]:
         client, own = chain.client(name), proposal_ids.next()
-        state = lock(client, own, 1, 2, wanted=Wanted.SKIP.value)
+        state = lock(client, own, 1, 2, wait_policy=WaitPolicy.SKIP.value)
         client.unlock(own)
         chain.pass_time(0.1)
-        return list(state.taken)
+        return list(state.unavailable_positions)
 
     assert [taken(name) for name in chain.running] == [[0]] * 5
     holder.unlock(token)
     assert taken("r1") == []
 
 
-def test_a_replica_that_cannot_apply_delays_only_its_own_workers(chain):
+def test_replica_that_cannot_apply_delays_only_its_own_clients(chain):
     leader = chain.leader()
     write(chain, chain.client("r2"), 1)
     with not_applying(chain, "r2"):
@@ -150,21 +150,21 @@ def test_a_write_gets_past_a_source_that_lags(chain):
         assert (keys(chain, "r1"), keys(chain, "r2")) == ([], [1, 2])
 
 
-def test_a_replica_takes_no_copy_that_is_older_than_what_it_has_shown(chain):
+def test_replica_rejects_snapshot_older_than_data_it_has_served(chain):
     (late,) = set(chain.followers()) - {chain.top}
     away = [chain.leader(), chain.top, "r1"]
     with not_applying(chain, late):
         write(chain, chain.client("r2"), 1)
         chain.kill(*away)
         chain.database("r2").unlink()
-        refusal = f"{chain.urls[late]} is no source: it is behind this replica"
+        refusal = f"{chain.urls[late]} as a source. The source is behind this replica"
         wait_until(lambda: refusal in chain.log_of("r2"), "r2 to be refused a copy")
         assert copies(chain, "r2") == [1]
     chain.start(*away)
 
 
 def test_writes_are_made_once_while_machines_die(chain):
-    """A write that a worker repeats through another member must not count twice."""
+    """A write that is retried through another member must not be applied twice."""
     chain.network.latency_s = 0.02
     write(chain, chain.client("r2"), 1)
     writers = [Writer(chain, "r1", 1000), Writer(chain, "r2", 2000)]
@@ -216,7 +216,7 @@ def test_a_rejected_entry_is_not_executed(members_cannot_reverse, chain):
     client, pins = chain.client("r1"), Pins(bytes(16), "2026-01-01 00:00:00.000")
     body = WriteSet(0, (Statement("INSERT INTO note VALUES (1, REVERSE('ab'))", (), pins),))
     outcome = client.propose(*command(body, client=client), timeout_s=NODE_TIMEOUT_S)
-    assert "no node could apply this write" in outcome.verdict.message
+    assert "no node could apply this write" in outcome.apply_result.message
     write(chain, client, 2)
     chain.start("r2").settle()
     assert keys(chain, "r1") == keys(chain, "r2") == [2]
@@ -231,19 +231,23 @@ def test_a_restore_reaches_all_replicas(chain, tmp_path):
     digest = hashlib.sha256(backup.read_bytes()).digest()
     for name in chain.names:
         (given := chain.settings(name).group_dir(GROUP) / "given").mkdir(exist_ok=True)
-        keep(shutil.copy(backup, given / "sent"), digest, member.cluster_time_ms() + 60_000)
+        finalize_upload(
+            shutil.copy(backup, given / "sent"), digest, member.cluster_time_ms() + 60_000
+        )
     outcome = member.propose(*command(Restore(digest), client=member), timeout_s=NODE_TIMEOUT_S)
-    assert outcome.verdict.kind is VerdictKind.APPLIED, outcome
+    assert outcome.apply_result.kind is ApplyResultKind.APPLIED, outcome
     worker.refresh(timeout_s=NODE_TIMEOUT_S)
     assert keys(chain, "r2") == [1]
 
 
-def test_a_replica_that_another_program_has_changed_takes_a_copy(chain):
+def test_replica_resyncs_after_external_write(chain):
     write(chain, chain.client("r2"), 1)
     with closing(sqlite3.connect(chain.database("r1"))) as shell, shell:
         shell.execute("UPDATE note SET text = 'tampered'")
     write(chain, chain.client("n1"), 2)
-    wait_until(lambda: "differs from the cluster's in note" in chain.log_of("r1"), "r1 to notice")
+    wait_until(
+        lambda: "from the cluster in these tables: note" in chain.log_of("r1"), "r1 to notice"
+    )
     chain.assert_equal()
     assert copies(chain) == [2, 1]
 

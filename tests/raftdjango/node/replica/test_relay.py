@@ -1,4 +1,4 @@
-"""A replica answers its workers only what its own database shows, and keeps no lock idle."""
+"""A replica responds only once it has applied the entry, and never holds an unusable lock."""
 
 from __future__ import annotations
 
@@ -11,58 +11,58 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.conf import Settings
+from raftdjango.node.app_socket.frames import parse_frame
+from raftdjango.node.app_socket.server import Responder
 from raftdjango.node.context import Process
 from raftdjango.node.replica import relay as relay_module
 from raftdjango.node.replica.relay import Relay
 from raftdjango.node.replica.state import ReplicaState
-from raftdjango.node.workers.frames import parse_frame
-from raftdjango.node.workers.server import Answering
+from raftdjango.wire.application_pb2 import ErrorResponse, Request, Response
 from raftdjango.wire.replica_pb2 import Frame, Relayed
-from raftdjango.wire.worker_pb2 import Answer, Refusal, Request
 from raftdjango.write_lock.node import LAG_MAX
 from tests.support.waiting import await_until
 
 LOCK = {"proposal_id": b"token", "stall_timeout_ms": 600_000}
 
 
-class Replica(Answering):
-    """A relay with one worker. The test plays that worker, the source and the applier."""
+class Replica(Responder):
+    """A relay with one session. The test acts as the application, the source and the applier."""
 
     def __init__(self) -> None:
         process = Process(Settings(node_id="r1", data_dir=Path("raft")))
         self.state = ReplicaState(process, "default", Path("db"))
         self.holder = ""
         self.state.link = self
-        self.state.local = SimpleNamespace(held_up=lambda: self.holder, is_locked=False)
+        self.state.local = SimpleNamespace(sqlite_lock_holder=lambda: self.holder, is_locked=False)
         self.relay = Relay(self.state, dict)
-        self.session = self.relay.open_session(self, is_greeted=True)
+        self.session = self.relay.open_session(self, has_valid_hello=True)
         self.passed_on: list[Request] = []
-        self.answers: list[Answer] = []
+        self.answers: list[Response] = []
         self.is_closed = False
 
     def send(self, frame: Frame, *, in_order: bool) -> None:
         self.passed_on.append(Request.FromString(frame.relayed.message))
 
-    def answer(self, answer: Answer) -> None:
+    def respond(self, answer: Response) -> None:
         self.answers.append(answer)
 
     def close(self) -> None:
         self.is_closed = True
-        self.session.closed()
+        self.session.on_closed()
 
     def ask(self, timeout_ms: int = 600_000, **body: object) -> None:
         request = Request(sequence=1, timeout_ms=timeout_ms, **body)
-        self.session.request(parse_frame(request.SerializeToString()))
+        self.session.handle_request(parse_frame(request.SerializeToString()))
 
     def hear(self, **body: object) -> None:
-        message = Answer(sequence=1, **body).SerializeToString()
+        message = Response(sequence=1, **body).SerializeToString()
         self.relay.on_relayed(Relayed(session=1, message=message))
 
     def apply(self, index: int) -> None:
         self.state.applied_index = index
         self.relay.on_applied()
 
-    async def next_answer(self) -> Answer:
+    async def next_response(self) -> Response:
         await await_until(lambda: self.answers, "an answer")
         return self.answers.pop(0)
 
@@ -73,8 +73,8 @@ def on_loop(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 @pytest.fixture
 def replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
-    monkeypatch.setattr(relay_module, "LAPSE_S", 0.001)
-    monkeypatch.setattr(relay_module, "NOTICE_S", 0.001)
+    monkeypatch.setattr(relay_module, "GRANT_TIMEOUT_S", 0.001)
+    monkeypatch.setattr(relay_module, "PROGRESS_NOTICE_INTERVAL_S", 0.001)
     return Replica()
 
 
@@ -99,15 +99,15 @@ async def test_an_answer_waits_for_its_entry(replica: Replica, asked: dict, answ
 
 
 @on_loop
-async def test_a_grant_that_cannot_be_used_is_given_back(replica: Replica) -> None:
+async def test_unusable_lock_grant_is_released(replica: Replica) -> None:
     replica.ask(lock=LOCK)
     replica.hear(lock_state={"granted": True, "index": 7})
-    assert (await replica.next_answer()).lock_state.waiting
+    assert (await replica.next_response()).lock_state.waiting
     assert replica.passed_on[-1].unlock.keep_rows
 
     replica.passed_on.clear()
     replica.ask(lock=LOCK)
-    assert (await replica.next_answer()).lock_state.waiting
+    assert (await replica.next_response()).lock_state.waiting
     assert not replica.passed_on
     replica.apply(7)
     replica.ask(lock=LOCK)
@@ -116,26 +116,26 @@ async def test_a_grant_that_cannot_be_used_is_given_back(replica: Replica) -> No
 
 @on_loop
 async def test_a_replica_that_lags_does_not_ask_for_the_write_lock(replica: Replica) -> None:
-    replica.state.facts.commit_index = LAG_MAX + 1
+    replica.state.source_info.commit_index = LAG_MAX + 1
     replica.ask(lock=LOCK)
-    assert (await replica.next_answer()).lock_state.waiting
+    assert (await replica.next_response()).lock_state.waiting
     assert not replica.passed_on
 
 
 @on_loop
 async def test_a_committed_write_is_never_reported_as_not_written(replica: Replica) -> None:
-    replica.ask(timeout_ms=1, propose={"proposal_id": b"id", "patient": True})
+    replica.ask(timeout_ms=1, propose={"proposal_id": b"id", "wait_while_applying": True})
     replica.hear(outcome={"log_index": 7})
     for _ in range(3):
-        assert (await replica.next_answer()).HasField("applying")
+        assert (await replica.next_response()).HasField("applying")
     replica.holder = "process 12 (sqlite3)"
-    await await_until(lambda: replica.answers and replica.answers[-1].refusal.reason, "a refusal")
-    assert replica.answers[-1].refusal.reason == Refusal.UNCERTAIN
-    assert "process 12" in replica.answers[-1].refusal.message
+    await await_until(lambda: replica.answers and replica.answers[-1].error.reason, "a refusal")
+    assert replica.answers[-1].error.reason == ErrorResponse.UNCERTAIN
+    assert "process 12" in replica.answers[-1].error.message
 
 
 @on_loop
-async def test_only_workers_that_wait_notice_the_loss_of_the_source(replica: Replica) -> None:
+async def test_source_loss_disconnects_only_clients_with_pending_requests(replica: Replica) -> None:
     replica.relay.on_source_lost()
     assert not replica.is_closed
     replica.ask(propose={"proposal_id": b"id"})
@@ -147,12 +147,15 @@ async def test_only_workers_that_wait_notice_the_loss_of_the_source(replica: Rep
 
 @on_loop
 async def test_without_a_source_writes_wait_until_it_is_an_outage(replica: Replica) -> None:
-    replica.state.link, replica.state.outage_s = None, float("inf")
+    replica.state.link, replica.state.outage_threshold_s = None, float("inf")
     replica.ask(propose={"proposal_id": b"id"})
-    replica.state.outage_s = 0
+    replica.state.outage_threshold_s = 0
     replica.ask(propose={"proposal_id": b"id"})
     replica.ask(keep_lock={"proposal_id": b"token"})
     busy, unavailable, lost = replica.answers
-    assert (busy.refusal.reason, unavailable.refusal.reason) == (Refusal.BUSY, Refusal.UNAVAILABLE)
+    assert (busy.error.reason, unavailable.error.reason) == (
+        ErrorResponse.BUSY,
+        ErrorResponse.UNAVAILABLE,
+    )
     assert lost.HasField("lock_state")
     assert not lost.lock_state.granted

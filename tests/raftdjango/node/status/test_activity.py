@@ -1,4 +1,4 @@
-"""A raftnode counts its workers' writes, shares the figures, and keeps an hour of them."""
+"""A raftnode measures writes, shares the figures with its peers, and keeps them for an hour."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 
 from raftdjango.node.status.activity import last_hour, meter
-from raftdjango.node.status.activity.exchange import STALE_S, ActivityExchange
-from raftdjango.ops.health.activity import Activity, activity_of
-from raftdjango.wire.worker_pb2 import LockRequest, LockState, Note
+from raftdjango.node.status.activity.exchange import REPORT_AGE_S_MAX, ActivityExchange
+from raftdjango.ops.health.activity import Activity, parse_activity
+from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
 from tests.support.node.states import member_state
 from tests.support.simulated_nodes.clockwork import sleep
 
 
 class Machines:
-    """Two nodes on one clock. The test plays their workers, and the leader's grants."""
+    """Two nodes with one clock. The test acts as their applications and as the lock's grantor."""
 
     def __init__(self, loop) -> None:
         self.loop, self.sent, self.lag = loop, 0, 0
@@ -34,7 +34,7 @@ class Machines:
         def send(to: str, activity: Any) -> None:
             self.sent += 1
             if self.is_connected:
-                self.states[to].peers.note(name, activity)
+                self.states[to].peers.record(name, activity)
                 self.nodes[to].receive(name, activity)
 
         state = member_state(name)
@@ -55,7 +55,7 @@ class Machines:
         for _ in range(round(seconds / step_s)):
             sleep(step_s)
             for node in self.nodes.values():
-                node.note_lags({"members": [{"lag": None}, {"lag": self.lag}]})
+                node.record_lags({"members": [{"lag": None}, {"lag": self.lag}]})
                 node.tick()
 
     def ask(self, caller: str, **fields: Any) -> None:
@@ -64,7 +64,7 @@ class Machines:
         )
 
     def answer(self, caller: str, **fields: Any) -> None:
-        self.meter.on_lock_answer(caller.encode(), LockState(**fields))
+        self.meter.on_lock_response(caller.encode(), LockState(**fields))
 
     def hold(self, caller: str, seconds: float = 0.0) -> None:
         self.ask(caller)
@@ -73,7 +73,7 @@ class Machines:
         self.meter.on_end(caller.encode())
 
     def seen(self, name: str = "n2") -> Activity:
-        activity = activity_of(json.loads(json.dumps(self.nodes[name].facts())))
+        activity = parse_activity(json.loads(json.dumps(self.nodes[name].to_json())))
         assert activity is not None
         return activity
 
@@ -89,14 +89,16 @@ def test_all_machines_have_the_same_figures(machines: Machines) -> None:
     machines.ask("a")
     machines.run(0.5)
     machines.answer("a", waiting=True)
-    machines.ask("a")  # The worker asks again, and keeps its place.
+    machines.ask("a")  # A repeated request keeps its position in the queue.
     machines.run(0.5)
     machines.answer("a", granted=True)
     machines.ask("a", rows=b"a row")
     machines.answer("a", granted=True)
     machines.run(2)
     machines.meter.on_end(b"a")
-    machines.meter.on_notes([Note(caller="a", event=Note.LOST_IDLE), Note(caller="a", idle_ms=500)])
+    machines.meter.on_lock_events(
+        [LockEvent(caller="a", event=LockEvent.LOST_IDLE), LockEvent(caller="a", idle_ms=500)]
+    )
     machines.lag = 7
     machines.run(3)
     assert machines.seen("n1")._replace(source="n2") == machines.seen("n2")
@@ -104,7 +106,7 @@ def test_all_machines_have_the_same_figures(machines: Machines) -> None:
     assert machines.seen().callers == {"a": meter.Tally(1, 2, 2, 0.5, 1, {"lost_idle": 1})}
 
 
-def test_the_holder_and_the_waiters_of_another_machine(machines: Machines) -> None:
+def test_lock_holder_and_waiters_are_visible_on_other_machines(machines: Machines) -> None:
     machines.ask("holder", holder="process 7")
     machines.answer("holder", granted=True)
     machines.ask("first")
@@ -123,13 +125,13 @@ def test_the_holder_and_the_waiters_of_another_machine(machines: Machines) -> No
     assert machines.seen().callers["holder"].longest_s == 0.75
 
 
-def test_a_silent_machine_holds_nothing_and_keeps_its_past(machines: Machines) -> None:
+def test_silent_machines_lock_holder_expires_but_its_history_remains(machines: Machines) -> None:
     machines.hold("earlier", 1)
     machines.ask("holder")
     machines.answer("holder", granted=True)
     machines.run(1)
     machines.is_connected = False
-    machines.run(STALE_S)
+    machines.run(REPORT_AGE_S_MAX)
     assert machines.seen().holder is None
     assert list(machines.seen().callers) == ["earlier"]
 
@@ -157,8 +159,8 @@ def test_memory_is_bounded_and_the_worst_caller_stays(machines: Machines) -> Non
     assert len(seen.points) == last_hour.HOUR_S // last_hour.STEP_S
     assert next(iter(seen.callers)) == "worst"
     assert len(seen.callers) <= 3 * last_hour.CALLERS_SHOWN
-    assert max(map(len, seen.callers)) == meter.NAME_MAX
-    assert (len(seen.waiters), seen.unnamed_waiters) == (meter.LOCKING_MAX, 80)
+    assert max(map(len, seen.callers)) == meter.NAME_LENGTH_MAX
+    assert (len(seen.waiters), seen.unnamed_waiters) == (meter.LISTED_TRANSACTIONS_MAX, 80)
 
 
 def test_everything_is_forgotten_after_an_hour(machines: Machines) -> None:
@@ -181,7 +183,7 @@ def test_elections_and_outages_outlast_a_reopened_group(machines: Machines) -> N
     machines.nodes["n2"] = machines.exchange("n2", node)
     machines.nodes["n2"].on_leader()
     machines.run(10)
-    assert machines.nodes["n2"].meter.totals.facts()["elections"] == 1
+    assert machines.nodes["n2"].meter.totals.to_json()["elections"] == 1
     assert [each.is_leaderless for each in machines.seen().points] == [True, False]
 
 
@@ -201,5 +203,5 @@ def test_a_restarted_node_gets_the_past_from_the_others(machines: Machines) -> N
 
 
 def test_an_event_of_a_later_release_is_ignored(machines: Machines) -> None:
-    machines.meter.on_notes([Note.FromString(b"\x10\x63")])
-    assert not any(machines.meter.totals.facts()["events"].values())
+    machines.meter.on_lock_events([LockEvent.FromString(b"\x10\x63")])
+    assert not any(machines.meter.totals.to_json()["events"].values())

@@ -1,4 +1,4 @@
-"""All nodes tell the same about the cluster, through failures, elections and restarts."""
+"""All nodes report the same cluster health through failures, elections and restarts."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 from raftcore.messages import RequestVote
 from raftdjango.applier import EnvironmentFault
-from raftdjango.node.status.audit_trail.files import leave_note, new_event, read_all
-from raftdjango.wire.peer_pb2 import MemberFacts
+from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
+from raftdjango.wire.peer_pb2 import MemberInfo
 from tests.support.node.members import formed, wipe
 from tests.support.node.nodes import GROUP, member, write
 from tests.support.simulated_nodes.clockwork import Event
@@ -20,12 +20,12 @@ from tests.support.waiting import wait_until
 
 @pytest.fixture
 def cluster(cluster):
-    all_say(cluster, "Healthy: survives the loss of 1 more machine.")
+    all_say(cluster, "Healthy: The cluster can survive the loss of 1 more machine.")
     return cluster
 
 
 def all_say(cluster, beginning, names=None):
-    """Wait until the running nodes give one summary, which begins so. Return their statuses."""
+    """Wait until the nodes agree on a summary that starts with `beginning`. Return the statuses."""
 
     def agreed():
         statuses = [cluster.status(name) for name in names or cluster.running]
@@ -41,10 +41,10 @@ def roles(cluster):
 
 
 def texts(cluster, name):
-    return [event.text for event in read_all(cluster.settings(name).group_dir(GROUP))]
+    return [event.text for event in read_all_events(cluster.settings(name).group_dir(GROUP))]
 
 
-def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster):
+def test_all_nodes_report_dead_leader_as_down_even_after_restarts(cluster):
     leader, second, third = roles(cluster)
     seen = wait_until(
         lambda: (row := member(cluster.status(second), third))["round_trip_ms"] is not None and row,
@@ -77,7 +77,7 @@ def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster
 
     cluster.start(leader)
     all_say(cluster, "Healthy")
-    wait_until(lambda: f"{leader} answers again." in texts(cluster, leader), "its return")
+    wait_until(lambda: f"{leader} is responding again." in texts(cluster, leader), "its return")
     wait_until(
         lambda: texts(cluster, "n1") == texts(cluster, "n2") == texts(cluster, "n3"),
         "one audit trail",
@@ -85,7 +85,7 @@ def test_a_dead_leader_is_down_since_it_died_for_all_also_after_restarts(cluster
     audit_trail = texts(cluster, leader)
     assert audit_trail.count(outage) == 1
     assert audit_trail.count(f"{third} joined the cluster.") == 1
-    assert audit_trail.count(f"The raftnode of {leader} was started.") == 2
+    assert audit_trail.count(f"The raftnode on {leader} started.") == 2
     assert sum("became leader" in text for text in audit_trail) >= 2
 
 
@@ -98,7 +98,7 @@ def test_a_node_whose_disk_is_full_lags_for_all_including_itself(cluster):
     lag = cluster.status(leader)["commit_index"] - cluster.status(full)["applied_index"]
     assert lag >= 17
 
-    all_say(cluster, f"Degraded: {full} is not ready: the disk is full")
+    all_say(cluster, f"Degraded: {full} is not ready. The disk is full")
     for name in cluster.names:
         wait_until(lambda: member(cluster.status(name), full)["lag"] == lag, "the lag")  # noqa: B023
 
@@ -115,24 +115,27 @@ def test_a_member_whose_applier_hangs_is_behind_although_little_is_written(clust
     def fail():
         raise EnvironmentFault("no file /srv/\udcff")
 
-    # A folder's name need not be UTF-8. pytest-xdist cannot pass on a log line with such a name.
+    # A path need not be UTF-8, and pytest-xdist cannot transmit a log line with such a path.
     caplog.set_level(logging.CRITICAL + 1, "raftdjango.node")
     cluster[hung].before_applying = fail
     write(cluster, cluster.client(leader), 2)
-    all_say(cluster, f"Degraded: {hung} is not ready: stopped applying: no file /srv/\\udcff.")
+    all_say(
+        cluster,
+        f"Degraded: {hung} is not ready. The node has stopped applying entries: no file /srv/\\udcff.",
+    )
 
 
-def test_two_followers_that_do_not_hear_each_other_are_no_secret_to_the_leader(cluster):
+def test_partition_between_followers_is_reported_by_all_nodes(cluster):
     _, second, third = roles(cluster)
     cluster.network.cut_between(second, third)
-    all_say(cluster, f"Degraded: {second} and {third} do not hear each other")
+    all_say(cluster, f"Degraded: {second} and {third} cannot reach each other")
     cluster.network.mend()
     all_say(cluster, "Healthy")
 
 
-def test_a_note_reaches_all_members_and_outlasts_a_restart_of_all(cluster):
-    folder = cluster.settings("n2").group_dir(GROUP)
-    path = leave_note(folder, new_event("backup", "n2", "To <b>\udcff.", asked_by="ada"))
+def test_audit_event_reaches_other_members_and_survives_full_restart(cluster):
+    directory = cluster.settings("n2").group_dir(GROUP)
+    path = submit_event(directory, new_event("backup", "n2", "To <b>\udcff.", asked_by="ada"))
     wait_until(lambda: "To <b>\\udcff." in texts(cluster, "n3"), "the note")
     assert not path.exists()
     for name in cluster.names:
@@ -142,12 +145,12 @@ def test_a_note_reaches_all_members_and_outlasts_a_restart_of_all(cluster):
     assert wait_until(lambda: cluster.status("n1")["last_backup"], "the backup")["node"] == "n2"
 
 
-def test_a_dead_member_stays_down_when_the_leader_s_news_of_it_come_late():
+def test_dead_member_stays_down_despite_late_report_from_leader():
     with formed(3, election_timeout_ms=5000) as cluster:
         leader, dead, watching = roles(cluster)
         cluster.kill(dead)
         wait_until(lambda: member(cluster.status(watching), dead)["state"] == "down", "its loss")
-        late = MemberFacts(term=cluster.status(leader)["term"])
+        late = MemberInfo(term=cluster.status(leader)["term"])
         late.members.add(id=dead, last_contact_ms=1)
         cluster.network.send(leader, watching, late)
         cluster.pass_time(0.01)
@@ -175,13 +178,18 @@ def test_a_failover_is_routine_until_no_leader_can_be_elected(cluster, caplog):
     caplog.clear()
     cluster.network.lose(lambda sender, to, item: isinstance(item, RequestVote))
     cluster.kill(leader)
-    wait_until(lambda: "an election is in progress" in cluster.log_of(second), "the election")
+    wait_until(lambda: "An election is in progress" in cluster.log_of(second), "the election")
     cluster.network.mend()
     cluster.leader(second, third)
-    assert not [each for each in warnings_in(caplog) if "no leader" in each]
+    assert not [each for each in warnings_in(caplog) if "no leader" in each.lower()]
     cluster.await_ready(second)
     cluster.kill(third)
-    wait_until(lambda: any("no majority" in each for each in warnings_in(caplog)), "the warning")
+    wait_until(
+        lambda: any(
+            "a majority of the nodes is unreachable" in each for each in warnings_in(caplog)
+        ),
+        "the warning",
+    )
 
 
 def test_a_correct_replacement_logs_no_warning_but_the_outage(cluster, caplog):

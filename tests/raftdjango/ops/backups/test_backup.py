@@ -1,4 +1,4 @@
-"""`raftctl backup` writes an ordinary database, or says why it cannot."""
+"""`raftctl backup` writes an ordinary SQLite database, or reports why it cannot."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from raftdjango.applier import open_database
-from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, as_declared
+from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION, restore_original_trigger
 from raftdjango.ops.backups import backup, plain_sqlite
 from raftdjango.ops.backups.backup import back_up
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.sql.create_trigger import CreateTrigger
 from tests.raftdjango.ops.databases import cluster_database, rows, stock_database
 
@@ -35,7 +35,7 @@ def test_a_backup_is_an_ordinary_database(database: Path, tmp_path: Path) -> Non
     assert back_up(database, copy, quiet) == 7
     assert rows(copy, "SELECT name FROM sqlite_master WHERE name LIKE 'raftdjango%'") == []
     assert rows(copy, "SELECT id FROM shop_item") == [(1,), (2,)]
-    # Keys that workers had set aside are not given again.
+    # Primary keys that application processes had leased are not reused.
     assert rows(copy, "SELECT * FROM sqlite_sequence") == [("shop_item", 40)]
     with closing(sqlite3.connect(copy)) as connection:
         connection.execute("UPDATE shop_item SET name = 'nib' WHERE id = 1")
@@ -44,11 +44,11 @@ def test_a_backup_is_an_ordinary_database(database: Path, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("when", ["", " WHEN new.stock > 1 -- few\n", " FOR EACH ROW WHEN (1)"])
-def test_triggers_are_as_the_project_declared_them(when: str) -> None:
+def test_backup_restores_original_trigger_definitions(when: str) -> None:
     declared = SQL.format(when)
     assert CONDITION in (replicated := CreateTrigger(declared).with_condition(CONDITION))
-    assert as_declared(replicated).split() == declared.split()
-    assert as_declared(declared) == declared
+    assert restore_original_trigger(replicated).split() == declared.split()
+    assert restore_original_trigger(declared) == declared
 
 
 @pytest.mark.parametrize(
@@ -67,18 +67,18 @@ def test_columns_may_be_computed_by_djangos_functions(column: str, tmp_path: Pat
     assert rows(copy, "SELECT * FROM p") == rows(database, "SELECT * FROM p")
 
 
-def test_a_backup_never_takes_the_place_of_a_nodes_database(database: Path, tmp_path: Path) -> None:
+def test_backup_never_overwrites_a_nodes_database(database: Path, tmp_path: Path) -> None:
     other = cluster_database(tmp_path / "other.sqlite3")
     for target in (database, other):
         before = target.read_bytes()
-        with pytest.raises(CommandRefused, match="is the database of a node"):
+        with pytest.raises(OperationAborted, match="is the database of a node"):
             back_up(database, target, quiet)
         assert target.read_bytes() == before
-    with pytest.raises(CommandRefused, match="is a folder"):
+    with pytest.raises(OperationAborted, match="is a directory"):
         back_up(database, tmp_path, quiet)
 
 
-def test_what_is_written_meanwhile_is_not_in_it(database: Path, tmp_path: Path) -> None:
+def test_backup_excludes_concurrent_writes(database: Path, tmp_path: Path) -> None:
     copy = tmp_path / "copy.sqlite3"
     with closing(open_database(database)) as writer:
         # More than is copied in one step.
@@ -96,19 +96,21 @@ def test_what_is_written_meanwhile_is_not_in_it(database: Path, tmp_path: Path) 
     assert rows(copy, "SELECT id FROM shop_item") == [(1,), (2,)]
 
 
-def test_an_earlier_backup_stays_until_the_new_one_is_whole(
+def test_earlier_backup_is_kept_if_new_backup_is_corrupt(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = stock_database(tmp_path / "copy.sqlite3")
     before = copy.read_bytes()
-    monkeypatch.setattr(plain_sqlite, "find_damage", lambda copy, **_: "page 3 is never used")
-    with pytest.raises(CommandRefused, match=r"damaged: page 3.*raftnode has been told"):
+    monkeypatch.setattr(plain_sqlite, "find_corruption", lambda copy, **_: "page 3 is never used")
+    with pytest.raises(OperationAborted, match=r"corrupt: page 3.*raftnode has been notified"):
         back_up(database, copy, quiet)
     assert copy.read_bytes() == before
     assert sorted(path.name for path in tmp_path.glob("copy*")) == ["copy.sqlite3"]
 
 
-def test_the_check_shows_its_progress_and_can_be_ended(database: Path, tmp_path: Path) -> None:
+def test_integrity_check_reports_progress_and_can_be_interrupted(
+    database: Path, tmp_path: Path
+) -> None:
     def press_ctrl_c(done: int, total: int) -> None:
         shares.append(done / total)
         if shares[-1] > 0.8:
@@ -128,29 +130,31 @@ def test_the_check_shows_its_progress_and_can_be_ended(database: Path, tmp_path:
     assert not list(tmp_path.glob("copy*"))
 
 
-def test_refusals_say_what_to_do(database: Path, tmp_path: Path) -> None:
-    with pytest.raises(CommandRefused, match="Make it first"):
+def test_backup_errors_explain_the_cause(database: Path, tmp_path: Path) -> None:
+    with pytest.raises(OperationAborted, match="Create it first"):
         back_up(database, tmp_path / "nowhere" / "copy", quiet)
-    with pytest.raises(CommandRefused, match=r"manage\.py raftnode"):
+    with pytest.raises(OperationAborted, match=r"manage\.py raftnode"):
         back_up(tmp_path / "none", tmp_path / "copy", quiet)
-    with pytest.raises(CommandRefused, match="no data of a cluster yet"):
+    with pytest.raises(OperationAborted, match="any cluster data yet"):
         back_up(stock_database(tmp_path / "stock"), tmp_path / "copy", quiet)
 
 
-def test_too_little_free_space_is_refused_before_copying(
+def test_backup_fails_early_without_enough_free_space(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backup, "shortage", lambda *asked: "9 MiB are free in /backup")
-    with pytest.raises(CommandRefused, match=r"9 MiB are free.*another folder"):
+    monkeypatch.setattr(backup, "describe_shortage", lambda *_, **__: "9 MiB are free in /backup")
+    with pytest.raises(OperationAborted, match=r"9 MiB are free.*another directory"):
         back_up(database, tmp_path / "copy", quiet)
 
 
-def test_an_earlier_file_stays_until_the_new_one_is_checked(database: Path, tmp_path: Path) -> None:
+def test_existing_file_is_replaced_after_check_and_keeps_its_mode(
+    database: Path, tmp_path: Path
+) -> None:
     target = stock_database(tmp_path / "copy", "DELETE FROM shop_item;")
     target.chmod(0o640)
     before = target.read_bytes()
-    with pytest.MonkeyPatch.context() as patch, pytest.raises(CommandRefused, match="damaged"):
-        patch.setattr(plain_sqlite, "find_damage", lambda copy, **_: "page 3")
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(OperationAborted, match="is corrupt"):
+        patch.setattr(plain_sqlite, "find_corruption", lambda copy, **_: "page 3")
         back_up(database, target, quiet)
     assert target.read_bytes() == before
     back_up(database, target, quiet)
@@ -171,7 +175,7 @@ def test_a_backup_is_private_from_its_first_byte(database: Path, tmp_path: Path)
     assert modes == {0o600} == {(tmp_path / "copy").stat().st_mode & 0o777}
 
 
-def test_a_backup_is_for_the_group_of_the_one_before_or_for_none(
+def test_backup_keeps_previous_group_or_drops_group_access(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = stock_database(tmp_path / "copy")
@@ -181,15 +185,15 @@ def test_a_backup_is_for_the_group_of_the_one_before_or_for_none(
     back_up(database, target, quiet)
     assert (target.stat().st_gid, target.stat().st_mode & 0o777) == (group, 0o640)
 
-    def refuse(*arguments: object) -> None:
+    def deny(*arguments: object) -> None:
         raise PermissionError
 
-    monkeypatch.setattr(os, "chown", refuse)
+    monkeypatch.setattr(os, "chown", deny)
     back_up(database, target, quiet)
     assert target.stat().st_mode & 0o777 == (0o640 if target.stat().st_gid == group else 0o600)
 
 
-def test_two_machines_back_up_to_one_name_in_a_shared_folder(
+def test_two_machines_can_back_up_to_one_name_in_a_shared_directory(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target, others = tmp_path / "copy.sqlite3", [replace(backup.get_settings(), node_id="other")]
@@ -205,9 +209,9 @@ def test_two_machines_back_up_to_one_name_in_a_shared_folder(
     assert [path.name for path in tmp_path.glob("copy*")] == [target.name]
 
 
-def test_a_database_with_a_log_is_not_replaced(database: Path, tmp_path: Path) -> None:
+def test_backup_does_not_replace_a_database_in_use(database: Path, tmp_path: Path) -> None:
     target = stock_database(tmp_path / "copy", "PRAGMA journal_mode = WAL;")
     with closing(sqlite3.connect(target, isolation_level=None)) as user:
         user.execute("DELETE FROM shop_code")
-        with pytest.raises(CommandRefused, match="copy-wal belongs to a database that is in use"):
+        with pytest.raises(OperationAborted, match="copy-wal belongs to a database that is in use"):
             back_up(database, target, quiet)

@@ -1,4 +1,4 @@
-"""The archive gives the database of any moment, or says why not and what it can give."""
+"""Replaying the archive rebuilds the database at a restore point, or reports why it cannot."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from pathlib import Path
 import pytest
 
 from raftdjango.entries import (
-    LEVEL,
-    RESTORE_LEVEL,
+    FORMAT_VERSION,
+    RESTORE_FORMAT_VERSION,
     BlindDelete,
     BlindInsert,
     ChangeWhere,
     InsertStaged,
-    RaiseLevel,
+    RaiseFormatVersion,
     Stage,
     Subscribe,
 )
 from raftdjango.ops.backups import replay
 from raftdjango.ops.backups.replay import back_up_as_of
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, contents_of
 from tests.raftdjango.ops.databases import rows
@@ -34,7 +34,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield shop
 
 
-def test_every_moment_is_as_it_was(shop: Shop, tmp_path: Path, monkeypatch) -> None:
+def test_replay_reproduces_the_rows_at_every_index(shop: Shop, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(replay, "BATCH_ENTRIES", 3)
     shop.order(3)
     shop.write(BlindInsert(LINE, (1,), (2,), without_key=True))
@@ -69,10 +69,10 @@ def test_every_moment_is_as_it_was(shop: Shop, tmp_path: Path, monkeypatch) -> N
 
 
 def test_a_replay_crosses_an_upgrade_and_leaves_no_events(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("tests.support.archive.writing.LEVEL", RESTORE_LEVEL)
+    monkeypatch.setattr("tests.support.archive.writing.FORMAT_VERSION", RESTORE_FORMAT_VERSION)
     with closing(Shop(tmp_path)) as shop:
         shop.order(3)
-        shop.apply(RaiseLevel(LEVEL), Subscribe("shop_order", "a task"))
+        shop.apply(RaiseFormatVersion(FORMAT_VERSION), Subscribe("shop_order", "a task"))
         shop.write(ChangeWhere(ORDER, (1,), 'SET "total" = "total" + 1', ()))
         shop.write(BlindDelete(ORDER, ((2,),)))
         assert shop.connection.execute("SELECT count(*) FROM raftdjango_event").fetchone() == (2,)
@@ -99,21 +99,21 @@ def test_a_base_backup_of_other_software_gets_rebuilt_indexes(shop: Shop, tmp_pa
     assert contents_of(tmp_path / "then")["shop_order"] == [(1, 7), (2, 7)]
 
 
-def test_an_entry_that_ends_differently_is_refused(shop: Shop, tmp_path: Path) -> None:
-    sound = shop.order(2)
+def test_replay_fails_if_an_apply_result_differs(shop: Shop, tmp_path: Path) -> None:
+    last_good = shop.order(2)
     shop.connection.execute("INSERT INTO shop_order VALUES (9, 0)")  # As another program would.
     wrong = shop.write(ChangeWhere(ORDER, (1,), 'SET "total" = 1', ()))
     shop.flush()
     shop.timeline.refresh()
     target = tmp_path / "then"
     target.write_text("an earlier backup")
-    why = rf"Entry {wrong} .* \(here: APPLIED, row count 2; there: APPLIED, row count 3\)"
-    with pytest.raises(CommandRefused, match=rf"{why}.*--as-of {sound}\."):
+    why = rf"entry {wrong} .* \(replay: APPLIED, row count 2; cluster: APPLIED, row count 3\)"
+    with pytest.raises(OperationAborted, match=rf"{why}.*--as-of {last_good}\."):
         back_up_as_of(shop.timeline, wrong, target)
     assert [path.read_text() for path in tmp_path.glob("then*")] == ["an earlier backup"]
 
 
-def test_an_entry_of_a_newer_release_is_named(shop: Shop, tmp_path: Path) -> None:
+def test_replay_reports_an_entry_from_a_newer_release(shop: Shop, tmp_path: Path) -> None:
     entries = [shop.apply(None), shop.apply(shop.command(sql("DELETE FROM shop_order")))]
     shop.flush()
     shop.timeline.refresh()
@@ -121,6 +121,6 @@ def test_an_entry_of_a_newer_release_is_named(shop: Shop, tmp_path: Path) -> Non
     entries[1] = replace(entries[1], command=entries[1].command + b"\xf8\x07\x01")  # Field 127.
     with (
         closing(replay.Replay(tmp_path / "then")) as replaying,
-        pytest.raises(CommandRefused, match=rf"newer version.*--as-of {entries[0].index}\."),
+        pytest.raises(OperationAborted, match=rf"newer release.*--as-of {entries[0].index}\."),
     ):
         replaying.apply(entries)

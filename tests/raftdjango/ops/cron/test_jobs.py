@@ -39,7 +39,7 @@ def test_machines_that_start_seconds_apart_run_each_due_time_once(start, warning
     assert warnings == []
 
 
-def test_machines_that_start_together_run_it_once(start):
+def test_machines_that_start_together_run_the_job_once(start):
     ran = []
     together(lambda machine: start(machine, lambda: ran.append(machine) or 0), 4)
     assert len(ran) == 1
@@ -60,7 +60,7 @@ def test_a_failed_run_is_not_repeated(start):
 
 
 def test_a_due_time_during_the_previous_run_is_skipped(start, warnings, monkeypatch):
-    monkeypatch.setattr(jobs, "LOCK_WAIT_S", 0.01)
+    monkeypatch.setattr(jobs, "LOCK_TIMEOUT_S", 0.01)
 
     def slow_work():
         with pytest.raises(JobNotRun, match="previous run has not finished"):
@@ -78,7 +78,7 @@ def test_the_next_due_time_runs_after_a_machine_has_died(start, warnings):
     assert start(1, must_not_run) is None
     assert [start(60), start(120)] == [0, 0]
     (warning,) = warnings
-    assert "on n2 at 2027-01-15 08:00:00 UTC, did not report its end" in warning
+    assert "on n2 at 2027-01-15 08:00:00 UTC, did not record an exit status" in warning
 
 
 @pytest.mark.parametrize("fault", [unavailable, uncertain])
@@ -88,7 +88,7 @@ def test_a_machine_without_a_majority_leaves_the_job_to_the_others(start, fault)
     assert start(1) == 0
 
 
-def test_an_uncertain_claim_that_was_committed_runs(start):
+def test_job_runs_if_its_uncertain_claim_was_committed(start):
     with inject(uncertain, applied=True):
         assert start(0) == 0
     assert JobRun.objects.get().exit_status == 0
@@ -118,7 +118,7 @@ def test_a_lost_lock_is_reported(start, warnings):
 
 
 def test_old_runs_are_deleted(start, monkeypatch):
-    monkeypatch.setattr(jobs, "RUNS_KEPT", 2)
+    monkeypatch.setattr(jobs, "RETAINED_RUNS_MAX", 2)
     for minute in range(4):
         start(60 * minute)
     kept = JobRun.objects.order_by("pk").values_list("started_ms", flat=True)

@@ -1,4 +1,4 @@
-"""One site of many databases, in the admin and in `raftctl status`, with made-up answers."""
+"""The view of a site with many databases in the admin and `raftctl status`, with fake statuses."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.admin.activity import context_of
-from raftdjango.node.problems import Kind, Problems
-from raftdjango.node.status.summary import down
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.admin.activity import context_from_activity
+from raftdjango.node.problems import ProblemKind, Problems
+from raftdjango.node.status.summary import down_health
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.overview import Overview
-from raftdjango.ops.health.site_view import Site, view_of
-from raftdjango.ops.verbs.members import Transfer
-from raftdjango.ops.verbs.operation import Outcome
-from raftdjango.ops.verbs.repairs import Resync
+from raftdjango.ops.health.site_view import Site, build_site_view
+from raftdjango.ops.subcommands.members import Transfer
+from raftdjango.ops.subcommands.operation import AdminResult
+from raftdjango.ops.subcommands.repairs import Resync
 from tests.raftdjango.admin.test_activity import QUIET
 from tests.raftdjango.admin.test_cluster_page import PAGE, OperatorTestCase, member, status, text_of
 from tests.raftdjango.management.commands.test_raftctl import raftctl
@@ -33,7 +33,7 @@ ALIASES = ["default", "files", *(f"shard_{number}" for number in range(32))]
 DOWN = member("n3", state="down")
 
 
-def failing(name: str, kind: Kind, text: str) -> dict[str, Any]:
+def failing(name: str, kind: ProblemKind, text: str) -> dict[str, Any]:
     return member(name, **own_facts({"node": name, **not_ready(kind, text)}))
 
 
@@ -41,44 +41,47 @@ def low(name: str, free: int) -> dict[str, Any]:
     return member(name, **own_facts({"node": name, "disk_low": f"{free} MiB are free"}))
 
 
-DIFFERS = failing("n2", Kind.DIFFERS, "its database differs in shop_item")
-LOST = failing("n2", Kind.LOST_WRITES, "it has writes that the cluster has lost")
+DIFFERS = failing("n2", ProblemKind.DIFFERS, "its database differs in shop_item")
+LOST = failing("n2", ProblemKind.LOST_WRITES, "it has writes that the cluster has lost")
 
 
 def site(*rows: dict[str, Any], **own: dict[str, Any]) -> dict[str, Any]:
-    """Return the statuses of 34 databases with these members' rows, but for those that are named."""
+    """Return statuses with these member rows for 34 databases. `own` overrides them by alias."""
     return {alias: own.get(alias) or status(*rows) for alias in ALIASES}
 
 
 def view(statuses: dict[str, Any]) -> Site:
-    return view_of([Overview(alias, each, "n1") for alias, each in statuses.items()])
+    return build_site_view([Overview(alias, each, "n1") for alias, each in statuses.items()])
 
 
 @contextmanager
 def site_is(statuses: dict[str, Any]) -> Iterator[None]:
     """Give the project these databases, with these statuses."""
     with ExitStack() as stack:
-        for module in ("admin", "ops.verbs.operation"):
+        for module in ("admin", "ops.subcommands.operation"):
             name = f"raftdjango.{module}.replicated_aliases"
             stack.enter_context(mock.patch(name, lambda: list(statuses)))
         for name, fake in {
             "admin.get_overview": lambda alias: Overview(alias, statuses[alias], "n1"),
             "admin.context.get_overview": lambda alias: Overview(alias, statuses[alias], "n1"),
-            "admin.context.activity_context": lambda alias: context_of(QUIET),
+            "admin.context.activity_context": lambda alias: context_from_activity(QUIET),
             "ops.health.overview.get_status": lambda alias, **_: statuses[alias],
             "ops.health.overview.node_client": mock.Mock(),
             "admin.context.read_audit_trail": lambda alias: [],
-            "ops.verbs.backups.database_path": lambda alias: Path(__file__),
+            "ops.subcommands.backups.database_path": lambda alias: Path(__file__),
         }.items():
             stack.enter_context(mock.patch(f"raftdjango.{name}", fake))
         yield
 
 
-def test_a_cause_has_one_alarm_although_its_figures_differ() -> None:
+def test_problems_that_differ_only_in_numbers_are_combined() -> None:
     shown = view({alias: status(DOWN, low("n2", n)) for n, alias in enumerate(ALIASES)})
     assert [(each.text, each.scope) for each in shown.problems] == [
         ("n3 is down.", ""),
-        ("n2: 0 MiB are free.", "In database default, and likewise in 33 others."),
+        (
+            "n2: 0 MiB are free.",
+            "This applies to database default. Similar problems affect 33 others.",
+        ),
     ]
 
 
@@ -88,17 +91,17 @@ def test_the_archive_has_one_alarm_whichever_machine_writes_it() -> None:
         return status(member(name, problems=[problem]))
 
     (alarm,) = view(site(files=unarchived("n1"), shard_3=unarchived("n2"))).problems
-    assert alarm.scope == "In database files, and likewise in shard_3."
+    assert alarm.scope == "This applies to database files. Similar problems affect shard_3."
 
 
-@pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 tells no codes.
-def test_two_problems_of_one_kind_stay_two(code: str) -> None:
+@pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 reports no codes.
+def test_distinct_problems_of_one_kind_are_not_combined(code: str) -> None:
     problems = [{"code": code, "text": f"n1 calls {n}.", "next_step": ""} for n in ("n2", "n3")]
     alarms = view(site(member("n1", problems=problems))).problems
     assert [each.text for each in alarms] == ["n1 calls n2.", "n1 calls n3."]
 
 
-def test_the_graver_comes_first_from_whichever_database() -> None:
+def test_problems_and_databases_are_sorted_by_severity() -> None:
     no_majority = status(DOWN, member("n2", state="down"))
     shown = view(
         site(low("n1", 9), shard_5=status(DIFFERS), shard_7=no_majority, shard_9=status(LOST))
@@ -134,19 +137,21 @@ def test_problems_without_a_code_are_combined_by_their_text() -> None:
     ]
 
 
-def test_an_advice_names_the_database() -> None:
-    problem = Problems("n2", "shard_5").record(Kind.STOPPED_APPLYING, "stopped applying")
-    assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2.")
+def test_next_step_names_the_database() -> None:
+    problem = Problems("n2", "shard_5").record(ProblemKind.STOPPED_APPLYING, "stopped applying")
+    assert problem.next_step.endswith("manage.py raftctl resync --database shard_5 n2'.")
 
 
 def test_a_site_is_as_safe_as_its_weakest_database() -> None:
     shown = view(site(files=status(member("n3", voter=False, wanted="observer"))))
-    assert shown.headline.startswith("Healthy: writes stop if n1 or n2 is lost.")
+    assert shown.headline.startswith("Healthy: Writes will stop if n1 or n2 fails.")
 
 
-def test_a_late_answer_of_other_members_is_no_outage() -> None:
-    late = Overview("files", {"members": [], "health": down("No answer")}, None, "No raftnode.")
-    shown = view_of([late, Overview("default", status(DOWN), "n1", "No raftnode.")])
+def test_late_response_from_other_members_is_not_an_outage() -> None:
+    late = Overview(
+        "files", {"members": [], "health": down_health("No answer")}, None, "No raftnode."
+    )
+    shown = build_site_view([late, Overview("default", status(DOWN), "n1", "No raftnode.")])
     assert shown.headline == "Degraded: n3 is down."
     assert shown.databases[1].status["health"]["state"] == "unknown"
 
@@ -158,27 +163,29 @@ def test_a_machine_has_its_worst_state_and_the_sum_of_its_files() -> None:
     assert (n2.row["state"], n2.row["database_bytes"], n2.row["lag"]) == ("differs", 330, 2)
 
 
-def test_the_command_fits_a_screen_unless_all_are_asked_for() -> None:
+def test_status_fits_one_screen_unless_all_is_given() -> None:
     with site_is(site(DOWN, shard_31=status(DOWN, DIFFERS))):
         text, whole = raftctl("status"), raftctl("status", "--all")
         assert list(json.loads(raftctl("status", "--all", "--json"))) == ALIASES
         assert json.loads(raftctl("status", "--json")) == status(DOWN)
     assert len(text.splitlines()) < 24
     assert text.count("n3 is down") == text.count("http://n3") == 1
-    order = ["Degraded: n2 is not", "n3 is down", "http://n1", "\nshard_31 ", "and 24 more"]
+    order = ["Degraded: n2 is not", "n3 is down", "http://n1", "\nshard_31 ", "\n24 more not shown"]
     assert sorted(order, key=text.index) == order
     assert all(f"\n{alias} " in whole for alias in ALIASES)
 
 
-def test_a_second_database_without_a_status_is_shown_and_fails_only_those_who_ask_for_all() -> None:
+def test_missing_status_of_second_database_fails_only_all_and_check() -> None:
     with raftnode_says(status()), raftnode_says(None, "other"):
         first, *lines = raftctl("status").splitlines()
         for option in ("--all", "--check"):
-            with pytest.raises(CommandError, match="gives no status") as caught:
+            with pytest.raises(CommandError, match="did not return a status") as caught:
                 raftctl("status", option)
             assert caught.value.returncode == 2
-    assert re.fullmatch(r"Down: .* gives no status.* In database other\.", first)
-    assert sum(line.endswith("in step") for line in lines) == 3
+    assert re.fullmatch(
+        r"Down: .* did not return a status.* This applies to database other\.", first
+    )
+    assert sum(line.endswith("in sync") for line in lines) == 3
 
 
 def test_a_raftnode_gets_more_time_for_many_databases() -> None:
@@ -186,12 +193,12 @@ def test_a_raftnode_gets_more_time_for_many_databases() -> None:
         assert 2 * overview.TIMEOUT_S < overview.local_timeout_s("default") < 3
 
 
-def test_a_machine_leads_all_databases_only_if_that_is_asked_for() -> None:
-    refuse = mock.patch.object(Transfer, "plan", side_effect=[mock.Mock(), CommandRefused("No.")])
+def test_transfer_all_plans_each_database_and_excludes_database_option() -> None:
+    refuse = mock.patch.object(Transfer, "plan", side_effect=[mock.Mock(), OperationAborted("No.")])
     with raftnode_says(status()), raftnode_says(status(), "other"), refuse as plan:
         with pytest.raises(CommandError, match="No"):
             raftctl("transfer", "n2", "--all")
-        with pytest.raises(CommandError, match="--all is for all"):
+        with pytest.raises(CommandError, match="--all cannot be combined"):
             raftctl("transfer", "n2", "--all", "--database=other")
     assert [call.args[0] for call in plan.call_args_list] == ["default", "other"]
 
@@ -208,7 +215,7 @@ class PageTests(OperatorTestCase):
             return self.client.get(PAGE + query).content.decode()
 
     def click(self, statuses: dict[str, Any], part: str, verb: str) -> Any:
-        """Follow the first link for a verb on n2 in a piece of a page, and confirm."""
+        """Follow the first link for a subcommand on n2 in a section of a page, and confirm."""
         link = re.findall(rf'href="(\?verb={verb}&amp;node=n2.*?)"', part)[0]
         form = self.get(statuses, html.unescape(link))
         fields = {"verb": verb, "node": "n2", "sure": "yes"}
@@ -217,15 +224,15 @@ class PageTests(OperatorTestCase):
             target = re.findall(r'action="([^"]*)" class="raft-panel"', form)[0]
             return self.client.post(target, fields, follow=True)
 
-    def test_an_update_for_34_databases_is_at_most_twice_that_for_one(self) -> None:
+    def test_live_update_for_34_databases_is_at_most_twice_the_size_for_one(self) -> None:
         for rows in ([], [DOWN]):
             one, many = self.get({"default": status(*rows)}), self.get(site(*rows))
             assert len(many) <= 2 * len(one)
             assert all(f'href="?database={alias}"' in many for alias in ALIASES)
-            verdicts = {
+            health_sections = {
                 each.partition("raft-health")[2].partition("<h2")[0] for each in (one, many)
             }
-            assert len({text_of(each) for each in verdicts}) == 1
+            assert len({text_of(each) for each in health_sections}) == 1
             assert one.count("<article") == many.count("<article") == 3
 
     def test_the_tables_show_how_far_the_archive_lags(self) -> None:
@@ -234,9 +241,15 @@ class PageTests(OperatorTestCase):
         with site_is(statuses):
             assert re.search(r"\nfiles .* 7 s behind\n", raftctl("status"))
 
-    def test_a_dead_machine_is_started_before_it_is_replaced(self) -> None:
+    def test_advice_for_down_machine_suggests_starting_before_replacing(self) -> None:
         alarm = self.get(site(DOWN)).partition("raft-members")[0]
-        order = ["n3 is down.", "Start the raftnode on n3", "read its log", "<details>", "=replace"]
+        order = [
+            "n3 is down.",
+            "Start the raftnode on n3",
+            "check its log",
+            "<details>",
+            "=replace",
+        ]
         assert sorted(order, key=alarm.index) == order
 
     def test_a_machine_that_may_be_running_is_shown_as_not_responding(self) -> None:
@@ -249,7 +262,7 @@ class PageTests(OperatorTestCase):
             table = raftctl("status").partition("\n")[2]
         assert re.search(r"n3 .*not responding", table)
 
-    def test_a_button_of_the_site_must_suit_all_databases(self) -> None:
+    def test_site_offers_only_actions_valid_for_all_databases(self) -> None:
         def links(statuses: dict[str, Any], query: str = "?live") -> set[str]:
             found = re.findall(r"verb=(\w+)&amp;node=(\w*)", self.get(statuses, query))
             return {" ".join(each).strip() for each in found}
@@ -260,16 +273,18 @@ class PageTests(OperatorTestCase):
         assert "resync n2" not in links(site(files=status(LOST)))
         assert {"resync n2", "backup"} <= links(site(files=status(LOST)), "?database=files")
 
-    def test_a_card_acts_on_all_databases_and_an_alarm_or_a_page_on_its_own(self) -> None:
+    def test_card_acts_on_all_databases_but_alarm_and_page_only_on_theirs(self) -> None:
         done: list[str] = []
         run = mock.patch.object(
-            Resync, "run_in_admin", lambda it: done.append(it.alias) or Outcome("It copies.")
+            Resync, "run_in_admin", lambda it: done.append(it.alias) or AdminResult("It copies.")
         )
         self.enterContext(run)
         statuses = site(files=status(DIFFERS), shard_1=status(DIFFERS))
         alarm, _, cards = self.get(statuses).partition("raft-members")
         answer = self.click(statuses, alarm, "resync")
-        self.assertContains(answer, "It copies. In database files, and likewise in shard_1.")
+        self.assertContains(
+            answer, "It copies. This applies to database files. Similar problems affect shard_1."
+        )
         answer = self.click(statuses, self.get(statuses, "?database=shard_4"), "resync")
         assert answer.redirect_chain == [(f"{PAGE}?database=shard_4", 302)]
         assert done == ["files", "shard_1", "shard_4"]
@@ -289,13 +304,13 @@ class PageTests(OperatorTestCase):
         with run:
             self.assertContains(self.click(statuses, self.get(statuses), "transfer"), ">33 led<")
 
-    def test_a_machine_that_has_joined_some_databases_is_not_removed_as_if_harmless(self) -> None:
+    def test_removing_a_partly_joined_machine_shows_the_full_warning(self) -> None:
         awaited = status(expected={"n2": "http://n2"})
         awaited["members"] = [row for row in awaited["members"] if row["id"] != "n2"]
         statuses = site(default=awaited)
         for page in ("", "&database=default"):
             form = self.get(statuses, f"?verb=remove&node=n2{page}")
-            assert "n2 is removed from all databases" in form
+            assert "n2 will be removed from all databases" in form
             assert "This cannot be undone." in form
 
     def test_a_page_of_one_database_replaces_no_machine_that_another_still_needs(self) -> None:
@@ -303,22 +318,28 @@ class PageTests(OperatorTestCase):
             statuses = site(member("n2", state="down"), files=files)
             assert not self.get(statuses, "?verb=replace&node=n2&database=default")
 
-    def test_a_replica_refuses_the_form_of_a_member(self) -> None:
-        """A load balancer may send the question to one machine, and the answer to another."""
-        self.enterContext(mock.patch("raftdjango.ops.verbs.is_replica", lambda _: True))
+    def test_replica_rejects_actions_that_need_a_member(self) -> None:
+        """A load balancer may fetch the form from a member and submit it to a replica."""
+        self.enterContext(mock.patch("raftdjango.ops.subcommands.is_replica", lambda _: True))
         for verb in ("remove", "resync", "transfer", "verify"):
             fields = {"verb": verb, "node": "n2", "sure": "yes", "alias": "files"}
             with site_is(site()):
                 answer = self.client.post(PAGE, fields, follow=True)
-            self.assertContains(answer, f"is a replica, and raftctl {verb} needs a member")
+            self.assertContains(answer, f"is a replica, but raftctl {verb} must be run on a member")
 
-    def test_a_refusal_halfway_says_what_was_done(self) -> None:
-        results = [Outcome("It copies."), CommandRefused("Not now.")]
+    def test_error_partway_lists_the_completed_databases(self) -> None:
+        results = [AdminResult("It copies."), OperationAborted("Not now.")]
         with mock.patch.object(Resync, "run_in_admin", side_effect=results):
             answer = self.click(site(), self.get(site()), "resync")
-        self.assertContains(answer, "Not now. In database files. It was done only in default.")
+        self.assertContains(
+            answer,
+            "Not now. This applies to database files. The action was completed only for default.",
+        )
         assert self.logged.call_args.kwargs == {"has_failed": True}
 
     def test_a_confirmation_shows_the_first_problem_with_its_next_step(self) -> None:
         form = text_of(self.get(site(files=status(low("n1", 9))), "?verb=resync&node=n2"))
-        assert "Degraded: n1: 9 MiB are free. Free some space there. In database files." in form
+        assert (
+            "Degraded: n1: 9 MiB are free. Free up disk space on the affected machine. This applies to database files."
+            in form
+        )

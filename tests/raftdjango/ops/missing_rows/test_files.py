@@ -1,4 +1,4 @@
-"""`restore --missing-rows` brings uploaded files back whole, and names those that are another's."""
+"""`restore --missing-rows` restores complete uploaded files and reports reused file names."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.core.files.base import ContentFile
 from django.core.files.storage import default_storage as storage
 
 from raftdjango.fileio.progress import no_progress
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.storage import bucket, tables
@@ -23,8 +23,8 @@ THEN_S = 1_700_000_000
 
 @pytest.fixture(autouse=True)
 def clock(settings, monkeypatch) -> Any:
-    """The storage's clock, which stands before the time of each backup."""
-    monkeypatch.setattr(bucket, "PIECE_BYTES", 1000)
+    """The storage's fake clock, which starts before the time of the backup."""
+    monkeypatch.setattr(bucket, "CHUNK_BYTES", 1000)
     config = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": "default"}}
     settings.STORAGES = {**settings.STORAGES, "default": config}
     times = [THEN_S - 10]
@@ -45,9 +45,9 @@ def then(tmp_path, clock) -> Any:
     return make
 
 
-def clear(clock: list[int]) -> None:
-    clock.append(clock[-1] + 2 * tables.UNUSED_S)
-    while bucket_of(storage).tables.clear_some():
+def purge(clock: list[int]) -> None:
+    clock.append(clock[-1] + 2 * tables.UNUSED_RETENTION_S)
+    while bucket_of(storage).tables.purge_batch():
         pass
 
 
@@ -55,7 +55,7 @@ def scan(m: Any, name: str, content: bytes = b"x") -> Any:  # noqa: F811
     return m.Scan.objects.create(file=ContentFile(content, name))
 
 
-def test_the_preview_names_each_row_whose_file_is_another_now(m, then) -> None:  # noqa: F811
+def test_preview_reports_rows_whose_file_was_replaced_or_deleted(m, then) -> None:  # noqa: F811
     rows = [scan(m, name) for name in ("taken", "anew", "gone", "kept", "shared")]
     stays = m.Scan.objects.create(file="shared")
     m.Scan.objects.create()
@@ -71,15 +71,17 @@ def test_the_preview_names_each_row_whose_file_is_another_now(m, then) -> None: 
 
     taken, anew, gone = earlier.notes.splitlines()
     assert taken.startswith(
-        f"store_scan {rows[0].pk} will show the file taken, which is now that of store_scan "
-        f"{other.pk}."
+        f"The restored row store_scan {rows[0].pk} will refer to the file taken, which now belongs "
+        f"to store_scan {other.pk}."
     )
-    assert anew.startswith(f"store_scan {rows[1].pk} will show the file anew, which was saved anew")
-    assert "are gone: gone. " in gone
+    assert anew.startswith(
+        f"The restored row store_scan {rows[1].pk} will refer to the file anew, which was replaced"
+    )
+    assert "no longer exist: gone. " in gone
     assert "raftctl history --database default --since 2023-11-14T" in gone
 
 
-def test_a_taken_name_is_noticed_in_any_storage(m, then, settings) -> None:  # noqa: F811
+def test_reused_file_name_is_detected_in_any_storage(m, then, settings) -> None:  # noqa: F811
     config = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
     settings.STORAGES = {**settings.STORAGES, "default": config}
     first = scan(m, "cv.pdf")
@@ -88,14 +90,14 @@ def test_a_taken_name_is_noticed_in_any_storage(m, then, settings) -> None:  # n
     first.delete()
     scan(m, "cv.pdf")
     earlier.restore("store.Scan")
-    assert "will show the file cv.pdf, which is now that of" in earlier.notes
+    assert "will refer to the file cv.pdf, which now belongs to" in earlier.notes
 
 
 @pytest.mark.parametrize("is_cleared", [False, True])
 @pytest.mark.parametrize(
     "named", [["raft_file"], ["raft_file", "raft_file_piece", "raft_file_unused"]]
 )
-def test_files_come_back_with_their_pieces_and_no_others(then, clock, named, is_cleared) -> None:
+def test_files_are_restored_with_only_their_own_chunks(then, clock, named, is_cleared) -> None:
     for name, content in {"a/large": LARGE, "empty": b"", "taken": b"old", "before": b"x"}.items():
         storage.save(name, ContentFile(content))
     storage.delete("before")
@@ -104,30 +106,30 @@ def test_files_come_back_with_their_pieces_and_no_others(then, clock, named, is_
         storage.delete(name)
     storage.save("taken", ContentFile(b"new"))
     if is_cleared:
-        clear(clock)
+        purge(clock)
 
     earlier.restore(*named)
 
-    clear(clock)
+    purge(clock)
     assert [storage.open(name).read() for name in ("a/large", "empty", "taken")] == [
         *(LARGE, b"", b"new")
     ]
     assert sql("SELECT total(length(data)) FROM raft_file_piece") == [(len(LARGE) + 3,)]
     back, taken = earlier.notes.splitlines()
-    assert back == "These files come back: a/large, empty."
-    assert taken.startswith("Other files have these names now, and stay: taken. ")
+    assert back == "The following files will be restored: a/large, empty."
+    assert "names are now used by other files: taken. " in taken
     storage.save("moved", storage.open("taken"))
     storage.delete("taken")
     earlier.restore(*named)
     assert storage.open("taken").read() == b"old"
 
 
-def test_a_file_of_many_transactions_appears_whole(then, clock, monkeypatch) -> None:
+def test_file_restored_in_batches_is_visible_only_when_complete(then, clock, monkeypatch) -> None:
     monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 3000)
     storage.save("large", ContentFile(LARGE))
     earlier = then()
     storage.delete("large")
-    clear(clock)
+    purge(clock)
     seen = []
     with earlier.plan("raft_file", "raft_file_piece") as plan:
         RowWriter("default", plan).write(lambda *_: seen.append(storage.exists("large")))
@@ -136,13 +138,15 @@ def test_a_file_of_many_transactions_appears_whole(then, clock, monkeypatch) -> 
     assert storage.open("large").read() == LARGE
 
 
-def test_a_file_whose_pieces_are_cleared_after_the_preview_needs_a_second_run(then, clock) -> None:
+def test_chunks_purged_after_preview_require_a_second_run(then, clock) -> None:
     storage.save("large", ContentFile(LARGE))
     earlier = then()
     storage.delete("large")
     with earlier.plan("raft_file", "raft_file_piece") as plan:
-        clear(clock)
-        with pytest.raises(CommandRefused, match=r"file large were cleared.*Run the command again"):
+        purge(clock)
+        with pytest.raises(
+            OperationAborted, match=r"file large were purged.*Run the command again"
+        ):
             RowWriter("default", plan).write(no_progress)
     assert not storage.exists("large")
     earlier.restore("raft_file")

@@ -1,4 +1,4 @@
-"""`restore --missing-rows` brings back what a deletion took, and says what it leaves."""
+"""`restore --missing-rows` restores deleted rows and reports the rows that it skips."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from django.test import modify_settings
 
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.plan import Plan
-from raftdjango.ops.missing_rows.scratch import planned
-from raftdjango.ops.missing_rows.writing import RowWriter, Written
+from raftdjango.ops.missing_rows.preparation import plan_missing_rows
+from raftdjango.ops.missing_rows.writing import RowWriter, WriteResult
 from raftdjango.sql.schema import database_path
 
 APPS = ["tests.raftdjango.ops.store"]
@@ -55,19 +55,19 @@ def dump() -> dict[str, list[Any]]:
 class Backup:
     """The database as it was when this object was made."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder, self.rows = folder, dump()
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.rows = directory, dump()
         self.migrations: list[str] = []
-        back_up(Path(database_path(connection.connection)), folder / "backup", no_progress)
+        back_up(Path(database_path(connection.connection)), directory / "backup", no_progress)
 
     @contextmanager
     def plan(self, *tables: str, trust_migrations: bool = False) -> Iterator[Plan]:
-        (self.folder / "now.sqlite3").unlink(missing_ok=True)
-        with planned(
+        (self.directory / "now.sqlite3").unlink(missing_ok=True)
+        with plan_missing_rows(
             connection,
-            self.folder / "backup",
+            self.directory / "backup",
             tables,
-            self.folder,
+            self.directory,
             confirm_migrations=self.migrations.extend,
             trust_migrations=trust_migrations,
             progress=no_progress,
@@ -76,7 +76,7 @@ class Backup:
             self.notes, self.conflicts = "\n".join(plan.notes), plan.conflicts
             yield plan
 
-    def restore(self, *tables: str, **options: bool) -> Written:
+    def restore(self, *tables: str, **options: bool) -> WriteResult:
         with self.plan(*tables, **options) as plan:
             return RowWriter("default", plan).write(no_progress)
 
@@ -86,7 +86,7 @@ def backup(tmp_path: Path) -> Callable[[], Backup]:
     return lambda: Backup(tmp_path)
 
 
-def test_a_deletion_is_undone_along_every_kind_of_link_and_later_writes_stay(m, backup) -> None:
+def test_restore_follows_all_relation_types_and_keeps_later_writes(m, backup) -> None:
     customer, label = m.Customer.objects.create(), m.Label.objects.create()
     m.Address.objects.create(customer=customer)
     gift = m.Gift.objects.create(number="gift", wish="joy", customer=customer)
@@ -102,7 +102,7 @@ def test_a_deletion_is_undone_along_every_kind_of_link_and_later_writes_stay(m, 
     assert not m.Remark.objects.exists()
     later = m.Order.objects.create(number="later")
 
-    written = then.restore("store.Gift")  # Its parents are gone too, and bring their children.
+    written = then.restore("store.Gift")  # This also restores its parents and their children.
 
     assert then.counts["store_order"] == (2, 0, 0)
     assert then.counts["store_ticket"] == (0, 2, 0)
@@ -112,7 +112,7 @@ def test_a_deletion_is_undone_along_every_kind_of_link_and_later_writes_stay(m, 
     assert dump() == then.rows
 
 
-def test_what_was_deleted_or_changed_on_purpose_stays_so_and_is_named(m, backup) -> None:
+def test_unrelated_deletions_and_changes_are_kept_and_reported(m, backup) -> None:
     label, coupon = m.Label.objects.create(), m.Coupon.objects.create()
     lost = m.Order.objects.create(number="lost", coupon=coupon)
     kept = m.Order.objects.create(number="kept")
@@ -139,18 +139,18 @@ def test_what_was_deleted_or_changed_on_purpose_stays_so_and_is_named(m, backup)
     assert not m.Coupon.objects.exists()
     assert not then.conflicts
     for note in [
-        "store_line: other rows are gone too",
-        "store_order_labels: pairs are left out",
-        "store_order: rows were changed since",
-        "store_order: rows get NULL in coupon_id",
-        "store_ticket: rows that referred to these rows of store_order keep",
-        "store_visit: rows that referred to these rows of store_order keep",
+        "1 other row is also missing from store_line.",
+        "link in store_order_labels will be skipped",
+        "row in store_order has been modified",
+        "store_order will be restored with NULL in coupon_id",
+        "store_ticket used to reference a row that is being restored to store_order.",
+        "store_visit used to reference a row that is being restored to store_order.",
     ]:
         assert note in then.notes
     assert then.restore("store.Line").rows == 1
 
 
-def test_a_row_whose_unique_value_is_taken_is_left_out_with_all_that_needs_it(m, backup) -> None:
+def test_row_with_unique_conflict_is_skipped_with_its_dependents(m, backup) -> None:
     taken = m.Gift.objects.create(number="taken")
     m.Line.objects.create(order=taken)
     m.Ticket.objects.create(order=taken)
@@ -183,7 +183,7 @@ def test_a_row_whose_unique_value_is_taken_is_left_out_with_all_that_needs_it(m,
         "CREATE TABLE meanwhile (id integer PRIMARY KEY)",
     ],
 )
-def test_a_write_that_gets_in_the_way_after_the_preview_wins(m, backup, write: str) -> None:
+def test_conflicting_write_after_preview_aborts_the_restore(m, backup, write: str) -> None:
     order = m.Order.objects.create(number="one", customer=m.Customer.objects.create())
     m.Line.objects.create(order=order)
     then = backup()
@@ -191,13 +191,13 @@ def test_a_write_that_gets_in_the_way_after_the_preview_wins(m, backup, write: s
     with then.plan("store.Order") as plan:
         sql(write)
         before = dump()
-        with pytest.raises(CommandRefused, match=r"Nothing was changed.*Run the command again"):
+        with pytest.raises(OperationAborted, match=r"Nothing was changed.*Run the command again"):
             RowWriter("default", plan).write(no_progress)
     sql("DROP TABLE IF EXISTS meanwhile")
     assert dump() == before
 
 
-def test_a_row_is_not_given_to_a_stranger_who_has_its_parent_s_key(m, backup) -> None:
+def test_row_is_not_attached_to_a_new_parent_with_a_reused_key(m, backup) -> None:
     sql("DELETE FROM sqlite_sequence WHERE name = 'store_order'")
     for name in "ab":
         m.Line.objects.create(order=m.Order.objects.create(number=name))
@@ -207,10 +207,10 @@ def test_a_row_is_not_given_to_a_stranger_who_has_its_parent_s_key(m, backup) ->
     m.Order.objects.create(number="stranger")
     then.restore("store.Line")
     assert [line.order.number for line in m.Line.objects.all()] == ["b"]
-    assert "its key in store_order may belong to another row" in then.conflicts[0]
+    assert "in store_order may now belong to a different row" in then.conflicts[0]
 
 
-def test_keys_that_have_caught_up_after_a_flush_are_not_trusted_either(m, backup) -> None:
+def test_key_reuse_is_detected_after_the_sequence_has_caught_up(m, backup) -> None:
     def flush() -> None:
         m.Order.objects.all().delete()
         sql("DELETE FROM sqlite_sequence WHERE name IN ('store_order', 'store_line')")
@@ -221,10 +221,10 @@ def test_keys_that_have_caught_up_after_a_flush_are_not_trusted_either(m, backup
     flush()
     m.Order.objects.create(number="stranger")
     assert then.restore("store.Line").rows == 0
-    assert "its key in store_order may belong to another row" in then.conflicts[0]
+    assert "in store_order may now belong to a different row" in then.conflicts[0]
 
 
-def test_a_link_that_is_set_after_the_preview_stays(m, backup) -> None:
+def test_foreign_key_set_after_preview_is_kept(m, backup) -> None:
     lost, kept = (m.Order.objects.create(number=name) for name in "ab")
     m.Ticket.objects.create(order=lost)
     then = backup()
@@ -235,7 +235,7 @@ def test_a_link_that_is_set_after_the_preview_stays(m, backup) -> None:
     assert m.Ticket.objects.get().order == kept
 
 
-def test_many_rows_come_in_whole_families_so_that_a_second_run_finishes(
+def test_batches_keep_related_rows_together_so_a_rerun_completes(
     m, backup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 3000)
@@ -249,7 +249,7 @@ def test_many_rows_come_in_whole_families_so_that_a_second_run_finishes(
     def interrupt(done: int, total: int) -> None:
         raise KeyboardInterrupt
 
-    with then.plan("store.Order") as plan, pytest.raises(CommandRefused, match="of 120 rows"):
+    with then.plan("store.Order") as plan, pytest.raises(OperationAborted, match="of 120 rows"):
         RowWriter("default", plan).write(interrupt)
     assert 0 < m.Order.objects.count() < 20
     assert len(then.restore("store.Order").indexes) > 3
@@ -268,7 +268,7 @@ def test_triggers_fire_but_do_not_count_a_line_twice(m, backup) -> None:
         assert then.restore("store.Order").altered == 0
     finally:
         sql("DROP TRIGGER adds")
-    assert "These triggers fire as for any other write: adds." in then.notes
+    assert "triggers will fire, as they do for any other write: adds." in then.notes
     assert m.Order.objects.get().total == 7
 
 
@@ -289,12 +289,15 @@ def test_tables_without_models_get_their_exact_values_back(backup) -> None:
         then.restore("odd %s {x}")
         assert sql(query) == rows
         assert sql("SELECT * FROM child") == [(1, "K", 1, 3)]
-        assert "child: the new columns fresh get their default" in then.notes
+        assert (
+            "child, the following new columns will be set to their default value or NULL: fresh."
+            in then.notes
+        )
         sql("DELETE FROM child", 'ALTER TABLE child RENAME COLUMN b TO "other"')
-        with pytest.raises(CommandRefused, match="has lost the columns b and gained other, fresh"):
+        with pytest.raises(OperationAborted, match="removed: b; added: other, fresh"):
             then.restore("child")
         for name in ("store.Nothing", "raftdjango_state", ""):
-            with pytest.raises(CommandRefused, match="neither a model nor an ordinary table"):
+            with pytest.raises(OperationAborted, match="neither a model nor an ordinary table"):
                 then.restore(name)
     finally:
         sql("DROP TABLE child", 'DROP TABLE "odd %s {x}"')
@@ -317,7 +320,7 @@ def test_foreign_keys_that_are_not_deferred_take_the_rows_in_any_order(backup) -
         sql("DROP TABLE desk", "DROP TABLE boss")
 
 
-def test_a_link_that_no_longer_fits_stays_null_and_is_named(m, backup) -> None:
+def test_foreign_key_that_violates_a_constraint_stays_null(m, backup) -> None:
     order = m.Order.objects.create(number="lost")
     m.Ticket.objects.bulk_create([m.Ticket(order=order) for _ in range(2)])
     then = backup()
@@ -329,13 +332,11 @@ def test_a_link_that_no_longer_fits_stays_null_and_is_named(m, backup) -> None:
         sql("DROP INDEX one_each")
     assert (written.rows, written.relinked) == (1, 1)
     assert then.counts["store_ticket"] == (0, 1, 0)
-    assert "store_ticket: rows keep NULL in order_id, since a constraint" in then.notes
+    assert "store_ticket will keep NULL in order_id, because restoring" in then.notes
     assert m.Ticket.objects.filter(order=None).count() == 1
 
 
-def test_a_trigger_that_changes_a_row_of_an_earlier_transaction_is_undone_too(
-    m, backup, monkeypatch
-) -> None:
+def test_trigger_change_to_a_row_of_an_earlier_batch_is_undone(m, backup, monkeypatch) -> None:
     monkeypatch.setattr(writing, "BATCH_BYTES_MAX", 500)
     sql(
         "CREATE TRIGGER adds AFTER INSERT ON store_line BEGIN"
@@ -353,10 +354,10 @@ def test_a_trigger_that_changes_a_row_of_an_earlier_transaction_is_undone_too(
     assert dump() == then.rows
 
 
-def test_a_few_rows_need_no_room_for_a_whole_restore(m, backup, monkeypatch) -> None:
+def test_restoring_a_few_rows_needs_less_space_than_a_full_restore(m, backup, monkeypatch) -> None:
     m.Order.objects.create(number="lost")
     then = backup()
     m.Order.objects.all().delete()
-    free = 2 * (then.folder / "backup").stat().st_size
+    free = 2 * (then.directory / "backup").stat().st_size
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=free, total=1 << 40))
     assert then.restore("store.Order").rows == 1

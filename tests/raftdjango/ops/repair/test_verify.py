@@ -1,4 +1,4 @@
-"""`raftctl verify` shows how far the members are, and compares digests of one kind only."""
+"""`raftctl verify` reports progress, and compares only digests of the same format."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import pytest
 
 from raftdjango.node.database.comparing import encode_digests
 from raftdjango.ops.repair import verify
-from raftdjango.wire.peer_pb2 import CopyPart
+from raftdjango.wire.peer_pb2 import CallEnvelope
 
 NEW = encode_digests({"t": "exact"})
 OTHER = encode_digests({"t": "other"})
-OF_0_3 = CopyPart(data=b'{"t": "old"}')
+OF_0_3 = CallEnvelope(data=b'{"t": "old"}')
 
 
 def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
@@ -21,21 +21,21 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
 
     def member(name: str, address: str) -> Any:
         node = mock.MagicMock()
-        node.__enter__.return_value.ask.side_effect = answers[int(name)]
+        node.__enter__.return_value.call_blocking.side_effect = answers[int(name)]
         return node
 
     status = {"members": [{"id": str(n), "address": ""} for n in range(len(answers))]}
     status["members"] += former
     with mock.patch.multiple(
         verify,
-        POLL_S=0,
+        POLL_INTERVAL_S=0,
         begin_verify=mock.Mock(return_value=9),
         wait_until_open=mock.Mock(return_value=status),
         group_of=str,
         Caller=mock.Mock(**{"of_machine.return_value.member": member}),
     ):
         _, comparisons = verify.compare_members("default", timeout_s=1, **options)
-    return [each.differing_tables or each.error for each in comparisons]
+    return [each.diverged_tables or each.error for each in comparisons]
 
 
 @pytest.mark.parametrize(
@@ -46,23 +46,25 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
         ([OSError("down")], ["down"]),
     ],
 )
-def test_the_members_results(answers: list[Any], results: list[Any]) -> None:
-    assert compare(*([CopyPart(), each] for each in answers)) == results
+def test_verify_reports_divergence_or_error_for_each_member(
+    answers: list[Any], results: list[Any]
+) -> None:
+    assert compare(*([CallEnvelope(), each] for each in answers)) == results
 
 
-def test_a_member_that_is_too_old_is_not_said_to_differ() -> None:
+def test_member_on_0_3_is_not_reported_as_diverged() -> None:
     new, old = compare([NEW], [OF_0_3])
     assert new == ""
     assert "runs raftdjango 0.3 or older" in old
 
 
-def test_the_progress() -> None:
+def test_verify_reports_progress() -> None:
     shown = []
-    answers = [CopyPart(), CopyPart(offset=10, size=40), NEW]
+    answers = [CallEnvelope(), CallEnvelope(offset=10, size=40), NEW]
     compare(answers, progress=lambda done, total: shown.append(done / total))
     assert shown == [0, 0.25, 1]
 
 
-def test_a_member_that_is_leaving_may_have_the_name_of_its_successor() -> None:
+def test_verify_skips_leaving_member_with_the_id_of_its_successor() -> None:
     former = {"id": "0", "address": "", "wanted": "leaving"}
     assert compare([NEW], [NEW], former=[former]) == ["", ""]

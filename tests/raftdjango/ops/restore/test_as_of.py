@@ -15,8 +15,8 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
 from raftdjango.fileio.progress import no_progress
-from raftdjango.ops.restore import local_cluster, moments, undo
-from raftdjango.ops.verbs import backups
+from raftdjango.ops.restore import local_cluster, restore_points, undo
+from raftdjango.ops.subcommands import backups
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of
 
@@ -26,7 +26,7 @@ def shop(tmp_path: Path, settings) -> Iterator[Shop]:
     with closing(Shop(tmp_path)) as shop:
         settings.TIME_ZONE = "UTC"
         settings.RAFTDJANGO = {
-            "ARCHIVE": shop.folder,
+            "ARCHIVE": shop.directory,
             "DATA_DIR": tmp_path / "raft",
             "NODES": {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"},
         }
@@ -36,11 +36,11 @@ def shop(tmp_path: Path, settings) -> Iterator[Shop]:
 @pytest.fixture
 def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """This machine has the shop's database, and its raftnode is down."""
-    use_database(shop.folder.with_name("source"), monkeypatch)
+    use_database(shop.directory.with_name("source"), monkeypatch)
 
 
 def create_undo_point(restored_bytes: int = 0) -> undo.UndoPoint:
-    check = undo.DatabaseCheck("default")
+    check = undo.BackgroundIntegrityCheck("default")
     return undo.create_undo_point("default", restored_bytes, check, no_progress, no_progress)
 
 
@@ -66,12 +66,12 @@ def counts(found: dict[str, Any]) -> dict[int, dict[str, tuple[Any, ...]]]:
     }
 
 
-def damage(shop: Shop, piece: Any) -> None:
-    path = shop.folder / piece.name
+def damage(shop: Shop, archive_file: Any) -> None:
+    path = shop.directory / archive_file.name
     path.write_bytes(path.read_bytes()[:-1] + b"?")
 
 
-def test_history_finds_the_deletion_among_other_writes_and_says_how_to_go_back(shop: Shop) -> None:
+def test_history_finds_a_deletion_and_suggests_restore_commands(shop: Shop) -> None:
     shop.order(3660, clock="12:00")
     shop.write(sql("INSERT INTO shop_line (order_id) SELECT id FROM shop_order LIMIT 200"))
     for n in range(6):
@@ -89,11 +89,12 @@ def test_history_finds_the_deletion_among_other_writes_and_says_how_to_go_back(s
         "   12  14:03:00.250  n2       shop_line                          200",
         "                              shop_order                       3,660",
         "",
-        "6 smaller ones are left out. To see them, narrow the time, name a --table, or raise --limit.",
-        "The most rows were deleted or overwritten at index 12.",
-        "To bring back the deleted rows, and keep all later writes:",
+        "Smaller transactions not shown: 6. To see them, choose a shorter period, filter with "
+        "--table, or increase --limit.",
+        "The change at index 12 deleted or overwrote the most rows.",
+        "To restore the deleted rows and keep all later writes, run:",
         "    manage.py raftctl restore --as-of 11 --missing-rows shop_order",
-        "To put the whole database back to just before it:",
+        "To restore the whole database to its state just before that change, run:",
         "    manage.py raftctl restore --as-of 11",
     ]
     assert list(counts(history("--table", "shop_line", "--since", str(bad)))) == [bad]
@@ -102,8 +103,8 @@ def test_history_finds_the_deletion_among_other_writes_and_says_how_to_go_back(s
 
 
 @pytest.mark.parametrize("is_watched", [False, True])
-def test_history_counts_what_really_happened(shop: Shop, is_watched: bool) -> None:
-    if is_watched:  # The applier then has triggers of its own beside those that count.
+def test_history_counts_the_rows_that_each_operation_changed(shop: Shop, is_watched: bool) -> None:
+    if is_watched:  # The applier's event triggers then run along with the counting triggers.
         shop.apply(Subscribe("shop_order", ""), Subscribe("shop_line", "a task"))
     expected: dict[int, Any] = {
         3: {"shop_line": (0, 0, 0, "created"), "shop_order": (0, 0, 0, "created")}
@@ -163,20 +164,24 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
     before = shop.order(clock="12:02:58.500")
     last = shop.write(sql("DELETE FROM shop_order"), clock="12:03")
     shop.flush()
-    moved, target = shutil.copytree(shop.folder, tmp_path / "moved"), tmp_path / "then"
+    moved, target = shutil.copytree(shop.directory, tmp_path / "moved"), tmp_path / "then"
     settings.TIME_ZONE, settings.RAFTDJANGO = "Europe/Berlin", {"DATA_DIR": tmp_path / "none"}
     backup = ["backup", target, "--archive", moved, "--as-of"]
 
     assert raftctl(*backup, "2025-06-02 14:02:59").splitlines()[0] == (
-        '"2025-06-02 14:02:59" is 2025-06-02 14:02:59+02:00. The last entry up to then is log '
-        f"index {before}, of 2025-06-02 14:02:58.500+02:00."
+        '"2025-06-02 14:02:59" is 2025-06-02 14:02:59+02:00. The last entry up to that time is log '
+        f"index {before}, written at 2025-06-02 14:02:58.500+02:00."
     )
     assert contents_of(target) == shop.states[before]
     for text in ("now", "latest", last):
-        assert "The archive ends there." in raftctl(*backup, text)
+        assert "This is the last entry in the archive." in raftctl(*backup, text)
         assert contents_of(target) == shop.states[last]
     assert json.loads(raftctl(*backup, before, "--json"))["as_of"]["index"] == before
-    for text, why in [("2025-06-01", "begins after"), (99, "ends before"), ("soon", "not underst")]:
+    for text, why in [
+        ("2025-06-01", "begins after"),
+        (99, "ends before"),
+        ("soon", "not a recognized time"),
+    ]:
         with pytest.raises(CommandError, match=why):
             raftctl(*backup, text)
     with pytest.raises(CommandError, match="has no archive"):
@@ -195,49 +200,53 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
         ["backup", "file", "--as-of", ""],
     ],
 )
-def test_options_that_do_not_go_together_are_refused(arguments: list[str]) -> None:
-    with pytest.raises(CommandError) as refusal:
+def test_incompatible_options_exit_with_status_2(arguments: list[str]) -> None:
+    with pytest.raises(CommandError) as caught:
         raftctl(*arguments)
-    assert refusal.value.returncode == 2
+    assert caught.value.returncode == 2
 
 
-def test_a_damaged_piece_is_named_with_the_last_moment_before_it(
+def test_corrupt_segment_is_reported_with_the_last_restore_point(
     shop: Shop, tmp_path: Path
 ) -> None:
     sound = shop.order(clock="10:00")
     shop.flush()
     lost = shop.order(clock="11:00")
-    (piece,) = shop.flush()
+    (archive_file,) = shop.flush()
     shop.base()
     later = shop.order(clock="12:00")
     shop.order(clock="13:00")
     shop.flush()
     shop.apply(None)
-    damage(shop, piece)
+    damage(shop, archive_file)
     damage(shop, shop.base())
     shop.flush()
 
     found = history()
     assert list(counts(found)) == [3, sound, later, later + 1]
-    assert piece.name in found["problems"][0]
+    assert archive_file.name in found["problems"][0]
     backup = ["backup", tmp_path / "then", "--as-of"]
-    assert "is damaged: its checksum is wrong. Other pieces" in raftctl(*backup, "latest")
+    assert "is corrupt: its checksum does not match. Other archive files" in raftctl(
+        *backup, "latest"
+    )
     shop.timeline.refresh()
     damage(shop, shop.timeline.bases[1])
-    with pytest.raises(CommandError, match=f"(?s){piece.name} is damaged.*is entry {sound} "):
+    with pytest.raises(
+        CommandError, match=f"(?s){archive_file.name} is corrupt.*is entry {sound} "
+    ):
         raftctl(*backup, lost)
 
 
 @pytest.mark.usefixtures("on_a_node")
-def test_an_archive_that_lags_is_not_taken_for_a_quiet_site(shop: Shop, tmp_path: Path) -> None:
+def test_lagging_archive_is_not_mistaken_for_an_idle_site(shop: Shop, tmp_path: Path) -> None:
     archived = shop.order(clock="10:00")
     shop.flush()
     shop.order(clock="11:00")
     backup = ["backup", tmp_path / "then", "--as-of"]
     with pytest.raises(CommandError, match=f"ends with entry {archived} .* has later entries"):
         raftctl(*backup, "2025-06-02 12:00")
-    assert f"as of index {archived}," in raftctl(*backup, "latest")
-    assert "lacks later entries" in history()["notes"][0]
+    assert f"as of index {archived} (" in raftctl(*backup, "latest")
+    assert "later entries that are not in the archive" in history()["notes"][0]
 
     (tmp_path / "raft" / "default").mkdir(parents=True)
     for _ in range(4):
@@ -254,13 +263,13 @@ def test_all_databases_are_backed_up_as_of_one_time(
 ) -> None:
     shop.flush()
     clock = iter(range(at("10:00"), at("11:00"), 1000))
-    monkeypatch.setattr(moments, "now_ms", lambda: next(clock))
+    monkeypatch.setattr(restore_points, "now_ms", lambda: next(clock))
     monkeypatch.setattr(backups, "backup_order", lambda: ["default", "default"])
     told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "10 minutes ago")
     assert told.count("is 2025-06-02 09:50:00+00:00.") == 2
 
 
-def test_a_cluster_that_was_never_archived_is_not_taken_for_the_one_before_it(
+def test_unarchived_cluster_is_not_mistaken_for_its_predecessor(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     last = shop.order()
@@ -268,9 +277,9 @@ def test_a_cluster_that_was_never_archived_is_not_taken_for_the_one_before_it(
     Shop(tmp_path / "new", cluster_id=b"\xee" * 16, time_ms=at("15:00")).close()
     use_database(tmp_path / "new" / "source", monkeypatch)
     backup = ["backup", tmp_path / "then", "--as-of", "10 minutes ago"]
-    with pytest.raises(CommandError, match=f"nothing of this .*--timeline {shop.timeline.name}"):
+    with pytest.raises(CommandError, match=f"no data from this .*--timeline {shop.timeline.name}"):
         raftctl(*backup)
-    assert f"as of index {last}," in raftctl(*backup, "--timeline", shop.timeline.name)
+    assert f"as of index {last} (" in raftctl(*backup, "--timeline", shop.timeline.name)
 
 
 def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Path) -> None:
@@ -278,12 +287,12 @@ def test_a_second_cluster_in_the_same_archive_is_named(shop: Shop, tmp_path: Pat
     shop.flush()
     with closing(Shop(tmp_path / "new", cluster_id=b"\xee" * 16, time_ms=at("15:00"))) as new:
         new.order(2)
-    shutil.copytree(new.folder, shop.folder, dirs_exist_ok=True)
+    shutil.copytree(new.directory, shop.directory, dirs_exist_ok=True)
     old = shop.timeline.name
 
     told = raftctl("backup", tmp_path / "b", "--as-of", index)
-    assert f"This is {new.timeline.name} (" in told
-    assert f"With --timeline you can choose {old} (" in told
+    assert f"The selected timeline is {new.timeline.name} (" in told
+    assert f"Use --timeline to select another: {old} (" in told
     assert "This cluster's timeline begins" in history()["notes"][1]
     assert f"add: --timeline {old}" in history()["notes"][0]
     assert f"restore --timeline {old} --as-of {index - 1}" in raftctl("history", "2025-06-02 9:00")

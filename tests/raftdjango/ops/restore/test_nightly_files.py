@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
@@ -23,7 +23,7 @@ def file_taken(directory, alias):
         return str(file.path)
 
 
-def test_a_folder_of_the_nightly_maintenance_gives_its_newest_files(tmp_path):
+def test_newest_backups_are_selected_from_a_nightly_directory(tmp_path):
     names = ["default-20250601T030000", "default-20250602T030000", "other-20250602T030001", "other"]
     for name in (*names, "default-3-20250601T030002"):  # The last is of another database.
         (tmp_path / f"{name}.sqlite3").touch()
@@ -45,7 +45,7 @@ def migrated(*days):
         ("CREATE TABLE raft_file (id)", "", "CREATE TABLE raft_file (id)"),
     ],
 )
-def test_the_nightly_files_of_an_empty_cluster_are_not_taken(tmp_path, lost, empty, recovered):
+def test_nightly_backups_of_an_empty_cluster_are_rejected(tmp_path, lost, empty, recovered):
     def night(day, script):
         with closing(sqlite3.connect(file := tmp_path / f"default-2025060{day}T03.sqlite3")) as db:
             db.executescript(script)
@@ -55,7 +55,7 @@ def test_the_nightly_files_of_an_empty_cluster_are_not_taken(tmp_path, lost, emp
         return file_taken(tmp_path, "default")
 
     last, *later = night(1, lost), night(2, empty), night(3, empty)
-    with pytest.raises(CommandRefused, match="without the data of default-20250601T"):
+    with pytest.raises(OperationAborted, match="without the data in default-20250601T"):
         taken()
     for file in later:
         shutil.move(file, f"{file}.away")

@@ -17,7 +17,7 @@ from raftdjango.entries import decode_command
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.link.calls import Upload
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import pending as restore
 from raftdjango.ops.restore.pending import PendingRestore
 
@@ -48,7 +48,7 @@ def quiet(done: int, total: int) -> None:
     ("away", "goes"),
     [([], True), (["n2"], True), (["n3", "watcher"], True), (["n2", "n3"], False)],
 )
-def test_a_majority_of_the_voters_has_it_first(
+def test_upload_must_reach_a_majority_of_voters(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch, away: list[str], goes: bool
 ) -> None:
     def send(self: Any, members: Any, progress: Any) -> dict[str, str]:
@@ -61,15 +61,15 @@ def test_a_majority_of_the_voters_has_it_first(
         digest, failures = pending.send(quiet, quiet)
         assert failures == [f"{name}: does not answer" for name in away]
         (kept,) = pending.path.parent.glob("*.sqlite3")
-        assert kept.name == f"{digest.hex()}.{1000 + restore.KEPT_MS}.sqlite3"
+        assert kept.name == f"{digest.hex()}.{1000 + restore.UPLOAD_RETENTION_MS}.sqlite3"
     else:
-        with pytest.raises(CommandRefused, match=r"Nothing was changed.*\n.*n2: does not answer"):
+        with pytest.raises(OperationAborted, match=r"Nothing was changed.*\n.*n2: does not answer"):
             pending.send(quiet, quiet)
         assert pending.path.exists()
 
 
 @pytest.mark.parametrize("keeps_early_chunks", [True, False], ids=["this release", "0.3"])
-def test_an_upload_arrives_although_its_chunks_overtake_each_other(
+def test_upload_succeeds_with_chunks_out_of_order(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch, keeps_early_chunks: bool
 ) -> None:
     pending.path.write_bytes(data := bytes(range(200)))
@@ -85,7 +85,7 @@ def test_an_upload_arrives_although_its_chunks_overtake_each_other(
         batches.append(len(items))
         return [send(each) for each in reversed(items)]
 
-    caller = SimpleNamespace(member=lambda *_: nullcontext(SimpleNamespace(ask=receive)))
+    caller = SimpleNamespace(member=lambda *_: nullcontext(SimpleNamespace(call_blocking=receive)))
     monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: caller)
     monkeypatch.setattr(restore, "map_in_threads", last_first)
     monkeypatch.setattr(restore, "CHUNK_BYTES", 19)
@@ -95,15 +95,15 @@ def test_an_upload_arrives_although_its_chunks_overtake_each_other(
     assert batches[1:] == ([4, 4, 3] if keeps_early_chunks else [4] + [1] * 10)
 
 
-def test_it_waits_for_as_long_as_the_database_is_being_replaced(
+def test_commit_waits_while_the_database_is_being_replaced(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     propose = mock.Mock(side_effect=CommitUncertain("No leader."))
     client = SimpleNamespace(cluster_time_ms=lambda: 1000, propose=propose)
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
-    with pytest.raises(CommandRefused, match="not known yet"):
+    with pytest.raises(OperationAborted, match="not known yet"):
         pending.commit(bytes(32))
-    assert propose.call_args.kwargs["patient"]
+    assert propose.call_args.kwargs["wait_while_applying"]
 
 
 def test_the_entry_expires_no_later_than_the_members_delete_the_file(
@@ -112,11 +112,14 @@ def test_the_entry_expires_no_later_than_the_members_delete_the_file(
     monkeypatch.setattr(restore, "FileUpload", lambda *_: SimpleNamespace(send=lambda *_: {}))
     digest, _ = pending.send(quiet, quiet)
     propose = mock.Mock(side_effect=CommitUncertain("No leader."))
-    client = SimpleNamespace(cluster_time_ms=lambda: restore.KEPT_MS, propose=propose)
+    client = SimpleNamespace(cluster_time_ms=lambda: restore.UPLOAD_RETENTION_MS, propose=propose)
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
-    with pytest.raises(CommandRefused):
+    with pytest.raises(OperationAborted):
         pending.commit(digest)
-    assert decode_command(propose.call_args.args[1]).expires_at_ms == 1000 + restore.KEPT_MS
+    assert (
+        decode_command(propose.call_args.args[1]).expires_at_ms
+        == 1000 + restore.UPLOAD_RETENTION_MS
+    )
 
 
 def test_no_entry_is_proposed_once_the_file_has_expired(
@@ -125,23 +128,25 @@ def test_no_entry_is_proposed_once_the_file_has_expired(
     monkeypatch.setattr(restore, "FileUpload", lambda *_: SimpleNamespace(send=lambda *_: {}))
     digest, _ = pending.send(quiet, quiet)
     propose = mock.Mock(side_effect=CommitUncertain("It is no longer remembered."))
-    client = SimpleNamespace(cluster_time_ms=lambda: 2 * restore.KEPT_MS, propose=propose)
+    client = SimpleNamespace(
+        cluster_time_ms=lambda: 2 * restore.UPLOAD_RETENTION_MS, propose=propose
+    )
     monkeypatch.setattr(restore, "node_client", lambda alias: client)
-    with pytest.raises(CommandRefused, match=r"Nothing was changed.* Run the command again"):
+    with pytest.raises(OperationAborted, match=r"Nothing was changed.* Run the command again"):
         pending.commit(digest)
     propose.assert_not_called()
 
 
-def test_the_progress_of_an_upload_does_not_stay_with_a_member_that_has_failed(
+def test_upload_progress_ignores_a_failed_member(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def member(name: str, address: str) -> Any:
         def ask(upload: Upload) -> SimpleNamespace:
-            if name == "n2" and upload.offset >= restore.WINDOW:
+            if name == "n2" and upload.offset >= restore.CHUNKS_IN_FLIGHT_MAX:
                 raise OSError("its disk is full")
             return SimpleNamespace(offset=upload.offset + 1)
 
-        return nullcontext(SimpleNamespace(ask=ask))
+        return nullcontext(SimpleNamespace(call_blocking=ask))
 
     monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: SimpleNamespace(member=member))
     monkeypatch.setattr(restore, "map_in_threads", lambda send, items: [*map(send, items)])
@@ -152,7 +157,7 @@ def test_the_progress_of_an_upload_does_not_stay_with_a_member_that_has_failed(
     progress.assert_called_with(6, 6)
 
 
-def test_ctrl_c_waits_for_no_silent_member() -> None:
+def test_ctrl_c_does_not_wait_for_an_unresponsive_member() -> None:
     """The threads of a pool would keep the process from exiting."""
     code = """
 import os, signal, threading
@@ -172,3 +177,13 @@ except KeyboardInterrupt:
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert done.stdout == "interrupted\n", done.stderr
+
+
+def test_upload_that_fails_without_a_message_is_reported_as_failed(pending, monkeypatch):
+    def member(name, address):
+        raise TimeoutError
+
+    monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: SimpleNamespace(member=member))
+    upload = restore.FileUpload("default", pending.path, b"", 1000)
+    recipients = [restore.Recipient("n2", "", voter=True)]
+    assert upload.send(recipients, mock.Mock()) == {"n2": "TimeoutError"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import rehearsal
 from tests.raftdjango.ops.archives import Shop
 from tests.raftdjango.ops.restore.test_as_of import damage, on_a_node, shop  # noqa: F401
@@ -19,19 +19,21 @@ from tests.raftdjango.ops.restore.test_as_of import damage, on_a_node, shop  # n
     ("fault", "why"),
     [
         ("", ""),
-        ("lag", "lacks entries"),
-        ("base", "is damaged"),
-        ("rows", "has, in shop_line"),
-        ("gap", "entries 3 to 3 are missing"),
+        ("lag", "is missing entries"),
+        ("base", "is corrupt"),
+        ("rows", "these tables: shop_line"),
+        ("gap", "Entries 3 to 3 are missing"),
     ],
 )
-def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, why: str) -> None:
+def test_rehearsal_detects_faults_that_would_break_a_restore(
+    shop: Shop, fault: str, why: str
+) -> None:
     shop.order()
     if fault == "rows":
         shop.connection.execute("INSERT INTO shop_line VALUES (1, 1)")
-    (piece,) = shop.flush()
+    (segment,) = shop.flush()
     if fault == "gap":
-        (shop.folder / piece.name).unlink()
+        (shop.directory / segment.name).unlink()
     base = shop.base()
     last = shop.order()
     if fault != "lag":
@@ -41,11 +43,11 @@ def test_the_rehearsal_finds_what_would_spoil_a_restore(shop: Shop, fault: str, 
     if not fault:
         assert rehearsal.rehearse("default", open_archive("default")) == last
         return
-    with pytest.raises((ArchiveError, CommandRefused), match=why):
+    with pytest.raises((ArchiveError, OperationAborted), match=why):
         rehearsal.rehearse("default", open_archive("default"))
 
 
 @pytest.mark.usefixtures("shop")
-def test_the_rehearsal_goes_on_after_a_database_that_fails_and_names_each() -> None:
-    with pytest.raises(CommandRefused, match=r"(?s)database default has.*database \w+ has failed"):
+def test_rehearsal_continues_after_a_failure_and_reports_each_database() -> None:
+    with pytest.raises(OperationAborted, match=r"(?s)database default failed.*database \w+ failed"):
         rehearsal.rehearse_all()

@@ -10,7 +10,7 @@ import pytest
 
 from raftdjango.archive import ArchiveError
 from raftdjango.entries import Barrier
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster, resolver
 from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
 from tests.raftdjango.ops.restore.test_sites import ALIASES, restored, site  # noqa: F401
@@ -32,10 +32,10 @@ class Case(NamedTuple):
     scope: Scope = Scope.RESTORE_SITE
 
 
-NO_SITE = Fails("has no site with data")
+NO_SITE = Fails("contains no site with data")
 CONCURRENT = Fails("Several clusters wrote")
-STARTED_EMPTY = Fails("began without the data")
-NOT_ARCHIVED = Fails("nothing of this machine's cluster")
+STARTED_EMPTY = Fails("started without the data")
+NOT_ARCHIVED = Fails("no data from this machine's cluster")
 
 CASES = [
     Case("S1", ["used", "local used"], "a", timeline="a0"),
@@ -68,7 +68,7 @@ CASES = [
     Case(
         "D1",
         ["unmarked used still-writing", "unmarked used"],
-        Fails("does not tell which timeline of other"),
+        Fails("Cannot determine which timeline of the database other"),
         timeline="a0",
     ),
     Case("D2", ["used", "local used"], "a", timeline="a", scope=Scope.DATABASE),
@@ -110,7 +110,7 @@ def build(site, archive, name, hour, description):
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.row}: {', '.join(case.sites)}")
-def test_the_decision_tables(site, tmp_path, case):
+def test_resolver_follows_its_decision_tables(site, tmp_path, case):
     archive = tmp_path / "archive"
     archive.mkdir()
     sites = {
@@ -118,7 +118,7 @@ def test_the_decision_tables(site, tmp_path, case):
         for name, hour, description in zip("abc", (9, 10, 11), case.sites, strict=False)
     }
     if isinstance(case.expected, Fails):
-        with pytest.raises((CommandRefused, ArchiveError), match=case.expected.message):
+        with pytest.raises((OperationAborted, ArchiveError), match=case.expected.message):
             restored(case.timeline, case.as_of, case.scope)
     else:
         assert restored(case.timeline, case.as_of, case.scope) == sites[case.expected].names
@@ -133,7 +133,7 @@ def test_foreign_entries_are_read_only_if_the_timeline_is_named(site, monkeypatc
     local = site("a", "09:00", is_here=True).use("09:10")
     monkeypatch.setattr(local_cluster, "_raftnode_is_listening", lambda alias: True)
     monkeypatch.setattr(local_cluster, "_has_foreign_entries", lambda *arguments: True)
-    with pytest.raises(CommandRefused, match="entries that are not this cluster's"):
+    with pytest.raises(OperationAborted, match="entries that do not belong to this cluster"):
         restored()
     assert restored(local.names["default"]) == local.names
 
@@ -149,7 +149,9 @@ def test_foreign_entries_are_read_only_if_the_timeline_is_named(site, monkeypatc
         (ALIASES, "other", True, "", Scope.READ_SITE),
     ],
 )
-def test_the_scope_for_one_database(monkeypatch, aliases, alias, has_tables, timeline, expected):
+def test_scope_for_one_database_depends_on_aliases_tables_and_timeline(
+    monkeypatch, aliases, alias, has_tables, timeline, expected
+):
     monkeypatch.setattr(resolver, "replicated_aliases", lambda: aliases)
     monkeypatch.setattr(local_cluster, "has_tables", lambda alias: has_tables)
     assert scope_for_one_database(alias, timeline) is expected

@@ -1,4 +1,4 @@
-"""A project with two databases is one site: in its archive, its backups and its commands."""
+"""The archive, backups and commands treat a project's two databases as one site."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.checks.storages import BACKEND
 from raftdjango.entries import MigrationLock, Restore, WriteSet
-from raftdjango.ops.errors import CommandRefused
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster, plan, sites
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.verbs import backups, restoring
-from raftdjango.ops.verbs.operation import Dialog
-from raftdjango.ops.verbs.restore_text import SourcePrinter
-from raftdjango.ops.verbs.restoring import Restore as RestoreVerb
+from raftdjango.ops.subcommands import backups, restoring
+from raftdjango.ops.subcommands.operation import Dialog
+from raftdjango.ops.subcommands.restore_text import SourcePrinter
+from raftdjango.ops.subcommands.restoring import Restore as RestoreVerb
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.databases import rows, stock_database
@@ -37,13 +37,13 @@ NOTE = "CREATE TABLE note (id integer PRIMARY KEY)"
 class Site:
     """Both databases of a site, which has been migrated."""
 
-    def __init__(self, folder, name, clock, *, has_marks=True):
-        self.folder, self.databases = folder / name, {}
-        self.folder.mkdir()
+    def __init__(self, directory, name, clock, *, has_marks=True):
+        self.directory, self.databases = directory / name, {}
+        self.directory.mkdir()
         for number, alias in enumerate(ALIASES):
             ids = {"group": alias, "cluster_id": bytes.fromhex(f"{name}{number}" * 16)}
             self.databases[alias] = each = ArchivedDatabase(
-                folder / "archive", self.folder / alias, time_ms=at(clock), **ids
+                directory / "archive", self.directory / alias, time_ms=at(clock), **ids
             )
             each.apply(MigrationLock(b"holder", 10**9))
             self._write(each, NOTE, fence=b"holder")
@@ -63,7 +63,7 @@ class Site:
 
     def restore(self, *aliases):
         for each in map(self.databases.get, aliases):
-            file = stock_database(self.folder / f"file-{each.archive.group}", NOTE)
+            file = stock_database(self.directory / f"file-{each.archive.group}", NOTE)
             each.applier.find_file = lambda digest, file=file: file
             each.apply(Restore(bytes(32))), each.flush(), each.base()
         return self
@@ -71,7 +71,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path, settings, monkeypatch):
-    """Makes a site in the archive. This machine is one of it if it `is_here`."""
+    """A function that archives a site. With `is_here`, this machine belongs to that site."""
     settings.TIME_ZONE = "UTC"
     settings.RAFTDJANGO = {
         "ARCHIVE": tmp_path / "archive",
@@ -81,8 +81,8 @@ def site(tmp_path, settings, monkeypatch):
     }
     monkeypatch.setattr(backups, "backup_order", lambda: ALIASES)
 
-    def live_in(folder):
-        monkeypatch.setattr(local_cluster, "database_path", folder.joinpath)
+    def live_in(directory):
+        monkeypatch.setattr(local_cluster, "database_path", directory.joinpath)
 
     live_in(tmp_path / "empty")
     with ExitStack() as stack:
@@ -92,7 +92,7 @@ def site(tmp_path, settings, monkeypatch):
             for each in made.databases.values():
                 stack.enter_context(closing(each))
             if is_here:
-                live_in(made.folder)
+                live_in(made.directory)
             return made
 
         yield site
@@ -119,7 +119,7 @@ def restored(timeline="", as_of="latest", scope=Scope.RESTORE_SITE):
     return {alias: result["as_of"]["timeline"] for alias, result in results.items()}
 
 
-def test_one_name_stands_for_all_databases(site, saved):
+def test_one_timeline_name_selects_the_site_for_all_databases(site, saved):
     live = site("a", "09:00").use("09:10")
     staging = site("b", "10:00").use("10:10")
     live.use("11:00", ["default"])  # Its other database looks as if it had ended before staging.
@@ -136,7 +136,7 @@ def test_the_other_sites_are_listed_once(site, tmp_path):
     site("a", "09:00").use("09:10")
     site("b", "10:00").use("10:10")
     told = raftctl("backup", tmp_path / "all", "--all", "--as-of", "latest")
-    assert told.count("With --timeline") == 1
+    assert told.count("Use --timeline to select") == 1
 
 
 def test_timelines_without_marks_are_matched_by_time_where_that_is_certain(site, saved):
@@ -145,27 +145,27 @@ def test_timelines_without_marks_are_matched_by_time_where_that_is_certain(site,
     assert saved("--as-of", "latest") == new.names
     assert saved("--as-of", "2025-06-02 09:30") == old.names
     old.use("11:00")
-    with pytest.raises(CommandError, match="does not tell which timeline of other"):
+    with pytest.raises(CommandError, match="Cannot determine which timeline of the database other"):
         saved("--as-of", "latest", "--timeline", "a0")
 
 
 @pytest.mark.parametrize("done", [(), ("default",), ("other",)])
 @pytest.mark.parametrize("is_here", [True, False])
-def test_a_cluster_that_was_only_migrated_or_half_restored_is_not_the_site(site, done, is_here):
+def test_restore_skips_a_migrated_or_half_restored_cluster(site, done, is_here):
     lost = site("a", "09:00").use("09:10")
     site("b", "10:00", is_here=is_here).restore(*done)
     assert restored() == lost.names
 
 
 @pytest.mark.parametrize("is_here", [True, False])
-def test_a_restored_cluster_is_the_site(site, is_here):
+def test_restore_selects_a_fully_restored_cluster(site, is_here):
     site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=is_here).restore(*ALIASES)
     assert restored() == new.names
     assert restored() == new.use("10:10").names
 
 
-def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypatch):
+def test_restore_selects_a_restored_cluster_that_already_had_shard_keys(site, monkeypatch):
     monkeypatch.setattr(sites, "KEYS_ALIAS", "other")
     site("a", "09:00").use("09:10")
     new = site("b", "10:00").use("10:10", ["other"]).restore("default")
@@ -173,28 +173,28 @@ def test_a_restored_cluster_that_had_all_keys_already_is_the_site(site, monkeypa
 
 
 @pytest.mark.parametrize("is_here", [True, False])
-def test_an_empty_cluster_that_was_used_is_neither_replaced_nor_taken_unnamed(site, saved, is_here):
+def test_used_cluster_that_started_empty_requires_timeline_option(site, saved, is_here):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=is_here).use("10:10", ["default"])
-    with pytest.raises(CommandRefused, match="began without the data") as refusal:
+    with pytest.raises(OperationAborted, match="started without the data") as caught:
         restored()
-    assert restored(re.search(r"--timeline ([\w-]+)", str(refusal.value))[1]) == lost.names
+    assert restored(re.search(r"--timeline ([\w-]+)", str(caught.value))[1]) == lost.names
     assert restored(new.names["default"]) == saved("--as-of", "latest") == new.names
 
 
 @pytest.mark.parametrize("is_here", [True, False])
 @pytest.mark.parametrize("as_of", ["now", "1 minute ago"])
-def test_a_time_that_means_the_latest_moment_takes_no_empty_cluster(site, is_here, as_of):
+def test_time_after_the_last_entry_does_not_select_an_empty_cluster(site, is_here, as_of):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=is_here)
     assert restored(as_of=as_of) == lost.names
     new.use("10:10", ["default"])
-    with pytest.raises(CommandRefused, match="began without the data"):
+    with pytest.raises(OperationAborted, match="started without the data"):
         restored(as_of=as_of)
     assert restored(lost.names["default"], as_of) == lost.names
 
 
-def test_a_site_that_began_empty_goes_back_in_its_own_history_unasked(site):
+def test_site_that_started_empty_restores_its_own_past_by_default(site):
     site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=True).use("10:10").use("10:20")
     assert restored(as_of="2025-06-02 10:15") == new.names
@@ -203,7 +203,7 @@ def test_a_site_that_began_empty_goes_back_in_its_own_history_unasked(site):
 @pytest.mark.parametrize("as_of", ["latest", "now"])
 def test_an_archive_without_a_site_restores_nothing(site, as_of):
     site("a", "09:00", is_here=True)
-    with pytest.raises(CommandRefused, match="has no site with data"):
+    with pytest.raises(OperationAborted, match="contains no site with data"):
         restored(as_of=as_of)
 
 
@@ -230,14 +230,14 @@ def test_one_database_is_not_restored_from_a_cluster_that_was_only_migrated(
 ):
     lost = site("a", "09:00").use("09:10")
     new = site("b", "10:00", is_here=True)
-    verb = restore_one(alias, new.folder / alias, as_of="latest")
+    verb = restore_one(alias, new.directory / alias, as_of="latest")
     assert verb.result["as_of"]["timeline"] == lost.names[alias]
 
 
 @pytest.mark.parametrize(
     ("alias", "has_files"), [("default", True), ("default", False), ("other", True)]
 )
-def test_a_restore_says_that_it_leaves_the_files_of_its_rows(
+def test_restore_warns_that_uploaded_files_are_in_another_database(
     settings, tmp_path, restore_one, alias, has_files
 ):
     storage = {"BACKEND": BACKEND, "OPTIONS": {"database": "other"}}
@@ -245,7 +245,7 @@ def test_a_restore_says_that_it_leaves_the_files_of_its_rows(
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "tests.raftdjango.ops.store"]
     table = "store_scan" if has_files else "note"
     file = stock_database(tmp_path / "backup", f"CREATE TABLE {table} (id integer PRIMARY KEY)")
-    said = restore_one(alias, stock_database(tmp_path / "live"), file=str(file)).dialog.said
+    said = restore_one(alias, stock_database(tmp_path / "live"), file=str(file)).dialog.messages
     assert ("restore --all" in said[-1]) == (has_files and alias == "default")
 
 
@@ -268,7 +268,7 @@ def test_a_time_needs_no_quotes(site, tmp_path):
 def test_the_end_of_a_time_is_not_taken_for_the_backups_name(site, tmp_path, monkeypatch, time):
     site("a", "00:00").use("09:10").use("09:20")
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(CommandError, match="Name the backup's file"):
+    with pytest.raises(CommandError, match="Specify where to write the backup"):
         raftctl("backup", "--as-of", *time.split())
     assert backups.Backup("default", Dialog(), as_of=["0:00", "2025-06-02"]).options.file
 
@@ -280,11 +280,13 @@ def warned(*arguments):
 
 
 @pytest.mark.parametrize("verb", ["history", "backup"])
-def test_a_verb_for_one_database_names_the_command_for_all(site, tmp_path, verb):
+def test_single_database_subcommand_suggests_the_command_for_all(site, tmp_path, verb):
     site("a", "09:00").use("09:10")
     arguments = [verb, *[tmp_path / "one", "--as-of", "2025-06-02 09:15"] * (verb == "backup")]
     assert warned(*arguments, "--database", "other") == warned(*arguments, "-v0") == ""
-    command = re.fullmatch(r".* default alone, .* manage.py raftctl (.*)\n", warned(*arguments))[1]
-    words = shlex.split(command.replace("FOLDER", str(tmp_path / "all")))
+    command = re.fullmatch(
+        r".* only to database default, .* manage.py raftctl (.*)\n", warned(*arguments)
+    )[1]
+    words = shlex.split(command.replace("DIRECTORY", str(tmp_path / "all")))
     assert tuple(json.loads(raftctl(*words, "--json"))) == ALIASES
     assert warned(*words) == ""

@@ -1,4 +1,4 @@
-"""Tests as a project with shards writes them. `test_project.py` runs them by `manage.py test`."""
+"""The tests of a sharded project. `test_project.py` runs them with `manage.py test`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import deliver
 from raftdjango.middleware import ReadYourWritesMiddleware, read_your_writes
 from raftdjango.shards import NoShardChosen, UnknownShardKey, all_shards, current_shard, shard
-from raftdjango.shards.current import chosen
+from raftdjango.shards.current import current_shard_or_none
 from raftdjango.shards.models import ShardKey
 from tests.raftdjango.shards.site.shop.models import Currency, Line, Order
 from tests.support.waiting import wait_until
@@ -41,13 +41,13 @@ ran: list[tuple[str, str | None]] = []
 
 @app.task
 def note(name: str) -> None:
-    ran.append((name, chosen()))
+    ran.append((name, current_shard_or_none()))
 
 
 @on_change(Line)
 @app.task
 def changed(**change: object) -> None:
-    ran.append(("changed", chosen()))
+    ran.append(("changed", current_shard_or_none()))
 
 
 def counts() -> list[int]:
@@ -66,22 +66,22 @@ class Routing(TestCase):
         ]
         assert counts() == [3, 2]
 
-    def test_a_key_is_its_text(self) -> None:
+    def test_shard_keys_are_validated_and_compared_as_text(self) -> None:
         one = uuid.uuid4()
         for key in (1, "1", enum.Enum("E", {"ONE": "1"}, type=str).ONE, one, str(one)):
             with shard(key):
                 pass
         assert {each.key for each in ShardKey.objects.all()} == {"1", str(one)}
         for wrong in (None, True, 1.0, b"1", User(pk=1)):
-            self.assertRaisesMessage(TypeError, "a str, an int or a UUID", shard, wrong)
+            self.assertRaisesMessage(TypeError, "a str, int or UUID", shard, wrong)
         for wrong in ("", "x" * 256):
             self.assertRaisesMessage(ValueError, "1 to 255 characters", shard, wrong)
 
-    def test_a_query_without_a_shard_is_refused(self) -> None:
+    def test_query_without_a_shard_is_rejected(self) -> None:
         with shard("a"):
             pass
         for query in (Order.objects.count, Order.objects.create, Order().save):
-            self.assertRaisesMessage(NoShardChosen, "shop.Order is sharded", query)
+            self.assertRaisesMessage(NoShardChosen, "shop.Order requires a shard", query)
         self.assertRaises(NoShardChosen, self.client.post, "/order")
         with shard("a"):  # As after a generator that an earlier request has left unfinished.
             self.assertRaises(NoShardChosen, self.client.post, "/order")
@@ -113,11 +113,11 @@ class Routing(TestCase):
             assert current_shard() == "shard_1"
         self.assertRaises(NoShardChosen, current_shard)
 
-    def test_an_unknown_key_need_not_get_a_shard(self) -> None:
+    def test_unknown_key_gets_no_shard_with_create_false(self) -> None:
         self.assertRaises(UnknownShardKey, shard("a", create=False).__enter__)
         assert not ShardKey.objects.exists()
 
-    def test_a_rollback_of_default_keeps_the_record(self) -> None:
+    def test_shard_assignment_survives_a_rollback_of_default(self) -> None:
         with transaction.atomic(), shard("a"):
             transaction.set_rollback(True)
         assert ShardKey.objects.get().key == "a"
@@ -134,14 +134,14 @@ class Routing(TestCase):
         with shard("b"):
             other = Order.objects.create(tenant="b")
             assert (order.line_set.count(), user.order_set.count()) == (1, 0)
-            with self.assertRaisesMessage(ValueError, "is of 'shard_0'"):
+            with self.assertRaisesMessage(ValueError, "belongs to 'shard_0'"):
                 Line.objects.create(order=order)
             assert not Line.objects.exists()
         self.assertRaises(ValueError, setattr, order.line_set.get(), "order", other)
         user.delete()
 
-    def test_an_object_of_another_shard_is_refused(self) -> None:
-        """All keys are 1 here, as they may be if they are not automatic."""
+    def test_object_of_another_shard_is_rejected(self) -> None:
+        """All primary keys are 1 here, which can happen if they are not auto-increment keys."""
         for key in "ab":
             with shard(key):
                 order = Order.objects.create(pk=1, tenant=key)
@@ -184,7 +184,7 @@ class Routing(TestCase):
             lambda: lines.bulk_create([Line(order=order)]),
         ):
             with (
-                self.assertRaisesMessage(ValueError, "shop.Order is of 'shard_1'"),
+                self.assertRaisesMessage(ValueError, "shop.Order instance belongs to 'shard_1'"),
                 transaction.atomic(using="shard_0"),
             ):
                 mistake()
@@ -206,11 +206,11 @@ class Routing(TestCase):
                 (Order.objects.create, Order.objects.update), (other.pk, 2e12)
             ):
                 with (
-                    self.assertRaisesMessage(ValueError, "among those of another shard"),
+                    self.assertRaisesMessage(ValueError, "in the key range of another shard"),
                     transaction.atomic(using="shard_0"),
                 ):
                     write(id=key)
-        with shard("b"), self.assertRaisesMessage(ValueError, "among those of another shard"):
+        with shard("b"), self.assertRaisesMessage(ValueError, "in the key range of another shard"):
             Order.objects.update_or_create(pk=mine.pk)
 
     def test_a_data_migration_has_run_in_each_shard(self) -> None:
@@ -235,7 +235,7 @@ class Routing(TestCase):
         assert await Order.objects.using(response.content.decode()).filter(tenant="a").acount() == 2
         self.assertRaises(NoShardChosen, current_shard)
 
-    def test_the_admin(self) -> None:
+    def test_admin_uses_the_shard_of_the_request(self) -> None:
         self.client.force_login(user := User.objects.create_superuser("admin"))
         form = {"user": user.pk, "line_set-TOTAL_FORMS": 0, "line_set-INITIAL_FORMS": 0}
         for key in "ab":
@@ -243,7 +243,7 @@ class Routing(TestCase):
         page = self.client.get("/admin/shop/order/", HTTP_TENANT="b").context["cl"]
         assert [each.tenant for each in page.result_list] == ["b"]
         url = f"/admin/shop/order/{page.result_list[0].pk}"
-        # The log of changes is in `default`, and knows an object only by its key.
+        # The admin's log is in `default`, and identifies an object only by its primary key.
         assert len(self.client.get(f"{url}/history/", HTTP_TENANT="b").context["action_list"]) == 1
         assert self.client.get(f"{url}/change/", HTTP_TENANT="b").status_code == 200
         for key in "ab":
@@ -251,7 +251,7 @@ class Routing(TestCase):
         assert counts() == [1, 0]
         assert self.client.get("/admin/").status_code == 200
 
-    def test_mistakes_in_settings_and_models(self) -> None:
+    def test_checks_report_invalid_settings_and_models(self) -> None:
         def found() -> list[str]:
             return [each.id for each in checks.run_checks(tags=["models"])]
 
@@ -303,7 +303,7 @@ class Tasks(TransactionTestCase):
     def test_a_task_on_commit_waits_for_its_shard_and_for_default(self) -> None:
         sent: list[str | None] = []
         task = DjangoTask()
-        task.apply_async = lambda *args, **options: sent.append(chosen())
+        task.apply_async = lambda *args, **options: sent.append(current_shard_or_none())
         for call, order, undone in product(
             (task.delay_on_commit, task.apply_async_on_commit),
             ([], ["shard_0"], ["default"], ["shard_0", "default"], ["default", "shard_0"]),

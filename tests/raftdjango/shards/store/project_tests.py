@@ -1,4 +1,4 @@
-"""Ordinary Django in a project with shards. `test_project.py` runs this by `manage.py test`."""
+"""Standard Django features with shards. `test_project.py` runs these with `manage.py test`."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Filled(TestCase):
 
 
 class Relations(Filled):
-    def test_generic_relations_within_a_shard(self) -> None:
+    def test_generic_relations_work_within_a_shard(self) -> None:
         order = self.orders[1]
         with shard(order.tenant_id) as alias:
             line = Line.objects.get()
@@ -75,7 +75,7 @@ class Relations(Filled):
             with self.assertNumQueries(0, using=alias), self.assertNumQueries(0):
                 assert (len(again.notes.all()), again.user) == (1, self.user)
             with (
-                self.assertRaisesMessage(ValueError, "shop.Order is of 'shard_0'"),
+                self.assertRaisesMessage(ValueError, "shop.Order instance belongs to 'shard_0'"),
                 transaction.atomic(using=alias),
             ):
                 Note.objects.create(target=self.orders[0])
@@ -103,7 +103,7 @@ class Relations(Filled):
         migration.unapply(state, connection.schema_editor())
         assert ContentType.objects.get(pk=before).model == "label"
 
-    def test_checks_name_what_cannot_work(self) -> None:
+    def test_checks_report_lookups_that_span_databases(self) -> None:
         assert found() == []
         for option, value, count in (
             ("search_fields", ["^user__email", "user__pk__exact", "line__order__tenant__name"], 2),
@@ -129,7 +129,7 @@ class Admin(Filled):
     def choose(self, number: int, page: str = ORDERS) -> Any:
         return self.client.post(page, {"_shard_key": self.tenants[number].pk})
 
-    def test_the_usual_options(self) -> None:
+    def test_common_admin_options_work_in_a_shard(self) -> None:
         self.choose(1)
         order = self.orders[1]
         line, note = order.line_set.get(), order.notes.get()
@@ -178,13 +178,13 @@ class Admin(Filled):
         assert self.client.get("/key", headers={"Tenant": "own"}).content == b"own"
         assert self.client.post(ORDERS, {"_shard_key": "another"}).status_code == 403
 
-    async def test_a_choice_under_asgi(self) -> None:
+    async def test_tenant_can_be_selected_under_asgi(self) -> None:
         await self.async_client.aforce_login(self.user)
         assert (await self.async_client.get(ORDERS)).status_code == 409
         await self.async_client.post(ORDERS, {"_shard_key": self.tenants[2].pk})
         self.assertContains(await self.async_client.get(ORDERS), "of c")
 
-    def test_a_choice_ends_with_the_right_to_it(self) -> None:
+    def test_tenant_selection_ends_when_the_permission_is_revoked(self) -> None:
         self.choose(1)
         User.objects.update(is_superuser=False)
         self.user.user_permissions.add(Permission.objects.get(codename="view_order"))
@@ -194,7 +194,7 @@ class Admin(Filled):
         assert list(page.context["cl"].result_list) == self.orders[:1]
         self.assertNotContains(page, "_shard_key")
 
-    def test_a_form_from_before_the_end_of_a_choice_is_not_saved_for_another_tenant(self) -> None:
+    def test_form_of_an_ended_selection_is_not_saved_for_another_tenant(self) -> None:
         self.client = Client(enforce_csrf_checks=True, headers={"Tenant": str(self.tenants[0].pk)})
         self.client.force_login(self.user)
         self.client.get("/admin/")
@@ -210,7 +210,7 @@ class Admin(Filled):
         assert self.client.post(page, stale).status_code == 403
         assert self.client.post(page, form(name="new")).status_code == 302
 
-    def test_a_form_from_before_a_choice_is_refused(self) -> None:
+    def test_form_rendered_before_a_tenant_was_selected_is_rejected(self) -> None:
         self.client = Client(enforce_csrf_checks=True)
         self.client.force_login(self.user)
         self.client.get("/admin/")
@@ -232,7 +232,7 @@ class Commands(TransactionTestCase):
 
     def setUp(self) -> None:
         fill(self)
-        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
 
     def test_a_missing_table_is_explained(self) -> None:
         with shard(self.tenants[0].pk):
@@ -245,20 +245,22 @@ class Commands(TransactionTestCase):
                 (Tenant.objects.using("shard_0").create, "tenants.Tenant"),
                 (lambda: Label.objects.using("default").update(name=""), "shop.Label"),
             ):
-                with self.assertRaisesRegex(OperationalError, f"needs {model}.* between a shard"):
+                with self.assertRaisesRegex(
+                    OperationalError, f"uses {model}.* cannot span a shard"
+                ):
                     query()
             users = list(User.objects.filter(username="boss").values_list("pk", flat=True))
             assert Order.objects.filter(user__in=users).count() == 2
         with transaction.atomic(using="shard_0"):
             connections["shard_0"].cursor().execute("DROP TABLE shop_line")
             lines = Line.objects.using("shard_0")
-            self.assertRaisesMessage(OperationalError, "lacks a migration", lines.count)
+            self.assertRaisesMessage(OperationalError, "has unapplied migrations", lines.count)
             transaction.set_rollback(True, using="shard_0")
 
-    def test_commands_say_what_they_leave_out(self) -> None:
+    def test_commands_warn_about_the_databases_that_they_skip(self) -> None:
         for command, advice in (
-            (["dumpdata"], "raftctl backup FOLDER --all"),
-            (["dumpdata", "shop.Order"], "each shard with --database"),
+            (["dumpdata"], "raftctl backup DIRECTORY --all"),
+            (["dumpdata", "shop.Order"], "each shard separately"),
             (["dumpdata", "--exclude=shop"], "raftfiles export"),
             (["showmigrations"], "migrate --plan"),
             (["sqlflush"], "--database shard_0"),
@@ -270,18 +272,20 @@ class Commands(TransactionTestCase):
         assert "shop_order" in run("sqlflush", "--database=shard_0")[0]
         assert "Database shard_1" in run("migrate", "--plan")[0]
 
-    def test_dumps_of_all_databases_bring_the_site_back(self) -> None:
+    def test_dumps_of_all_databases_restore_the_site(self) -> None:
         self.tenants[0].logo.save("logo.txt", ContentFile(b"A"))
         options = ["--natural-foreign", "--exclude=contenttypes", "--exclude=auth.permission"]
-        dumps = {alias: f"{self.folder}/{alias}.json" for alias in connections if alias != "files"}
+        dumps = {
+            alias: f"{self.directory}/{alias}.json" for alias in connections if alias != "files"
+        }
         for alias, file in dumps.items():
             run("dumpdata", *options, f"--database={alias}", f"--output={file}")
-        run("raftfiles", "export", f"{self.folder}/files")
+        run("raftfiles", "export", f"{self.directory}/files")
         assert "--database shard_0" in run("loaddata", dumps["shard_1"])[1]
         assert "--database shard_keys" in run("loaddata", dumps["shard_keys"])[1]
         keys = json.loads(Path(dumps["shard_keys"]).read_text())
         keys[0]["fields"]["database"] = "shard_7"
-        (other := self.folder / "other.json").write_text(json.dumps(keys))
+        (other := self.directory / "other.json").write_text(json.dumps(keys))
         with self.assertRaisesMessage(CommandError, "flush --all"):
             run("loaddata", str(other), "--database=shard_keys")
 
@@ -291,7 +295,7 @@ class Commands(TransactionTestCase):
         assert "raftfiles import" in run("loaddata", dumps.pop("default"))[1]
         for alias, file in dumps.items():
             assert run("loaddata", file, f"--database={alias}")[1] == ""
-        run("raftfiles", "import", f"{self.folder}/files")
+        run("raftfiles", "import", f"{self.directory}/files")
         assert Tenant.objects.get(name="a").logo.read() == b"A"
         with shard(self.tenants[1].pk):
             order = Note.objects.get().target
@@ -299,14 +303,14 @@ class Commands(TransactionTestCase):
 
     def test_after_a_flush_no_new_user_has_an_old_order(self) -> None:
         for named in ([], ["--database=default"]):
-            assert "The shards keep their rows" in run("flush", "--no-input", *named)[1]
+            assert "The shards still contain data" in run("flush", "--no-input", *named)[1]
             assert User.objects.create(username="new").pk > self.user.pk
             assert Tenant.objects.create().pk > self.tenants[-1].pk
         assert "uploaded files" in run("flush", "--no-input", "--database=files")[1]
         self.assertRaises(CommandError, run, "flush", "--all", "--database=default")
         with mock.patch("builtins.input", return_value="no"):
             assert "cancelled" in run("flush", "--all")[0]
-        assert "no key leads" in run("flush", "--no-input", "--database=shard_keys")[1]
+        assert "no shard key will refer" in run("flush", "--no-input", "--database=shard_keys")[1]
         with mock.patch("builtins.input", return_value="yes") as question:
             run("flush", "--all")
         question.assert_called_once()
@@ -320,10 +324,10 @@ class Commands(TransactionTestCase):
         self._fixture_teardown()  # type: ignore[attr-defined]
         assert default_storage.save("left.txt", ContentFile(b"B")) == "left.txt"
 
-    def test_dbbackup_is_not_taken_to_save_all(self) -> None:
+    def test_check_warns_that_dbbackup_omits_databases(self) -> None:
         installed = apps.is_installed
         with mock.patch.object(apps, "is_installed", lambda a: a == "dbbackup" or installed(a)):
             (warning,) = checks.run_checks()
-            assert "does not save shard_keys, shard_0, shard_1, files" in warning.msg
+            assert "instead: shard_keys, shard_0, shard_1, files" in warning.msg
             with override_settings(DBBACKUP_DATABASES=["default"]):
                 assert found() == []

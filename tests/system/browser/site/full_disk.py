@@ -1,4 +1,4 @@
-"""Has a raftnode find its disk full for as long as its machine's folder has the file `full`."""
+"""Simulates a full disk while the file `full` exists in the machine's directory."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from raftcore.storage.disk import Disk
 MARKER = "full"
 
 
-def install(folder: Path) -> None:
-    write, disk_usage, marker = Disk.write, shutil.disk_usage, folder / MARKER
+def install(directory: Path) -> None:
+    write, disk_usage, marker = Disk.write, shutil.disk_usage, directory / MARKER
 
     def write_if_there_is_space(*arguments: Any) -> None:
         if marker.exists():

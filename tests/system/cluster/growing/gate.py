@@ -1,6 +1,7 @@
-"""Holds a migration up, in `migrate` or in a node's applier, while a file exists on that machine.
+"""Pauses a migration, in `migrate` or in a node's applier, while a file exists on that machine.
 
-The table of gates has an index on `REVERSE(name)`. Whoever rebuilds it calls this function.
+The `Gate` model's table has an index on `REVERSE(name)`, so any process that rebuilds the table
+calls `reverse_at_gate()`.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ APPLIER, WORKER = "applier", "worker"
 
 
 class Gate:
-    """The gate of one machine's applier or workers."""
+    """Pauses either the applier or the application processes of one machine."""
 
-    def __init__(self, folder: Path, who: str) -> None:
-        self.closed = folder / f"gate of the {who} is closed"
-        self.reached = folder / f"gate of the {who} was reached"
+    def __init__(self, directory: Path, who: str) -> None:
+        self.closed = directory / f"gate of the {who} is closed"
+        self.reached = directory / f"gate of the {who} was reached"
 
     def close(self) -> None:
         self.reached.unlink(missing_ok=True)
@@ -32,6 +33,6 @@ class Gate:
             time.sleep(0.02)
 
 
-def reverse_at_gate(folder: Path, text: str) -> str:
-    Gate(folder, APPLIER if "raftnode" in sys.argv else WORKER).go_through()
+def reverse_at_gate(directory: Path, text: str) -> str:
+    Gate(directory, APPLIER if "raftnode" in sys.argv else WORKER).go_through()
     return text[::-1]

@@ -1,4 +1,4 @@
-"""What the workers of the tests of long migrations do."""
+"""Scripts that application processes run for the tests of long migrations."""
 
 from __future__ import annotations
 
@@ -19,19 +19,23 @@ from tests.support.project.models import Item
 
 
 def migrate(target: str, lease_ms: int = migration_lease.LEASE_MS) -> str:
-    """Migrate, and return the output. With a short lease, the next one soon follows a killed one."""
+    """Migrate and return the output. A short lease expires quickly if the process is killed."""
     output = io.StringIO()
-    lease = {"LEASE_MS": lease_ms, "RENEW_S": lease_ms / 6000, "ANSWER_S": lease_ms / 6000}
+    lease = {
+        "LEASE_MS": lease_ms,
+        "RENEW_INTERVAL_S": lease_ms / 6000,
+        "RESULT_TIMEOUT_S": lease_ms / 6000,
+    }
     with (
         mock.patch.multiple(migration_lease, **lease),
-        mock.patch.object(migration_progress, "QUIET_S", 0.5),
+        mock.patch.object(migration_progress, "DISPLAY_DELAY_S", 0.5),
     ):
         call_command("migrate", "growing", target, stdout=output, stderr=output)
     return output.getvalue()
 
 
 def growth_of_memory(target: str) -> int:
-    """Migrate, and return by how many MiB that has raised the peak of this process' memory."""
+    """Migrate, and return the increase in this process's peak memory use, in MiB."""
 
     def peak() -> int:
         return int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]) // 1024
@@ -59,7 +63,7 @@ def write_blindly(name: str) -> None:
 def write_or_give_up(name: str) -> None:
     connection.ensure_connection()
     connection.replication.transaction.lock.timeout_s = 0
-    with mock.patch.object(write_lock, "WAIT_S", 0.1):
+    with mock.patch.object(write_lock, "ACQUIRE_TIMEOUT_S", 0.1):
         write_blindly(name)
 
 

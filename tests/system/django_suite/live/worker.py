@@ -1,4 +1,4 @@
-"""Make a test process the web worker of a node: count its writes, and compare the nodes."""
+"""Makes the test process an application process of a node, counts writes and compares nodes."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from django.db import IntegrityError, connections, transaction
 from django.test import TestCase, TransactionTestCase
 from django.test.testcases import _AssertNumQueriesContext
 
-from raftdjango.backends.sqlite3.replication import Parts, substitutes
+from raftdjango.backends.sqlite3.replication import ConnectionComponents, component_overrides
 from raftdjango.client import Outcome
 from raftdjango.client.socket import SocketClient
 from raftdjango.entries import (
+    ApplyResultKind,
     BlindDelete,
     BlindInsert,
     BlindUpdate,
-    VerdictKind,
     WriteSet,
     decode_command,
 )
@@ -78,7 +78,9 @@ def become_worker() -> None:
     """Use the files of a node as its web worker; compare the databases of all nodes after each test."""
     leave_out()
     for alias in connections:
-        substitutes[alias] = Parts(client=lambda django: CountingClient(django.alias))
+        component_overrides[alias] = ConnectionComponents(
+            client=lambda django: CountingClient(django.alias)
+        )
         connections[alias].creation = LiveCreation(connections[alias])
         _replicas[alias] = Replicas(NODE["replicas"][alias])
     TransactionTestCase._fixture_teardown = _compare_and_flush  # type: ignore[method-assign]
@@ -106,8 +108,8 @@ class CountingClient(SocketClient):
 
     def propose(self, proposal_id: bytes, command: bytes, **how: Any) -> Outcome:
         outcome = super().propose(proposal_id, command, **how)
-        verdict = outcome.verdict
-        applied = verdict.kind is VerdictKind.APPLIED
+        verdict = outcome.apply_result
+        applied = verdict.kind is ApplyResultKind.APPLIED
         with self._lock_of_all:
             self.counted[self.kind if applied else "refused"] += 1
             if not applied:
@@ -132,7 +134,7 @@ class Flush:
     index: int
     """To where it brought the log."""
     restores: bool
-    """Whether content types and permissions were made anew, rather than left away."""
+    """Whether content types and permissions were recreated rather than omitted."""
 
 
 _replicas: dict[str, Replicas] = {}
@@ -175,7 +177,7 @@ def _compare_and_flush(case: TransactionTestCase) -> None:
 
 
 def _restores(case: TransactionTestCase | type[TestCase]) -> bool:
-    """Whether Django's flush after it makes content types anew.
+    """Whether Django's flush after this test recreates the content types.
 
     Not if it names its applications, or has the rows of migrations back: then they are made before
     the next test.

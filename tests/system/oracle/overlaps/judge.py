@@ -1,4 +1,4 @@
-"""Has stock SQLite go through the steps of overlapping programs, in the order that they had."""
+"""Replays the steps of overlapping programs on stock SQLite in their original order."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sqlite3
 from collections import Counter
 from contextlib import closing
 
-from raftdjango.write_lock.limits import ROWS_LIMIT_S
+from raftdjango.write_lock.limits import ROW_LOCK_TIMEOUT_S
 
 ALIASES, KEYS = ["default", "other"], [1, 2, 3]
 LOCKS = {"lock": {}, "skip_locked": {"skip_locked": True}, "nowait": {"nowait": True}}
@@ -61,7 +61,7 @@ class Judge:
         alias, error = failed["alias"], program["error"]
         if "nowait=True" in error:
             return "would not wait" if self._was_locked(program, failed, failed["ended"]) else ""
-        if "or the raftnode was away" in error and any(
+        if "or the raftnode was unavailable" in error and any(
             each["steps"][-1]["ended"] - each["steps"][0]["began"] > STALL_S
             for each in self._programs
         ):
@@ -74,7 +74,7 @@ class Judge:
             return ""  # Nothing that it had read has changed.
         own = steps_of(program, alias)
         has_expired = any(
-            step["action"] in LOCKS and failed["ended"] - step["began"] > ROWS_LIMIT_S
+            step["action"] in LOCKS and failed["ended"] - step["began"] > ROW_LOCK_TIMEOUT_S
             for step in own
         )
         is_for_update = failed["action"] in LOCKS or has_expired

@@ -22,9 +22,12 @@ ROUNDS = int(os.environ.get("ORACLE_ROUNDS", len(MODES)))
 
 @pytest.fixture(scope="module")
 def play(tmp_path_factory):
-    """Run one round on six workers. Return what was wrong in it, and how the programs ended."""
-    folder, settings = tmp_path_factory.mktemp("overlaps"), "tests.system.oracle.overlaps.settings"
-    with Cluster(folder, COMMIT_TIMEOUT_S=60, django_settings=settings, **STEADY) as cluster:
+    """Run one round in six processes. Return the violations and the counts of outcomes."""
+    directory, settings = (
+        tmp_path_factory.mktemp("overlaps"),
+        "tests.system.oracle.overlaps.settings",
+    )
+    with Cluster(directory, COMMIT_TIMEOUT_S=60, django_settings=settings, **STEADY) as cluster:
         cluster.start()
         cluster.leader()
         workers = [cluster.worker(name) for name in [*cluster.names] * 2]
@@ -37,14 +40,14 @@ def play(tmp_path_factory):
                 worker.begin("work", f"{seed}/{number}", mode, ALIASES[seed % 2], extra, until)
             programs = [each for worker in workers for each in worker.result()]
             judge = Judge(
-                folder / "stock.sqlite3", mode, programs, before, workers[0].call("cells")
+                directory / "stock.sqlite3", mode, programs, before, workers[0].call("cells")
             )
             return list(judge.find_wrong()), judge.counts
 
         yield play
 
 
-def test_only_those_fail_that_fail_on_sqlite(play):
+def test_transactions_fail_only_if_they_also_fail_on_sqlite(play):
     counts = Counter()
     for number, mode in enumerate(islice(cycle(MODES), ROUNDS + ROUNDS_MAX), 1):
         wrong, ended = play(mode)
@@ -55,6 +58,6 @@ def test_only_those_fail_that_fail_on_sqlite(play):
     pytest.fail(f"Too little has happened: {counts}")
 
 
-def test_a_writer_that_yields_as_soon_as_a_reader_is_caught(play):
+def test_oracle_detects_a_writer_that_yields_the_lock_too_early(play):
     rounds = (play(None, LOCK_YIELD_MS=200) for _ in range(ROUNDS_MAX))
     assert any("lets this program through" in each for wrong, _ in rounds for each in wrong)

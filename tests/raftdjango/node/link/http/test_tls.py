@@ -1,4 +1,4 @@
-"""A node speaks TLS with the files of its settings, and names each fault of a certificate."""
+"""A node serves TLS with the configured files, and reports each certificate fault."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import requests
 import uvloop
 from cryptography.hazmat.primitives import serialization
 
-from raftdjango.node.errors import StartRefused
+from raftdjango.node.errors import StartupError
 from raftdjango.node.link.client import describe_failure, new_session
 from raftdjango.node.link.http import server, tls
 from raftdjango.node.link.interface import Forward
@@ -32,11 +32,11 @@ from tests.support.waiting import TIMEOUT_S, await_until
 TOKEN = "what monitoring sends"
 
 
-def issue(folder: Path, host: str = "127.0.0.1", days: float = 100) -> dict[str, str]:
+def issue(directory: Path, host: str = "127.0.0.1", days: float = 100) -> dict[str, str]:
     """Make or renew a certificate, and return the settings that use it."""
-    list(make_certificates(folder, {"node": host}, days))
+    list(make_certificates(directory, {"node": host}, days))
     names = {"ca_file": "ca.crt", "cert_file": "node.crt", "key_file": "node.key"}
-    return {setting: str(folder / name) for setting, name in names.items()}
+    return {setting: str(directory / name) for setting, name in names.items()}
 
 
 def tls_node(name: str, **settings: Any) -> Node:
@@ -82,7 +82,7 @@ def test_small_and_large_items_travel_both_ways(run: Any, files: dict[str, str])
     async def main() -> None:
         n1, n2 = make_node("n1", ca_file=files["ca_file"]), tls_node("n2", **files)
         async with calling(n1, n2):
-            link = n1.transport._links["n2"]
+            link = n1.transport._link_by_name["n2"]
             await await_until(lambda: link.entries.outgoing and link.control.outgoing, "streams")
             large = Forward(b"id", bytes(5_000_000))
             for sender, receiver in ((n1, n2), (n2, n1)):
@@ -101,7 +101,7 @@ def test_small_and_large_items_travel_both_ways(run: Any, files: dict[str, str])
 
 
 def named_fault(n1: Node, n2: Node, caplog: Any, url: Callable[[Node], str] = https) -> str:
-    """Return what n1 says of n2, which must be the same in its status and, once, in its log."""
+    """Return the fault that n1 reports for n2, and check that it was logged exactly once."""
 
     async def main() -> str:
         async with calling(n1, n2, url):
@@ -111,7 +111,7 @@ def named_fault(n1: Node, n2: Node, caplog: Any, url: Callable[[Node], str] = ht
                 n1.transport.send("n2", HEARTBEAT)
                 await await_until(lambda: n1.group.lost, "another attempt")
             assert not n2.group.items
-            return fault.removeprefix(f"at {url(n2)}: ")
+            return fault.removeprefix(f"Error connecting to {url(n2)}: ")
 
     fault = uvloop.run(main())
     assert sum(each.startswith("Peer n2") and fault in each for each in caplog.messages) == 1
@@ -119,31 +119,35 @@ def named_fault(n1: Node, n2: Node, caplog: Any, url: Callable[[Node], str] = ht
 
 
 class TestFaults:
-    def test_forgotten_ca_file(self, files: dict[str, str], caplog: Any) -> None:
+    def test_missing_ca_file_setting_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         fault = named_fault(make_node("n1"), tls_node("n2", **files), caplog)
         assert "unable to get local issuer certificate" in fault
         assert "Set RAFTDJANGO['CA_FILE']" in fault
 
-    def test_ca_file_without_a_certificate(self, files: dict[str, str], caplog: Any) -> None:
+    def test_ca_file_without_a_certificate_is_reported(
+        self, files: dict[str, str], caplog: Any
+    ) -> None:
         n1 = make_node("n1", ca_file=files["key_file"])
         assert "CA_FILE" in named_fault(n1, tls_node("n2", **files), caplog)
 
     @pytest.mark.parametrize(
         ("mistake", "said"),
         [
-            ({"host": "other.example"}, "not valid for '127.0.0.1'). Make a certificate for"),
-            ({"days": -0.5}, "certificate has expired). Renew it"),
+            ({"host": "other.example"}, "not valid for '127.0.0.1'). Issue a certificate for"),
+            ({"days": -0.5}, "certificate has expired). Renew the"),
         ],
         ids=["wrong-name", "expired"],
     )
-    def test_certificate(self, tmp_path: Path, mistake: Any, said: str, caplog: Any) -> None:
+    def test_wrong_name_or_expired_certificate_is_reported(
+        self, tmp_path: Path, mistake: Any, said: str, caplog: Any
+    ) -> None:
         files = issue(tmp_path, **mistake)
         n1 = make_node("n1", ca_file=files["ca_file"])
         fault = named_fault(n1, tls_node("n2", **files), caplog)
         assert said in fault
-        assert f"Node n2 speaks TLS, but {fault}." in caplog.messages
+        assert f"The TLS certificate of node n2 needs attention. {fault}" in caplog.messages
 
-    def test_authority_without_key_usage(self, tmp_path: Path, caplog: Any) -> None:
+    def test_authority_without_key_usage_is_reported(self, tmp_path: Path, caplog: Any) -> None:
         key = "-newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout ca.key"
         command = f"openssl req -x509 {key} -subj /CN=ours -out ca.crt"
         subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
@@ -152,18 +156,18 @@ class TestFaults:
             tls.client_context(files["ca_file"]).verify_flags |= ssl.VERIFY_X509_STRICT
         n1 = make_node("n1", ca_file=files["ca_file"])
         fault = named_fault(n1, tls_node("n2", **files), caplog)
-        assert "does not include key usage extension). Make the authority" in fault
+        assert "does not include key usage extension). Create a new certificate authority" in fault
 
-    def test_https_against_http(self, files: dict[str, str], caplog: Any) -> None:
+    def test_https_call_to_http_node_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         n1 = make_node("n1", ca_file=files["ca_file"])
-        assert "speaks plain HTTP" in named_fault(n1, make_node("n2", **files), caplog)
+        assert "serves plain HTTP" in named_fault(n1, make_node("n2", **files), caplog)
 
-    def test_http_against_https(self, files: dict[str, str], caplog: Any) -> None:
+    def test_http_call_to_https_node_is_reported(self, files: dict[str, str], caplog: Any) -> None:
         fault = named_fault(make_node("n1"), tls_node("n2", **files), caplog, lambda n2: n2.url)
-        assert "speaks TLS only. Call it at https://" in fault
+        assert "accepts only TLS connections. Use https://" in fault
 
     @pytest.mark.parametrize("secret", ["another one", ""])
-    def test_another_secret(self, secret: str, caplog: Any) -> None:
+    def test_secret_mismatch_is_reported(self, secret: str, caplog: Any) -> None:
         n1, n2 = make_node("n1"), make_node("n2", secret=secret)
         assert "same RAFTDJANGO['SECRET']" in named_fault(n1, n2, caplog, lambda n2: n2.url)
 
@@ -216,12 +220,12 @@ def test_a_renewed_certificate_is_used_and_half_a_renewal_is_not(
         renewed = certificate.read_text()
         assert presented(node) == renewed
         assert days_left() == 3
-        assert "its certificate expires at" in caplog.text
+        assert "certificate expires at" in caplog.text
 
         other = issue(tmp_path / "other authority")
         shutil.copy(other["cert_file"], certificate)
         assert presented(node) == presented(node) == renewed
-        assert caplog.text.count("The certificate that was read before stays in use") == 1
+        assert caplog.text.count("The previous certificate remains in use") == 1
         shutil.copy(other["key_file"], files["key_file"])
         assert presented(node) == certificate.read_text() != renewed
         assert "CA_FILE" in node.server.certificate.validity().fault
@@ -234,7 +238,7 @@ def test_a_renewed_certificate_is_used_and_half_a_renewal_is_not(
 def test_clients_that_do_not_finish_a_handshake_harm_nothing(
     run: Any, files: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "HANDSHAKE_S", 0.05)
+    monkeypatch.setattr(server, "HANDSHAKE_TIMEOUT_S", 0.05)
     node = tls_node("n1", **files)
     left_open = []
 
@@ -246,7 +250,7 @@ def test_clients_that_do_not_finish_a_handshake_harm_nothing(
                 with suppress(ConnectionResetError):  # The server has closed it, bytes unread.
                     while client.recv(100):
                         pass
-        monkeypatch.setattr(server, "HANDSHAKE_S", TIMEOUT_S)
+        monkeypatch.setattr(server, "HANDSHAKE_TIMEOUT_S", TIMEOUT_S)
         for sent in (b"", b"\x16"):
             left_open.append(socket.create_connection(node.server.address))
             left_open[-1].sendall(sent)
@@ -273,20 +277,20 @@ class TestStart:
     @pytest.mark.parametrize(
         ("setting", "file", "said"),
         [
-            ("cert_file", "gone", r"CERT_FILE'\], .*gone, cannot be read: No such file"),
-            ("key_file", "gone", r"KEY_FILE'\], .*gone, cannot be read: No such file"),
-            ("key_file", "ca.key", r"not a certificate and its key.*KEY_VALUES_MISMATCH"),
-            ("cert_file", "node.key", r"not a certificate and its key"),
+            ("cert_file", "gone", r"CERT_FILE'\] \(.*gone\): No such file"),
+            ("key_file", "gone", r"KEY_FILE'\] \(.*gone\): No such file"),
+            ("key_file", "ca.key", r"not a matching certificate and key.*KEY_VALUES_MISMATCH"),
+            ("cert_file", "node.key", r"not a matching certificate and key"),
         ],
     )
-    def test_unusable_files(
+    def test_unusable_certificate_or_key_prevents_startup(
         self, settings_of_node: Any, setting: str, file: str, said: str
     ) -> None:
         path = Path(settings_of_node.ca_file).with_name(file)
-        with pytest.raises(StartRefused, match=said):
+        with pytest.raises(StartupError, match=said):
             tls.ServerCertificate(replace(settings_of_node, **{setting: path}))
 
-    def test_a_key_with_a_password(self, settings_of_node: Any) -> None:
+    def test_encrypted_key_prevents_startup(self, settings_of_node: Any) -> None:
         path = Path(settings_of_node.key_file)
         path.write_bytes(
             serialization.load_pem_private_key(path.read_bytes(), None).private_bytes(
@@ -295,5 +299,5 @@ class TestStart:
                 serialization.BestAvailableEncryption(b"password"),
             )
         )
-        with pytest.raises(StartRefused, match="Store it without a password"):
+        with pytest.raises(StartupError, match="Store it without a password"):
             tls.ServerCertificate(settings_of_node)

@@ -1,4 +1,7 @@
-"""Where stuck entries meet copies of the database. See also `tests/system/cluster/test_stuck_entry.py`."""
+"""Tests of stuck entries during reopening and snapshots.
+
+See also `tests/system/cluster/test_stuck_entry.py`.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,11 @@ import pytest
 
 from raftcore.types import Membership, SnapshotMeta
 from raftdjango.applier import statements
-from raftdjango.entries import Barrier, Pins, Statement, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResultKind, Barrier, Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.node.context import Context, Process
-from raftdjango.node.database.installing import copy_path, install
-from raftdjango.node.members.plans import continue_log
+from raftdjango.node.database.installing import install, received_snapshot_path
+from raftdjango.node.members.plans import align_log_and_roll_forward
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.waiting import wait_until
@@ -36,7 +39,7 @@ def insert_by_sql(client, key: int, text: str, timeout_s: float = NODE_TIMEOUT_S
 
 
 def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
-    """Here after a full disk. A copy of the database may be the only way past such an entry."""
+    """A full disk causes the reopening here. A snapshot may be the only way past such an entry."""
 
     def execute_until_interrupted(connection, pinning, statement) -> None:
         for _ in connection.execute(ENDLESS):
@@ -56,23 +59,23 @@ def test_a_group_is_reopened_in_the_middle_of_an_endless_entry(cluster):
     assert cluster.rows("n1") == [(1, "at last")]
 
 
-def test_a_copy_from_before_a_rejected_entry_catches_up_without_it(node):
+def test_snapshot_from_before_rejected_entry_catches_up_without_it(node):
     make_table(client := node.client())
-    database, path = node.database, node.folder / "older"
+    database, path = node.database, node.directory / "older"
     with closing(sqlite3.connect(database)) as live, closing(sqlite3.connect(path)) as older:
         live.backup(older)
         sql = "SELECT applied_index, applied_term, time_ms FROM raftdjango_state"
         meta = SnapshotMeta(*older.execute(sql).fetchone(), Membership(frozenset({"n1"})), 0)
     with mock.patch.object(statements, "execute_pinned", side_effect=MemoryError):
         rejected = insert_by_sql(client, 1, "rejected")
-    assert rejected.verdict.kind is not VerdictKind.APPLIED
+    assert rejected.apply_result.kind is not ApplyResultKind.APPLIED
     last = insert_by_sql(client, 2, "applied").log_index
     assert len(node.status()["rejected_entries"]) == 1
     node.kill()
 
     context = Context(Process(node.settings), GROUP, database)
-    context.damage = "its database is damaged"
-    path.rename(copy_path(context))
-    assert continue_log(context, meta, last)
+    context.corruption = "its database is damaged"
+    path.rename(received_snapshot_path(context))
+    assert align_log_and_roll_forward(context, meta, last)
     install(context)
     assert node.rows() == [(2, "applied")]

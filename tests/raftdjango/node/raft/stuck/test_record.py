@@ -34,16 +34,16 @@ def log_of(*entries):
     return log
 
 
-def record_in(folder):
-    return RejectionRecord(folder, first_index=1, applied_index=0)
+def record_in(directory):
+    return RejectionRecord(directory, first_index=1, applied_index=0)
 
 
-def start_node(folder, log):
+def start_node(directory, log):
     """Return the rejection and the gate of a node that has applied nothing."""
-    state = member_state(folder=folder, log=log)
-    state.folder.mkdir(exist_ok=True)
+    state = member_state(directory=directory, log=log)
+    state.directory.mkdir(exist_ok=True)
     state.core.cluster_time_ms.return_value = 50
-    state.opened.rejections = record_in(folder)
+    state.opened.rejections = record_in(directory)
     applier = mock.Mock(current=None, **{"state.applied_index": 0})
     rejection = Rejection(state, mock.Mock(), mock.Mock(applier=applier), passed_index=None)
     return rejection, applier.gate
@@ -60,12 +60,12 @@ def start_node(folder, log):
         ([(60, 100, Reject(2, "of another entry"))], (False, None)),
     ],
 )
-def test_the_log_decides(entries, decision):
+def test_committed_entries_decide_the_outcome_of_a_promise(entries, decision):
     log = log_of(*entries)
     found = Decision(log, 1)
-    found.read_on(PROMISE, commit_index=1)
+    found.read_next_batch(PROMISE, commit_index=1)
     assert not found.is_made, "only committed entries count"
-    found.read_on(PROMISE, commit_index=2)
+    found.read_next_batch(PROMISE, commit_index=2)
     assert (found.is_made, found.reason) == decision
     assert rejections_in(log, 0).get(1) == found.reason, "as `recover` finds it"
 
@@ -85,7 +85,7 @@ def test_a_restarted_node_promises_only_if_the_operator_knew(tmp_path, restarted
     assert (record_in(tmp_path).promise is not None) is promises
 
 
-def test_a_damaged_record_counts_as_a_lost_log(tmp_path):
+def test_corrupt_record_counts_as_a_lost_log(tmp_path):
     record_in(tmp_path).save_promise(PROMISE)
     path = tmp_path / layout.REJECTIONS
     path.write_bytes(path.read_bytes()[:-5])

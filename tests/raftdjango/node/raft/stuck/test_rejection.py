@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from django.db.backends.sqlite3 import _functions
 
-from raftdjango.entries import Pins, Statement, VerdictKind, WriteSet
+from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.ops.errors import CommandRefused
-from raftdjango.ops.health.status import notes_of
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.status import collect_notes
 from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
 from raftdjango.ops.repair.resync import resync
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, write
@@ -45,11 +45,11 @@ def cluster(failing, cluster):
 
 
 def begin_statement(cluster, name: str, sql: str):
-    """Propose a statement beside the test. The call's result is the verdict."""
+    """Propose a statement in the background. The call returns the apply result."""
     client, pins = cluster.client(name), Pins(bytes(16), "2026-01-01 00:00:00.000")
     body = WriteSet(0, (Statement(sql, (), pins),))
     proposal = command(body, client=client, expires_in_ms=600_000)
-    return cluster.begin(lambda: client.propose(*proposal, timeout_s=90).verdict)
+    return cluster.begin(lambda: client.propose(*proposal, timeout_s=90).apply_result)
 
 
 def stuck_entry(cluster, name: str, **members: str) -> dict:
@@ -71,18 +71,18 @@ def test_writes_that_fail_on_all_nodes_are_errors_for_their_callers(cluster, fai
     calls = [begin_statement(cluster, f"n{key}", INSERT.format(key)) for key in (1, 2)]
     write(cluster, cluster.client("n3"), 3)
     for call in calls:
-        assert "Nothing was written, because no node could apply this" in call.result().message
+        assert "Nothing was written because no node could apply this" in call.result().message
     failing.clear()
     cluster.assert_equal()
     assert cluster.rows("n3") == [(3, "note 3")]
-    assert begin_statement(cluster, "n1", INSERT.format(1)).result().kind is VerdictKind.APPLIED
+    assert begin_statement(cluster, "n1", INSERT.format(1)).result().kind is ApplyResultKind.APPLIED
     cluster.assert_equal()
     assert cluster.rows("n3") == [(1, "kcuts"), (3, "note 3")]
 
 
 def test_an_operator_rejects_an_endless_entry(cluster):
     write(cluster, cluster.client("n2"), 1)
-    with pytest.raises(CommandRefused, match="not stuck on any entry"):
+    with pytest.raises(OperationAborted, match="not stuck on any entry"):
         raftctl_reject(cluster, "n1")
 
     endless = begin_statement(cluster, "n1", ENDLESS)
@@ -90,15 +90,15 @@ def test_an_operator_rejects_an_endless_entry(cluster):
     behind = cluster.begin(write, cluster, cluster.client("n2"), 2, timeout_s=90)
     entry = stuck_entry(cluster, "n3", n1="applying", n2="applying")
     index = entry["index"]
-    shown = {note.code: note.text for note in notes_of(cluster.status("n3"), "default")}
+    shown = {note.code: note.text for note in collect_notes(cluster.status("n3"), "default")}
     assert f"n3 has been applying entry {index} for" in shown["long_entry"]
     wait_until(
         lambda: f"No member has applied entry {index} yet" in f"{cluster.status('n3')['health']}",
         "the status to name the entry",
     )
     shown = format_stuck_entry(entry, ())
-    assert f"Entry {index} (tables: note):\n  n1 is still applying it" in shown
-    with pytest.raises(CommandRefused, match=f"stuck on entry {index}, not on {index + 1}"):
+    assert f"Entry {index} (tables: note):\n  n1 is still applying the entry" in shown
+    with pytest.raises(OperationAborted, match=f"stuck on entry {index}, not on entry {index + 1}"):
         raftctl_reject(cluster, "n3", index + 1)
     raftctl_reject(cluster, "n3", index)
     behind.result()
@@ -113,9 +113,11 @@ def test_an_operator_rejects_an_endless_entry(cluster):
 
 def test_an_entry_that_a_member_has_applied_is_not_rejected(cluster, failing):
     failing.update({"n1", "n2"})
-    assert begin_statement(cluster, "n3", INSERT.format(1)).result().kind is VerdictKind.APPLIED
+    assert begin_statement(cluster, "n3", INSERT.format(1)).result().kind is ApplyResultKind.APPLIED
     stuck_entry(cluster, "n1", n2="failed", n3="applied")
-    with pytest.raises(CommandRefused, match=r"cannot be rejected: n3 applied it.*raftctl resync"):
+    with pytest.raises(
+        OperationAborted, match=r"cannot be rejected, because n3 already applied it.*raftctl resync"
+    ):
         raftctl_reject(cluster, "n1")
     for name in ("n1", "n2"):
         timeouts = {"timeout_s": NODE_TIMEOUT_S, "copy_timeout_s": NODE_TIMEOUT_S}
@@ -124,12 +126,12 @@ def test_an_entry_that_a_member_has_applied_is_not_rejected(cluster, failing):
     assert cluster.rows("n1") == [(1, "kcuts")]
 
 
-def test_a_lost_member_is_left_out_only_if_the_operator_says_so(cluster, failing):
+def test_lost_member_is_ignored_only_if_operator_names_it(cluster, failing):
     cluster.kill("n3")
     failing.update({"n1", "n2"})
     stuck = begin_statement(cluster, "n1", INSERT.format(1))
     stuck_entry(cluster, "n1", n2="failed", n3="silent")
-    with pytest.raises(CommandRefused, match=r"n3 does not answer, and may have.*--lost n3"):
+    with pytest.raises(OperationAborted, match=r"n3 is not responding and may have.*--lost n3"):
         raftctl_reject(cluster, "n1")
     assert "MemoryError" in raftctl_reject(cluster, "n1", lost=("n3",))["error"]
     with pytest.raises(CommitUncertain):

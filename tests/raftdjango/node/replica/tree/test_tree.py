@@ -1,6 +1,6 @@
-"""Replicas choose their sources well: single cases, and a thousand under random faults.
+"""Tests of how replicas choose sources, including a thousand replicas under random faults.
 
-The members are whole raftnodes. So are the replicas, unless a case takes the light ones of `fleet`.
+Members and replicas are full raftnodes, except for the lightweight replicas of the `fleet` fixture.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from collections import Counter
 import pytest
 
 from raftdjango.node.replica.tree.branches import LISTED_MAX
-from raftdjango.node.replica.tree.choice import Choice
-from raftdjango.node.replica.tree.places import PLACES
+from raftdjango.node.replica.tree.slots import SLOTS_MAX
+from raftdjango.node.replica.tree.source_selector import SourceSelector
 from tests.support.node.nodes import make_table, write
 from tests.support.node.replicas import (
     add_chain,
@@ -66,8 +66,8 @@ def problem(cluster, name: str) -> str:
 
 
 def moves(cluster, *names: str) -> list[int]:
-    """Return how often each of these whole replicas has begun to follow a node."""
-    return [cluster.log_of(name).count(": following ") for name in names]
+    """Return how often each of these replicas has started to follow a source."""
+    return [cluster.log_of(name).count(" is now following ") for name in names]
 
 
 def shown(cluster) -> dict:
@@ -79,10 +79,10 @@ def test_replicas_that_start_together_form_a_tree_and_ask_the_leader_once_each(c
     replicas = [fleet.add(f"r{n}", leader) for n in range(100)]
     for _ in range(40):
         cluster.pass_time(1)
-        assert max(fleet.followers().values()) < 2 * PLACES
+        assert max(fleet.followers().values()) < 2 * SLOTS_MAX
         assert not fleet.followers()[leader]
     assert not any(replica.choice.problem for replica in replicas)
-    assert max(fleet.followers().values()) == PLACES
+    assert max(fleet.followers().values()) == SLOTS_MAX
     assert max(len(way(replica)) for replica in replicas) <= 3
     assert fleet.asked_leader == fleet.counts["copies"] == shown(cluster)["count"] == 100
 
@@ -148,21 +148,21 @@ def test_replicas_leave_a_member_that_becomes_the_leader_or_is_cut_off_from_it(c
     assert path(cluster, f"{leader}-leaf") == [*set(cluster.names) - {leader, member}, *rest]
 
 
-def test_a_large_branch_takes_the_place_of_a_small_one(cluster, fleet):
+def test_large_branch_takes_the_slot_of_a_small_one(cluster, fleet):
     top = fleet.add("top", cluster.right)
     cluster.pass_time(10)
-    for number in range(PLACES):
+    for number in range(SLOTS_MAX):
         fleet.add(f"small{number}", cluster.left)
         fleet.add(f"r{number}", "top")
     cluster.pass_time(20)
-    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.right], PLACES)
+    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.right], SLOTS_MAX)
     cluster.kill(cluster.right)
     cluster.pass_time(20)
-    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.left], PLACES)
+    assert (way(top), fleet.followers()[cluster.left]) == ([cluster.left], SLOTS_MAX)
 
 
-def test_a_replica_moves_up_to_a_place_that_has_become_free(cluster, fleet):
-    replicas = [fleet.add(f"r{n}", cluster.left) for n in range(PLACES + 1)]
+def test_replica_moves_up_to_a_free_slot(cluster, fleet):
+    replicas = [fleet.add(f"r{n}", cluster.left) for n in range(SLOTS_MAX + 1)]
     cluster.pass_time(40)
     (last,) = (replica for replica in replicas if len(way(replica)) == 2)
     next(replica for replica in replicas if replica not in {last, last.source}).kill()
@@ -171,7 +171,7 @@ def test_a_replica_moves_up_to_a_place_that_has_become_free(cluster, fleet):
 
 
 def test_a_hub_that_returns_does_not_go_beneath_the_replicas_that_wait_for_it(cluster, fleet):
-    replicas = [fleet.add(f"r{n}", "hub", cluster.left) for n in range(PLACES)]
+    replicas = [fleet.add(f"r{n}", "hub", cluster.left) for n in range(SLOTS_MAX)]
     cluster.pass_time(20)
     hub = fleet.add("hub", cluster.left)
     cluster.pass_time(20)
@@ -209,13 +209,13 @@ def test_a_sole_member_feeds_one_replica_which_feeds_the_others():
 
 
 def test_replicas_that_can_feed_nobody_crowd_the_followers(cluster, fleet):
-    replicas = [fleet.add(f"r{n}", cluster.left, feeds=False) for n in range(3 * PLACES)]
+    replicas = [fleet.add(f"r{n}", cluster.left, feeds=False) for n in range(3 * SLOTS_MAX)]
     cluster.pass_time(20)
     assert not any(replica.choice.problem for replica in replicas)
     assert fleet.followers().keys() == {cluster.left, cluster.right}
 
 
-def test_a_replica_prefers_a_source_that_spares_it_a_copy(cluster, monkeypatch):
+def test_replica_prefers_source_that_needs_no_snapshot(cluster, monkeypatch):
     add_chain(cluster, cluster.left, "r1")
     applied_index = cluster.status("r1")["applied_index"]
     cluster.kill("r1")
@@ -233,9 +233,9 @@ def test_a_replica_prefers_a_source_that_spares_it_a_copy(cluster, monkeypatch):
 
 
 def branches_lose_their_members(cluster, fleet) -> list[Replica]:
-    """In pairs of branches, each top was told to follow the other's leaf.
+    """Kill all members under pairs of branches whose tops may follow each other's leaves.
 
-    The leaves report at different moments, so those of some pair have not heard of the loss yet.
+    The leaves report at different moments, so in some pair they do not know of the loss yet.
     """
     pairs = range(5)
     tops = [fleet.add(f"a{n}", cluster.left, f"d{n}") for n in pairs]
@@ -254,7 +254,7 @@ def branches_lose_their_members(cluster, fleet) -> list[Replica]:
     return fleet.replicas
 
 
-def test_branches_that_are_cut_off_form_no_cycle_and_know_it(cluster, fleet):
+def test_partitioned_branches_form_no_cycle_and_report_a_problem(cluster, fleet):
     replicas = branches_lose_their_members(cluster, fleet)
     assert all(replica.choice.problem for replica in replicas)
     cluster.start()
@@ -262,13 +262,13 @@ def test_branches_that_are_cut_off_form_no_cycle_and_know_it(cluster, fleet):
     assert not any(replica.choice.problem for replica in replicas)
 
 
-def test_without_stamps_they_would_form_one(cluster, fleet, monkeypatch):
-    monkeypatch.setattr(Choice, "_is_above", lambda self, answer: True)
+def test_partitioned_branches_form_a_cycle_without_stamps(cluster, fleet, monkeypatch):
+    monkeypatch.setattr(SourceSelector, "_has_higher_sequence", lambda self, answer: True)
     with pytest.raises(Violation, match="a cycle"):
         branches_lose_their_members(cluster, fleet)
 
 
-def test_the_tree_counts_all_lists_those_with_a_problem_and_forgets_the_vanished(cluster, fleet):
+def test_tree_counts_replicas_lists_problems_and_forgets_dead_replicas(cluster, fleet):
     replicas = [fleet.add(f"r{n}", cluster.left) for n in range(100)]
     cluster.pass_time(30)
     keep_writing(cluster)
@@ -288,9 +288,9 @@ def test_the_tree_counts_all_lists_those_with_a_problem_and_forgets_the_vanished
     assert shown(cluster) == {"count": 0, "behind": 0, "lag_max": 0, "tree": []}
 
 
-def test_garbage_is_no_report(fleet):
+def test_malformed_replica_report_is_rejected(fleet):
     for node in (fleet.members[0], fleet.add("r1", "n2")):
-        with pytest.raises(ValueError, match="no report"):
+        with pytest.raises(ValueError, match="not a valid replica report"):
             node.answer(b"\xff\xff")
 
 

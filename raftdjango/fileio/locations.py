@@ -1,0 +1,403 @@
+"""Locations for backups and the archive: a directory, or one of the project's `STORAGES`.
+
+Files are streamed in chunks, so they do not have to fit in memory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import posixpath
+import time
+from abc import ABC, abstractmethod
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import IO, TYPE_CHECKING
+from uuid import uuid4
+
+from django.conf import settings
+from django.core.files import File
+from django.core.files.storage import FileSystemStorage, storages
+
+from raftdjango.fileio.durable import replacing, sync_directory, sync_file
+from raftdjango.fileio.progress import no_progress
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from django.core.files.storage import Storage
+
+    from raftdjango.fileio.progress import ProgressCallback
+
+Names = list[str]
+
+CHUNK_BYTES = 1024 * 1024
+PRIVATE_MODE = 0o600
+ABANDONED_AGE_S = 24 * 3600
+"""A partial file is considered abandoned if it has not been modified for this many seconds."""
+_NOT_ATOMIC_MESSAGE = (
+    "{backend} exposes partially written files and lets concurrent writers corrupt them."
+)
+_UNSAFE_BACKENDS = {
+    "storages.backends.apache_libcloud": "{backend} does not list directories.",
+    "storages.backends.dropbox": "{backend} does not list all of the files in a large directory.",
+    "storages.backends.ftp": _NOT_ATOMIC_MESSAGE,
+    "storages.backends.sftpstorage": _NOT_ATOMIC_MESSAGE,
+}
+"""Maps each unsafe django-storages backend to a message template that explains the problem.
+
+Only the S3, Google Cloud Storage and Azure backends are safe.
+"""
+SAFE_LOCATION_ADVICE = (
+    "Use a local or mounted directory, or a bucket on S3, Google Cloud Storage or Azure."
+)
+
+
+class LocationError(Exception):
+    """Raised when an operation on a location fails. The message consists of complete sentences."""
+
+
+class FileMissing(LocationError):
+    """Raised when a file does not exist in a location."""
+
+
+class Location(ABC):
+    """Base class for file stores that identify files by slash-separated paths.
+
+    A location can be used from any thread. All failures are raised as `LocationError`.
+    """
+
+    def __init__(self, label: str) -> None:
+        self.label = label
+
+    def list(self, directory: str) -> tuple[Names, Names]:
+        """Return the names of a directory's subdirectories and files.
+
+        Both lists are empty if the directory does not exist.
+        """
+        with self._translate_errors("list", directory):
+            return self._list(directory)
+
+    def save(self, name: str, file: IO[bytes], progress: ProgressCallback = no_progress) -> str:
+        """Store a file durably and return the name under which it was stored."""
+        with self._translate_errors("write", name):
+            return self._save(name, _Upload(file, name, progress))
+
+    def read(
+        self,
+        name: str,
+        into: IO[bytes] | None = None,
+        progress: ProgressCallback = no_progress,
+        size: int = 0,
+    ) -> bytes:
+        """Read a stored file and return its SHA-256 digest, optionally copying the data to `into`.
+
+        `size` is passed to `progress` as the total. Raise `FileMissing` if the file does not exist.
+        """
+        digest = hashlib.sha256()
+        bytes_read = 0
+        with self._translate_errors("read", name):
+            try:
+                with self._open(name) as file:
+                    while data := file.read(CHUNK_BYTES):
+                        digest.update(data)
+                        if into is not None:
+                            into.write(data)
+                        bytes_read += len(data)
+                        progress(bytes_read, size)
+            except Exception as error:
+                if self._exists(name):
+                    raise
+                raise FileMissing(f"{name} is missing.") from error
+        return digest.digest()
+
+    def exists(self, name: str) -> bool:
+        """Return whether a file exists.
+
+        In some storages, this can return True before the file appears in directory listings.
+        """
+        with self._translate_errors("find", name):
+            return self._exists(name)
+
+    def delete(self, name: str) -> None:
+        """Delete a file if it exists."""
+        with self._translate_errors("delete", name), suppress(FileNotFoundError):
+            self._delete(name)
+
+    @contextmanager
+    def _translate_errors(self, action: str, name: str) -> Iterator[None]:
+        """Convert any exception raised in the block to `LocationError`."""
+        try:
+            yield
+        except LocationError:
+            raise
+        except Exception as error:  # Storage backends do not share a common exception class.
+            reason = (
+                getattr(error, "strerror", None) or f"{error}".rstrip(".") or type(error).__name__
+            )
+            raise LocationError(f"Cannot {action} {name} in {self.label}: {reason}.") from error
+
+    @abstractmethod
+    def _list(self, directory: str) -> tuple[Names, Names]: ...
+    @abstractmethod
+    def _save(self, name: str, file: _Upload) -> str: ...
+    @abstractmethod
+    def _open(self, name: str) -> IO[bytes]: ...
+    @abstractmethod
+    def _exists(self, name: str) -> bool: ...
+    @abstractmethod
+    def _delete(self, name: str) -> None: ...
+
+
+class DirectoryLocation(Location):
+    """A location in a directory of the file system.
+
+    The root directory is never created automatically, because a missing root often means that a
+    disk is not mounted.
+    """
+
+    def __init__(self, root: Path, mode: int = PRIVATE_MODE) -> None:
+        super().__init__(str(root))
+        self.root = root
+        self._mode = mode
+
+    def remove_abandoned(self, directory: str) -> None:
+        """Delete partial files left behind by processes that were killed while writing."""
+        for path in (self.root / directory).glob("*/*.part"):
+            with suppress(OSError):
+                if time.time() - path.stat().st_mtime > ABANDONED_AGE_S:  # noqa: TID251
+                    path.unlink()
+
+    def _list(self, directory: str) -> tuple[Names, Names]:
+        try:
+            with os.scandir(self.root / directory) as iterator:
+                entries = [(entry.name, entry.is_dir()) for entry in iterator]
+        except FileNotFoundError:
+            self._check_root()
+            entries = []
+        directories = [name for name, is_dir in entries if is_dir]
+        files = [name for name, is_dir in entries if not is_dir]
+        return directories, files
+
+    def _save(self, name: str, file: _Upload) -> str:
+        path = self.root / name
+        self._create_directory(path.parent)
+        with (
+            replacing(path, path.with_name(f"{uuid4().hex}.part"), sync=False) as temporary_path,
+            open(temporary_path, "xb", opener=partial(os.open, mode=self._mode)) as target,
+        ):
+            while data := file.read(16 * CHUNK_BYTES):
+                target.write(data)
+                target.flush()
+                # Sync after each chunk. Syncing a large file all at once would delay the Raft log's
+                # fsync calls on the same disk.
+                os.fsync(target.fileno())
+        self._sync(path.parent)
+        return name
+
+    def _create_directory(self, directory: Path) -> None:
+        if directory == self.root:
+            self._check_root()
+        elif not directory.is_dir():
+            self._create_directory(directory.parent)
+            # Grant execute permission on the directory to everyone who may read the files.
+            execute_bits = (self._mode & 0o444) >> 2
+            directory.mkdir(self._mode | execute_bits, exist_ok=True)
+            self._sync(directory.parent)
+
+    def _sync(self, directory: Path) -> None:
+        with suppress(OSError):  # Some network file systems cannot sync a directory.
+            sync_directory(directory)
+
+    def _check_root(self) -> None:
+        if not self.root.is_dir():
+            raise LocationError(f"The directory {self.root} does not exist. Create or mount it.")
+
+    def _open(self, name: str) -> IO[bytes]:
+        return (self.root / name).open("rb")
+
+    def _exists(self, name: str) -> bool:
+        self._check_root()
+        return (self.root / name).exists()
+
+    def _delete(self, name: str) -> None:
+        (self.root / name).unlink()
+
+
+class StorageLocation(Location):
+    """A location backed by a Django storage."""
+
+    def __init__(self, label: str, storage: Storage) -> None:
+        super().__init__(label)
+        self._storage = storage
+
+    def size(self, name: str) -> int:
+        """Return the size of a stored file in bytes."""
+        with self._translate_errors("find", name):
+            return self._storage.size(name)
+
+    @contextmanager
+    def temporary_name(self, name: str) -> Iterator[str]:
+        """Yield a name under which to save a file. When the block exits, the file is at `name`.
+
+        This implementation yields `name` itself. Subclasses that can rename files yield a temporary
+        name instead, and raise `FileExistsError` if `name` already exists when the block exits.
+        """
+        yield name
+
+    def _list(self, directory: str) -> tuple[Names, Names]:
+        try:
+            directories, files = self._storage.listdir(directory)
+        except FileNotFoundError:
+            return [], []
+        # The Azure backend lists files recursively and returns their full paths in the container.
+        # Convert these paths to the names of the directory's immediate children.
+        location = getattr(self._storage, "location", "")
+        full_prefix = posixpath.normpath(f"{location}/{directory}").lstrip("./") + "/"
+        directory_names = set(directories)
+        file_names = []
+        for path in files:
+            prefix = full_prefix if path.startswith(full_prefix) else f"{directory}/"
+            name, slash, _ = path.removeprefix(prefix).partition("/")
+            if slash:
+                directory_names.add(name)
+            else:
+                file_names.append(name)
+        return sorted(directory_names), file_names
+
+    def _save(self, name: str, file: _Upload) -> str:
+        return self._storage.save(name, file)
+
+    def _open(self, name: str) -> IO[bytes]:
+        return self._storage.open(name)
+
+    def _exists(self, name: str) -> bool:
+        return self._storage.exists(name)
+
+    def _delete(self, name: str) -> None:
+        self._storage.delete(name)
+
+
+class LocalStorageLocation(StorageLocation):
+    """A location that calls the methods of a `FileSystemStorage`, which a project may override.
+
+    Unlike `DirectoryLocation`, this class changes the process-wide umask while it saves a file, so
+    it must not be used in the raftnode.
+    """
+
+    _storage: FileSystemStorage
+
+    def __init__(self, label: str, storage: FileSystemStorage, mode: int) -> None:
+        super().__init__(label, storage)
+        self._mode = mode
+
+    @contextmanager
+    def temporary_name(self, name: str) -> Iterator[str]:
+        """Yield a temporary file name, and rename that file to `name` when the block exits."""
+        temporary_name = f"{name}.{uuid4().hex[:8]}.part"
+        path = Path(self._storage.path(name))
+        temporary_path = Path(self._storage.path(temporary_name))
+        try:
+            yield temporary_name
+            try:
+                # Unlike a rename, creating a hard link never overwrites an existing file.
+                path.hardlink_to(temporary_path)
+            except OSError:
+                if os.path.lexists(path):
+                    raise FileExistsError(name) from None
+                temporary_path.rename(path)  # The file system does not support hard links.
+        finally:
+            temporary_path.unlink(missing_ok=True)
+        sync_directory(path.parent)
+
+    def _save(self, name: str, file: _Upload) -> str:
+        self._storage.file_permissions_mode = self._mode
+        # Django sets the file's mode only after writing it, so use the umask to keep it private.
+        umask = os.umask(0o077)
+        if self._mode != PRIVATE_MODE:
+            os.umask(umask)
+        try:
+            name = super()._save(name, file)
+        finally:
+            os.umask(umask)
+        sync_file(Path(self._storage.path(name)))
+        return name
+
+
+class _Upload(File):  # type: ignore[type-arg]
+    """A file wrapper that reports read progress and prevents the storage from closing the file."""
+
+    def __init__(self, file: IO[bytes], name: str, progress: ProgressCallback) -> None:
+        super().__init__(file, name)
+        self._source = file
+        self._progress = progress
+
+    def read(self, *size: int) -> bytes:
+        data = self._source.read(*size)
+        self._progress(self._source.tell(), self.size)
+        return data
+
+    def close(self) -> None:
+        pass  # The caller still needs the underlying file and is responsible for closing it.
+
+
+def is_alias(where: str | os.PathLike[str]) -> bool:
+    """Return whether `where` is an alias in `STORAGES` rather than a directory path."""
+    return isinstance(where, str) and where in settings.STORAGES
+
+
+def open_location(where: str | os.PathLike[str]) -> Location:
+    """Return the location for a directory path or an alias in `STORAGES`.
+
+    If the alias refers to a `FileSystemStorage`, its directory is accessed directly through a
+    `DirectoryLocation`.
+    """
+    if not is_alias(where):
+        return DirectoryLocation(Path(where).absolute())
+    alias = str(where)
+    storage = get_storage(alias)
+    if isinstance(storage, FileSystemStorage):
+        return DirectoryLocation(Path(storage.location or ""), _file_mode(alias))
+    return open_storage(alias)
+
+
+def open_storage(alias: str) -> StorageLocation:
+    """Return a location that performs all file operations through the storage named `alias`."""
+    storage = get_storage(alias)
+    label = f"the storage {alias}"
+    if isinstance(storage, FileSystemStorage):
+        return LocalStorageLocation(label, storage, _file_mode(alias))
+    # By default, django-storages downloads a whole file into memory.
+    if getattr(storage, "max_memory_size", None) == 0:
+        storage.max_memory_size = CHUNK_BYTES  # type: ignore[attr-defined]
+    return StorageLocation(label, storage)
+
+
+def get_storage(alias: str) -> Storage:
+    """Return the Django storage for an alias, or raise `LocationError`."""
+    try:
+        return storages[alias]
+    except Exception as error:
+        reason = f"{error}".rstrip(".")
+        raise LocationError(f"The storage {alias} cannot be used: {reason}.") from error
+
+
+def unsafe_backend_reason(storage: Storage) -> str | None:
+    """Return the reason why a storage is unsafe for backups and the archive.
+
+    Return None if the storage's backend is not known to be unsafe.
+    """
+    for storage_class in type(storage).__mro__:
+        if template := _UNSAFE_BACKENDS.get(storage_class.__module__):
+            return template.format(backend=storage_class.__name__)
+    return None
+
+
+def _file_mode(alias: str) -> int:
+    """Return the mode for new files in a file system storage.
+
+    The default is owner-only access, because Django's default would make the files world-readable.
+    """
+    options = settings.STORAGES[alias].get("OPTIONS", {})
+    return options.get("file_permissions_mode") or PRIVATE_MODE

@@ -1,1 +1,0 @@
-"""The worker socket: the Unix socket on which a raftnode serves this machine's workers."""

@@ -1,0 +1,73 @@
+"""Builds a restore plan using temporary copies of the earlier and current databases."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING
+
+from django.utils.translation import gettext
+
+from raftdjango.applier import copy_database, open_for_editing, open_snapshot
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.ops.adoption.adopt import copy_file
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.missing_rows.files import file_notes
+from raftdjango.ops.missing_rows.migrating import migrate_file
+from raftdjango.ops.missing_rows.migration_effects import check_effects
+from raftdjango.ops.missing_rows.plan import Plan
+from raftdjango.ops.restore.database_mark import check_source_database
+from raftdjango.ops.restore.shard_files import check_source_shard
+from raftdjango.sql.schema import database_path
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from pathlib import Path
+
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+    from raftdjango.fileio.progress import ProgressCallback
+
+
+@contextmanager
+def plan_missing_rows(
+    live: BaseDatabaseWrapper,
+    source: Path,
+    tables: Sequence[str],
+    directory: Path,
+    *,
+    confirm_migrations: Callable[[list[str]], None],
+    trust_migrations: bool,
+    progress: ProgressCallback,
+    restore_point_ms: int | None = None,
+) -> Iterator[Plan]:
+    """Yield a plan that restores the missing rows of `tables`, using the backup `source`.
+
+    The scratch databases are created in `directory`. `restore_point_ms` is the time of the data in
+    the backup, and defaults to the modification time of `source`.
+    """
+    old_path = directory / "old.sqlite3"
+    current_path = directory / "now.sqlite3"
+    copy_file(source, old_path, progress)
+    check_source_database(live.alias, old_path)
+    check_source_shard(live.alias, old_path)
+    # Catch up with the cluster, so that rows just deleted on another machine count as missing.
+    replication_of(live).refresh()
+    try:
+        effects = migrate_file(live.alias, old_path, confirm_migrations)
+        with closing(open_snapshot(database_path(live.connection))) as snapshot:
+            copy_database(snapshot, current_path, progress=progress)
+        with open_for_editing(current_path) as scratch:
+            scratch.execute("PRAGMA synchronous = OFF")
+            scratch.execute("ATTACH ? AS old", (str(old_path),))
+            plan = Plan(scratch, tables)
+            check_effects(effects, plan, is_trusted=trust_migrations)
+            plan.notes += file_notes(
+                plan, live.alias, restore_point_ms or int(source.stat().st_mtime * 1000)
+            )
+            yield plan
+    except (sqlite3.Error, OSError) as error:
+        raise OperationAborted(
+            gettext("Could not process the temporary databases in %(directory)s: %(error)s.")
+            % {"directory": directory, "error": error}
+        ) from error

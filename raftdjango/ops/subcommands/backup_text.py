@@ -1,0 +1,248 @@
+"""Output formatting for the `backup`, `restore` and `history` subcommands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from raftdjango.archive.reader import describe_timelines
+from raftdjango.ops.history.summary import describe_change, tables_to_restore
+from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_quote
+from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.ops.text.times import format_time, local_time
+
+if TYPE_CHECKING:
+    from collections import Counter
+    from collections.abc import Mapping, Sequence
+
+    from raftdjango.ops.history.counting import TableCount
+    from raftdjango.ops.history.reading import Change
+    from raftdjango.ops.history.summary import Summary
+    from raftdjango.ops.history.window import Window
+    from raftdjango.ops.missing_rows.plan import Plan
+    from raftdjango.ops.restore.preview import TableChange
+    from raftdjango.ops.restore.restore_points import RestorePoint
+    from raftdjango.ops.restore.tasks import RestoredTasks
+
+TASK_NAMES_SHOWN_MAX = 10
+
+
+def restore_command(*arguments: object, **options: object) -> str:
+    """Build a `raftctl restore` command line. Options with an empty value are omitted."""
+    words: list[object] = []
+    for name, value in options.items():
+        if value:
+            words += [f"--{name}", value]
+    words += arguments
+    return " ".join(["manage.py raftctl restore", *(shell_quote(str(word)) for word in words)])
+
+
+def restore_point_json(point: RestorePoint) -> dict[str, Any]:
+    """Return a restore point as the `as_of` object of the JSON output."""
+    requested_ms = point.requested_ms
+    return {
+        "asked": None if requested_ms is None else local_time(requested_ms).isoformat(),
+        "index": point.position.index,
+        "time": local_time(point.position.time_ms).isoformat(),
+        "timeline": point.position.timeline.name,
+        "latest": point.is_latest,
+        "others": [],  # Always empty, because ambiguous times are rejected.
+    }
+
+
+def format_restore_point(point: RestorePoint) -> str:
+    """Describe the restore point that the value of `--as-of` resolved to."""
+    index = point.position.index
+    entry_time = format_time(point.position.time_ms)
+    if point.requested_ms is None:
+        lines = [f'"{point.as_of}" is log index {index}, written at {entry_time}.']
+    else:
+        lines = [
+            f'"{point.as_of}" is {format_time(point.requested_ms)}. The last entry up to that '
+            f"time is log index {index}, written at {entry_time}."
+        ]
+    if point.is_latest:
+        lines.append("This is the last entry in the archive.")
+    if point.other_timelines:
+        lines.append(
+            "The archive has several timelines. The selected timeline is "
+            f"{describe_timelines([point.position.timeline])}. Use --timeline to select another: "
+            f"{describe_timelines(point.other_timelines)}."
+        )
+    return "\n".join(lines)
+
+
+def format_preview(changes: Sequence[TableChange]) -> str:
+    """Format the table of row counts that `restore` shows before asking for confirmation."""
+    if not changes:
+        return "The file has the same rows as the cluster."
+    headings = ["table", "rows now", "rows after", "added", "removed", "changed"]
+    rows = [[change.name, *map(format_number, change[1:])] for change in changes]
+    return format_table(headings, rows, right_aligned=set(headings[1:]))
+
+
+def format_tasks(tasks: RestoredTasks) -> list[str]:
+    """Return a paragraph for each group of Celery tasks that a restore affects."""
+    groups = [
+        (
+            tasks.repeated,
+            "Tasks in the backup that may have already run and will be queued again",
+            "To restore without running these tasks, add --hold-tasks.",
+        ),
+        (
+            tasks.held,
+            "Tasks in the backup that will be held back",
+            "To run any of these tasks, use the 'Send again' action under 'Queued tasks' or "
+            "'Tasks to be sent' in the admin.",
+        ),
+        (
+            tasks.lost,
+            "Tasks that will be lost because they were queued after the backup",
+            "If you still need these tasks, send them again after the restore.",
+        ),
+        (
+            tasks.kept,
+            "Tasks in the backup that are still waiting and will stay queued",
+            "Stop the Celery workers first. A task that starts before the restore finishes will "
+            "run twice.",
+        ),
+    ]
+    return [
+        f"{heading}: {counts.total():,}\n{_format_task_names(counts)}\n{advice}"
+        for counts, heading, advice in groups
+        if counts
+    ]
+
+
+def _format_task_names(counts: Counter[str]) -> str:
+    most_common = counts.most_common(TASK_NAMES_SHOWN_MAX)
+    lines = [
+        f"  * {escape_unprintable(name) or '(no name)'}: {count:,}" for name, count in most_common
+    ]
+    other_count = counts.total() - sum(count for _, count in most_common)
+    if other_count:
+        lines.append(f"  * tasks with other names: {other_count:,}")
+    return "\n".join(lines)
+
+
+def format_missing_rows_plan(plan: Plan) -> str:
+    """Format the preview that `restore --missing-rows` shows before asking for confirmation."""
+    headings = ["table", "rows to restore", "rows to relink", "conflicts"]
+    rows = [[table.name, *map(format_number, table[1:])] for table in plan.tables]
+    return "\n".join(
+        [
+            format_table(headings, rows, right_aligned=set(headings[1:])),
+            *map(escape_unprintable, plan.notes),
+        ]
+    )
+
+
+def change_json(change: Change) -> dict[str, Any]:
+    """Return a change as an item of the `changes` list in `raftctl history --json`."""
+    return {
+        "index": change.index,
+        "time": local_time(change.time_ms).isoformat(),
+        "last_index": change.last_index,
+        "last_time": local_time(change.last_time_ms).isoformat(),
+        "transactions": change.transactions,
+        "machine": change.machine or None,
+        "kind": change.kind,
+        "tables": {name: count._asdict() for name, count in sorted(change.tables.items())},
+        "named": [
+            {"table": table, "name": name, **count._asdict()}
+            for (table, name), count in sorted(change.counts_by_row_name.items())
+        ],
+    }
+
+
+def format_history(window: Window, summary: Summary, problems: Sequence[str]) -> str:
+    """Format the output of `raftctl history`, with one line per transaction and changed table."""
+    noun = "transaction" if summary.transactions == 1 else "transactions"
+    lines = [
+        f"From {format_time(window.since_ms)} to {format_time(window.until_ms)}: "
+        f"{summary.transactions:,} {noun}."
+    ]
+    spans_days = local_time(window.since_ms).date() != local_time(window.until_ms).date()
+    omitted_count = summary.transactions - summary.bookkeeping_transactions
+    rows = []
+    for change in summary.changes:
+        if items := describe_change(change, summary.requested_tables):
+            rows += _change_rows(change, items, include_date=spans_days)
+            omitted_count -= change.transactions
+    if rows:
+        lines += ["", _format_history_table(summary, rows), ""]
+    if summary.bookkeeping_transactions:
+        lines.append(
+            "Transactions that only updated raftdjango's internal records of uploads, tasks or "
+            f"locks: {summary.bookkeeping_transactions:,}."
+        )
+    if omitted_count:
+        lines.append(
+            f"Smaller transactions not shown: {omitted_count:,}. To see them, choose a shorter "
+            "period, filter with --table, or increase --limit."
+        )
+    lines += window.notes
+    lines += [f"Some entries were skipped. {escape_unprintable(problem)}" for problem in problems]
+    return "\n".join(lines) + "\n"
+
+
+def _format_history_table(summary: Summary, rows: Sequence[Sequence[str]]) -> str:
+    # `Change.named` lists files, tasks or keys rather than tables.
+    subject = "object" if any(change.counts_by_row_name for change in summary.changes) else "table"
+    headings = ["index", "time", "machine", subject, "inserted", "updated", "deleted", ""]
+    return format_table(headings, rows, right_aligned={"index", "inserted", "updated", "deleted"})
+
+
+def _change_rows(
+    change: Change, items: Sequence[tuple[str, TableCount]], *, include_date: bool
+) -> list[list[str]]:
+    """Return the output rows for a change.
+
+    The log index, time and machine appear only in the first row.
+    """
+    timestamp = local_time(change.time_ms).replace(tzinfo=None)
+    if include_date:
+        time = timestamp.isoformat(" ", "milliseconds")
+    else:
+        time = timestamp.time().isoformat("milliseconds")
+    leading_cells = [str(change.index), time, change.machine or "?"]
+    remark = _change_remark(change)
+    rows = []
+    for name, count in items:
+        rows.append([*leading_cells, name, *_count_cells(count, remark)])
+        leading_cells = ["", "", ""]
+        remark = ""
+    return rows
+
+
+def _change_remark(change: Change) -> str:
+    """Return the text for the last column, which is empty for a single ordinary write."""
+    if change.transactions > 1:
+        return f"{change.transactions:,} transactions, up to {change.last_index}"
+    return "" if change.kind == "write" else change.kind
+
+
+def _count_cells(count: TableCount, remark: str) -> list[str]:
+    """Return the cells for the inserted, updated and deleted counts and for the remarks."""
+    cells = [
+        f"{number:,}" if number else "" for number in (count.inserted, count.updated, count.deleted)
+    ]
+    remarks = [remark] if remark else []
+    if count.schema:
+        remarks.append(f"table {count.schema}")
+    return [*cells, "; ".join(remarks)]
+
+
+def format_undo_commands(change: Change, parents: Mapping[str, set[str]], **options: object) -> str:
+    """Format the `restore` commands that undo a change."""
+    as_of = ("--as-of", change.index - 1)
+    lines = [f"The change at index {change.index} deleted or overwrote the most rows."]
+    if tables := tables_to_restore(change, parents):
+        lines += [
+            "To restore the deleted rows and keep all later writes, run:",
+            f"    {restore_command(*as_of, '--missing-rows', *tables, **options)}",
+        ]
+    lines += [
+        "To restore the whole database to its state just before that change, run:",
+        f"    {restore_command(*as_of, **options)}",
+    ]
+    return "\n".join(lines)

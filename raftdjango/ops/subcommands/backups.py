@@ -1,0 +1,609 @@
+"""The `backup` and `history` subcommands, and the options they share with `restore` and `clone`."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from argparse import ArgumentTypeError
+from contextlib import closing, contextmanager, nullcontext
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from django.template.defaultfilters import filesizeformat
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from raftdjango.archive import ArchiveError, open_archive
+from raftdjango.backends.sqlite3.replication import catch_up
+from raftdjango.client.local_database import local_state
+from raftdjango.conf import database_path, group_of, raftctl
+from raftdjango.fileio.locations import SAFE_LOCATION_ADVICE, get_storage, unsafe_backend_reason
+from raftdjango.fileio.output import command_output
+from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.backups.backup import back_up, backup_order, check_not_diverged
+from raftdjango.ops.backups.storage import (
+    NameAlreadyExists,
+    check_name_unused,
+    check_private_path,
+    check_sealed,
+    find_private_storage,
+    find_storage,
+    seal,
+    upload,
+)
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.health.audit_trail import record_backup
+from raftdjango.ops.history.reading import HistoryReader
+from raftdjango.ops.history.summary import summarize
+from raftdjango.ops.history.window import find_window
+from raftdjango.ops.missing_rows.plan import table_name
+from raftdjango.ops.restore.request import Source
+from raftdjango.ops.restore.resolver import Scope
+from raftdjango.ops.restore.restore_points import parse_target
+from raftdjango.ops.restore.source import SourceReader, database_backup_path, scratch_directory
+from raftdjango.ops.subcommands import backup_text
+from raftdjango.ops.subcommands.formatting import format_size, shell_quote
+from raftdjango.ops.subcommands.operation import (
+    ALL_DATABASES,
+    INCOMPATIBLE_WITH_ALL,
+    NOTHING_CHANGED,
+    AdminResult,
+    Argument,
+    Button,
+    Operation,
+)
+from raftdjango.ops.subcommands.restore_text import SourcePrinter
+from raftdjango.ops.text.escaping import escape_unprintable
+from raftdjango.ops.text.times import local_time, parse_index
+from raftdjango.sql.schema import fold_case
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from raftdjango.fileio.locations import StorageLocation
+    from raftdjango.ops.health.overview import Overview
+    from raftdjango.ops.history.summary import Summary
+    from raftdjango.ops.history.window import Window
+    from raftdjango.ops.subcommands.operation import Dialog, Offer
+
+STANDARD_OUTPUT = "-"
+DOWNLOAD_BYTES_MAX = 100 * 1024 * 1024
+"""Maximum size of a database that can be downloaded from the admin. Backing up a larger database
+would exceed the web server's request timeout."""
+
+TIME_EXAMPLES = '14:02, "2026-12-26 14:02:59", 2026-12-26T14:02+01:00 or "10 minutes ago"'
+AS_OF = Argument(
+    "--as-of",
+    nargs="+",
+    metavar="TIME",
+    help='Read the data from the archive as of this point in time. Accepts "latest", a log index, '
+    f"or a time such as {TIME_EXAMPLES}.",
+)
+ARCHIVE = Argument(
+    "--archive",
+    metavar="LOCATION",
+    help="Directory or storage that contains the archive. Defaults to the ARCHIVE setting.",
+)
+TIMELINE = Argument(
+    "--timeline",
+    default="",
+    metavar="NAME",
+    help="Timeline to read, if the archive contains the histories of several clusters.",
+)
+STORAGE = Argument(
+    "--storage",
+    metavar="ALIAS",
+    help="Alias of the storage in STORAGES that holds the file. Defaults to the local disk.",
+)
+_OPTION_DEPENDENCIES = {
+    "archive": "as_of",
+    "timeline": "as_of",
+    "storage": "file",
+    "skip_conflicts": "missing_rows",
+    "trust_migrations": "missing_rows",
+}
+"""Maps each dependent option to the option that it requires."""
+
+
+def _format_flag(option: str) -> str:
+    """Return the command-line spelling of an option, such as `--as-of` for `as_of`."""
+    return f"--{option.replace('_', '-')}"
+
+
+def _as_words(value: str | list[str] | None) -> list[str]:
+    """Return a time argument as a list. The shell splits an unquoted time into several words."""
+    if isinstance(value, str):
+        return [value]
+    return list(value or ())
+
+
+def _join_words(words: list[str]) -> str | None:
+    return " ".join(words) if words else None
+
+
+def _is_valid_time(words: list[str]) -> bool:
+    try:
+        parse_target(" ".join(words))
+    except OperationAborted:
+        return False
+    return True
+
+
+def _ends_with_file(words: list[str]) -> bool:
+    """Return whether the last word after `--as-of` is a file name rather than part of the time."""
+    if len(words) < 2:
+        return False
+    # In `--as-of 03:00 2026-12-26`, the date is the name of the backup file.
+    if len(words) == 2 and re.fullmatch(r"[\d-]{8,}", words[1]):
+        return True
+    return not _is_valid_time(words)
+
+
+class FileOperation(Operation):
+    """Base class that handles the options shared by `backup`, `restore` and `clone`."""
+
+    def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
+        super().__init__(alias, dialog, **options)
+        words = _as_words(self.options.as_of)
+        # argparse assigns all remaining words to `--as-of`, including a trailing file name.
+        if self.name == Backup.name and self.options.file is None and _ends_with_file(words):
+            self.options.file = words.pop()
+        self.options.as_of = _join_words(words)
+
+    def check_usage(self) -> None:
+        """Raise `UsageError` if the options are incompatible or incomplete."""
+        options = self.options
+        if options.as_of is not None and not options.as_of.strip():
+            raise UsageError("--as-of must not be empty. Specify a time.")
+        if options.all and self._has_single_database_option():
+            raise UsageError(INCOMPATIBLE_WITH_ALL)
+        values = vars(options)
+        for option, required in _OPTION_DEPENDENCIES.items():
+            if values.get(option) and not values.get(required):
+                if required == "file":
+                    raise UsageError(f"{_format_flag(option)} requires a file name.")
+                raise UsageError(f"{_format_flag(option)} requires {_format_flag(required)}.")
+
+    def _has_single_database_option(self) -> bool:
+        """Return whether any of the given options makes sense only for a single database."""
+        options = self.options
+        is_log_index = (options.as_of or "").replace(",", "").strip().isdecimal()
+        return bool(
+            options.database
+            or options.file == STANDARD_OUTPUT
+            or getattr(options, "missing_rows", None)
+            or is_log_index
+        )
+
+    def source_options_for_all(self) -> str:
+        """Format the options that select the data source, for use in a command with `--all`."""
+        values = dict(vars(self.options))
+        if parse_index(self.options.as_of or "") is not None:
+            # A log index applies to only one database, so show a placeholder instead.
+            values["as_of"] = "TIME"
+        return "".join(
+            f" {_format_flag(option)} {shell_quote(str(values[option]))}"
+            for option in ("as_of", "archive", "timeline", "storage")
+            if values[option]
+        )
+
+    @property
+    def source(self) -> Source:
+        """The data source that the options select, treating `file` as a backup to read."""
+        options = self.options
+        return Source(
+            file=options.file,
+            storage=options.storage,
+            as_of=options.as_of,
+            archive=options.archive,
+            timeline=options.timeline,
+        )
+
+
+class Backup(FileOperation):
+    name = "backup"
+    help = "Back up the database to an ordinary SQLite file."
+    description = (
+        "Backs up the database to an ordinary SQLite file while the cluster is running. With "
+        "--as-of, the backup is built from the archive and no running cluster is required."
+    )
+    arguments = (
+        Argument("file", nargs="?", help="File to write the backup to, or - for standard output."),
+        Argument(
+            "--all",
+            action="store_true",
+            help="Back up all replicated databases. The file argument is treated as a directory, "
+            "and each database is saved in it as ALIAS.sqlite3.",
+        ),
+        AS_OF,
+        ARCHIVE,
+        TIMELINE,
+        STORAGE,
+    )
+    works_on_replica = True
+    interrupt_message = NOTHING_CHANGED
+    button = Button(
+        label=_("Download a backup"),
+        effect=_(
+            "Your browser will download a verified backup of the database on the machine that "
+            "serves this page. The backup is an ordinary SQLite file that contains all data, "
+            "including sessions and password hashes. To restore it, run '%(restore)s'."
+        ),
+        position=90,
+        permission="backup_cluster",
+    )
+
+    @property
+    def command_for_all(self) -> str:
+        return "backup DIRECTORY --all" + self.source_options_for_all()
+
+    def run(self) -> None:
+        if self.options.file is None:
+            raise UsageError(
+                "Specify where to write the backup: backup FILE, or backup DIRECTORY --all."
+            )
+        self.check_usage()
+        storage = self.options.storage
+        if storage is not None:
+            self._check_storage(storage)
+        try:
+            if self.options.all:
+                self._back_up_all()
+            else:
+                self._back_up_one()
+        except KeyboardInterrupt:
+            if storage is None:
+                raise
+            raise OperationAborted(
+                "Interrupted. Any backup that was fully uploaded remains in the storage."
+            ) from None
+
+    def _check_storage(self, storage: str) -> None:
+        """Check that the storage exists, and warn if its backend is unsafe for backups."""
+        find_storage(storage)
+        reason = unsafe_backend_reason(get_storage(storage))
+        if reason and self.options.verbosity >= 1:
+            self.dialog.warn(f"The storage {storage} is not safe. {reason} {SAFE_LOCATION_ADVICE}")
+
+    def _back_up_one(self) -> None:
+        self._back_up(self._check_destination(), self._archive_reader(Scope.DATABASE))
+        if not self.dialog.is_stdout_reserved:
+            self.dialog.report(self.result)
+
+    def _back_up_all(self) -> None:
+        """Back up every database, and then raise a single error for all failures."""
+        directory = Path(self.options.file)
+        if self.options.storage is None:
+            _create_backup_directory(directory)
+        failures = []
+
+        @contextmanager
+        def record_failure(alias: str) -> Iterator[None]:
+            try:
+                yield
+            except (OperationAborted, ArchiveError) as error:
+                failures.append(f"Database {alias} was not backed up: {error}")
+
+        reader = self._archive_reader(Scope.READ_SITE, self.aliases)
+        # Check all destinations before writing any backup. A file that appears after this check
+        # must come from a concurrent run on another machine, so it is an up-to-date backup.
+        backups_by_alias = {}
+        for alias in self.aliases:
+            file = str(database_backup_path(directory, alias))
+            backup = self.sub_operation(type(self), alias, database=alias, file=file)
+            with record_failure(alias):
+                backups_by_alias[alias] = (backup, backup._check_destination())
+        for alias in backup_order():
+            if alias not in backups_by_alias:
+                continue
+            backup, location = backups_by_alias[alias]
+            with record_failure(alias):
+                backup._back_up(location, reader)
+                self.result[alias] = backup.result
+        self.dialog.report(self.result)
+        if failures:
+            raise OperationAborted("\n".join(failures))
+
+    def _archive_reader(self, scope: Scope, all_aliases: Sequence[str] = ()) -> SourceReader:
+        """Return the archive reader for `--as-of`."""
+        # In this subcommand, `file` and `storage` describe the destination, not the source.
+        return SourceReader(replace(self.source, file=None, storage=None), scope, all_aliases)
+
+    def _check_destination(self) -> StorageLocation | None:
+        """Validate the destination. Return its storage location, or None without `--storage`."""
+        file = self.options.file
+        if self.options.storage is not None:
+            location = find_private_storage(self.options.storage, file)
+            check_name_unused(location, file)
+            return location
+        if file != STANDARD_OUTPUT:
+            check_private_path(Path(file))
+        elif command_output().isatty():
+            raise OperationAborted(
+                "Cannot write the database to a terminal. Specify a file, or redirect the output "
+                "with > FILE."
+            )
+        return None
+
+    def _back_up(self, location: StorageLocation | None, reader: SourceReader) -> None:
+        """Write a backup to a storage, to standard output or to a local file."""
+        file = self.options.file
+        to_stdout = self.options.storage is None and file == STANDARD_OUTPUT
+        to_local_file = self.options.storage is None and not to_stdout
+        self.dialog.is_stdout_reserved = to_stdout
+        overwrites_file = to_local_file and Path(file).exists()
+        # SQLite can only write to a local file, so other destinations need a temporary file.
+        with nullcontext() if to_local_file else scratch_directory() as directory:
+            path = Path(file) if directory is None else directory / database_path(self.alias).name
+            index = self._write_file(path, reader)
+            size = path.stat().st_size
+            if location is not None:
+                file = self._upload(location, path, index)
+                if file is None:
+                    return
+            elif to_stdout:
+                with path.open("rb") as backup:
+                    shutil.copyfileobj(backup, command_output().buffer)
+        self._record_in_audit_trail(file, index, to_stdout=to_stdout)
+        if not to_stdout:
+            self._report_backup(file, index, size, replaced=overwrites_file)
+
+    def _write_file(self, path: Path, reader: SourceReader) -> int:
+        """Write the backup to a local path, and return its log index."""
+        alias = self.alias
+        if self.options.as_of:
+            printer = SourcePrinter(self.dialog, {alias: self.result})
+            return reader.replay(alias, path, printer).position.index
+        catch_up(alias)
+        check_not_diverged(alias, timeout_s=self.options.timeout)
+        return back_up(database_path(alias), path, self.dialog.step("Copying and verifying"))
+
+    def _record_in_audit_trail(self, file: str, index: int, *, to_stdout: bool) -> None:
+        if self.options.as_of:
+            # Don't record a backup of an earlier state, because `raftctl status` would report it
+            # as a backup of the current data.
+            return
+        if self.options.storage:
+            destination = f"{file} in the storage {self.options.storage}"
+        elif to_stdout:
+            destination = "standard output"
+        else:
+            destination = file
+        record_backup(self.alias, index, destination)
+
+    def _report_backup(self, file: str, index: int, size: int, *, replaced: bool) -> None:
+        self.result.update(file=file, index=index, bytes=size, replaced=replaced)
+        message = (
+            f"{file}: Saved and verified a backup as of index {index:,} ({format_size(size)})."
+        )
+        if replaced:
+            message += " The existing file was overwritten."
+        self.dialog.say(message)
+
+    def _upload(self, location: StorageLocation, path: Path, index: int) -> str | None:
+        """Upload the backup, and return its name in the storage.
+
+        If another machine has just uploaded a backup of the same database under this name, verify
+        and report that backup instead, and return None.
+        """
+        file = self.options.file
+        step = self.dialog.step
+        # Do not change the format of `subject`. Other machines use it to verify the backup's seal.
+        if self.options.as_of:
+            subject = f"{self.alias} {self.result['as_of']['timeline']} {index}"
+        else:
+            state = local_state(database_path(self.alias))
+            cluster_id = None if state is None else state.cluster_id
+            subject = f"{self.alias} {cluster_id!r}"
+        seal(path, subject)
+        try:
+            return upload(location, file, path, step("Uploading"), step("Verifying"))
+        except NameAlreadyExists:
+            progress = step("Verifying the other machine's backup")
+            size = check_sealed(location, file, subject, progress)
+        self.result.update(file=file, index=None, bytes=size, replaced=False)
+        self.dialog.say(
+            f"{file}: Another machine has just created this backup ({format_size(size)}). The "
+            "file has been verified."
+        )
+        return None
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        status = overview.status
+        is_diverged_or_corrupt = status.get("differs") or status.get("damage")
+        if overview.is_local and is_diverged_or_corrupt:
+            return
+        if not _is_too_large_to_download(overview.alias):
+            yield cls.offer(restore=raftctl("restore FILE", overview.alias))
+
+    def run_in_admin(self) -> AdminResult:
+        alias = self.alias
+        database = database_path(alias)
+        check_not_diverged(alias, timeout_s=self.options.timeout)
+        if _is_too_large_to_download(alias):
+            raise OperationAborted(
+                gettext(
+                    "The database is too large to download from the admin (the limit is "
+                    "%(size)s). Run '%(backup)s' on the machine instead."
+                )
+                % {
+                    "size": filesizeformat(DOWNLOAD_BYTES_MAX),
+                    "backup": raftctl("backup FILE", alias),
+                }
+            )
+        with scratch_directory() as directory:
+            index = back_up(database, directory / database.name, no_progress)
+            # The open file remains readable after its directory is deleted.
+            file = (directory / database.name).open("rb")
+        record_backup(
+            alias, index, "a file downloaded from the admin", asked_by=self.options.asked_by
+        )
+        filename = f"{alias}-{index}.sqlite3"
+        message = gettext("The backup %(name)s was downloaded.") % {"name": filename}
+        return AdminResult(message, file, filename)
+
+
+def _create_backup_directory(directory: Path) -> None:
+    check_private_path(directory)
+    try:
+        directory.mkdir(mode=0o700, exist_ok=True)
+    except OSError as error:
+        raise OperationAborted(
+            f"Could not create the backup directory {directory}: {error}."
+        ) from error
+
+
+def _is_too_large_to_download(alias: str) -> bool:
+    try:
+        return database_path(alias).stat().st_size > DOWNLOAD_BYTES_MAX
+    except OSError:
+        # Leave it to `back_up()` to report the error.
+        return False
+
+
+def _positive_int(text: str) -> int:
+    value = int(text)
+    if value < 1:
+        raise ArgumentTypeError(f"The value must be at least 1, not {text}.")
+    return value
+
+
+class History(Operation):
+    """Lists past transactions and shows how to undo the most destructive change."""
+
+    name = "history"
+    help = "List the archived transactions from a given period."
+    description = (
+        "Lists transactions and the number of rows that they changed. By default, the list covers "
+        "the last hour. If TIME is given, it covers the five minutes before and after that time. "
+        "The command reads only the archive and does not require a running cluster."
+    )
+    arguments = (
+        Argument(
+            "around",
+            nargs="*",
+            metavar="TIME",
+            help="List the transactions around this point in time. Accepts a log index or a time "
+            f"such as {TIME_EXAMPLES}.",
+        ),
+        Argument("--since", nargs="+", metavar="TIME", help="Start of the period to list."),
+        Argument("--until", nargs="+", metavar="TIME", help="End of the period to list."),
+        Argument(
+            "--table",
+            action="append",
+            default=[],
+            dest="tables",
+            metavar="TABLE",
+            help="List only transactions that changed this table or model. Can be used multiple "
+            "times.",
+        ),
+        Argument(
+            "--limit",
+            type=_positive_int,
+            default=20,
+            metavar="LINES",
+            help="Maximum number of changes to list. Changes that deleted or updated the most rows "
+            "take priority. Defaults to %(default)s.",
+        ),
+        ARCHIVE,
+        TIMELINE,
+        ALL_DATABASES,
+    )
+    works_on_replica = True
+    interrupt_message = NOTHING_CHANGED
+
+    def run(self) -> None:
+        options = self.options
+        tables = {fold_case(table_name(name)): name for name in options.tables}
+        archive = open_archive(group_of(self.alias), options.archive)
+        times = self._parse_times()
+        self._check_usage(times)
+        window = find_window(self.alias, archive, options.timeline, **times)
+        with scratch_directory() as directory:
+            reader = HistoryReader(window.timeline, directory)
+            summary = self._summarize(reader, window, tables)
+        self._check_tables_existed(tables, reader)
+        self.dialog.say(backup_text.format_history(window, summary, reader.problems))
+        if summary.most_destructive_change is not None:
+            has_several_timelines = len(archive.timeline_names()) > 1
+            advice = backup_text.format_undo_commands(
+                summary.most_destructive_change,
+                reader.parents,
+                database=options.database,
+                archive=options.archive,
+                timeline=window.timeline.name if has_several_timelines else "",
+            )
+            self.dialog.say(advice)
+        self.report(
+            since=local_time(window.since_ms).isoformat(),
+            until=local_time(window.until_ms).isoformat(),
+            timeline=window.timeline.name,
+            transactions=summary.transactions,
+            changes=list(map(backup_text.change_json, summary.changes)),
+            notes=window.notes,
+            problems=reader.problems,
+        )
+
+    def _parse_times(self) -> dict[str, str | None]:
+        """Return the `around`, `since` and `until` arguments, each joined into a single string."""
+        around = _as_words(self.options.around)
+        since = _as_words(self.options.since)
+        until = _as_words(self.options.until)
+        for words in (since, until):
+            # In `history --since 13:00 14:02`, argparse assigns both times to `--since`, but the
+            # last word is meant as the positional argument.
+            if (
+                len(words) > 1
+                and not around
+                and _is_valid_time(words[-1:])
+                and not _is_valid_time(words)
+            ):
+                around.append(words.pop())
+        return {
+            "around": _join_words(around),
+            "since": _join_words(since),
+            "until": _join_words(until),
+        }
+
+    def _check_usage(self, times: Mapping[str, str | None]) -> None:
+        indexes = [parse_index(time) for time in times.values() if time]
+        has_log_index = any(index is not None for index in indexes)
+        if self.options.all and (self.options.timeline or has_log_index):
+            raise UsageError(
+                "--all cannot be combined with a timeline or a log index, because timelines and "
+                "log indexes are specific to one database."
+            )
+
+    def _summarize(
+        self, reader: HistoryReader, window: Window, tables: Mapping[str, str]
+    ) -> Summary:
+        """Summarize the changes in the window. If `tables` is not empty, filter by those tables."""
+        changes = reader.changes(window.after, window.last, self.dialog.step("Replaying"))
+        with closing(changes):
+            matching_changes = (
+                change
+                for change in changes
+                if not tables or tables.keys() & map(fold_case, change.tables)
+            )
+            return summarize(matching_changes, self.options.limit, tables)
+
+    def _check_tables_existed(self, tables: Mapping[str, str], reader: HistoryReader) -> None:
+        """Raise `OperationAborted` if `--table` names a table that the database did not have.
+
+        With `--all`, only print a message, because the table may be in another database.
+        """
+        unknown_tables = [name for table, name in tables.items() if table not in reader.parents]
+        if not unknown_tables:
+            return
+        name = unknown_tables[0]
+        if self.options.all:
+            self.dialog.say(
+                f"This database had no table or model {escape_unprintable(name)} at that time."
+            )
+        elif reader.parents:
+            raise OperationAborted(
+                f"The database had no table or model {name} at that time. Specify a model label "
+                "such as auth.User, or a table name such as auth_user."
+            )

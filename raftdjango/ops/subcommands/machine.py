@@ -1,0 +1,136 @@
+"""The `vacuum` and `systemd` subcommands, which work on local files and need no raftnode."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftdjango.conf import replicated_aliases
+from raftdjango.ops.repair.vacuum import vacuum
+from raftdjango.ops.subcommands.formatting import format_size
+from raftdjango.ops.subcommands.operation import ALL_DATABASES, Argument, Operation
+from raftdjango.ops.systemd.files import installed_env_file, write_files
+from raftdjango.ops.systemd.project import inspect_project
+
+if TYPE_CHECKING:
+    from raftdjango.ops.systemd.project import Project
+
+
+class Vacuum(Operation):
+    name = "vacuum"
+    help = "Shrink this machine's database file after rows have been deleted."
+    description = (
+        "Rebuilds this machine's database file to reclaim unused space. Stop this machine's "
+        "raftnode first."
+    )
+    arguments = (ALL_DATABASES,)
+    works_on_replica = True
+    interrupt_message = "The data in the database is unchanged."
+
+    def run(self) -> None:
+        self.dialog.begin("Rebuilding the file")
+        result = vacuum(self.alias)
+        sentences = [
+            f"The database size was {format_size(result.before)} and is now "
+            f"{format_size(result.after)}."
+        ]
+        if not result.has_shrunk:
+            sentences.append("The file will shrink once all current readers have finished.")
+        if not self.options.all or self.alias == replicated_aliases()[-1]:
+            sentences.append(
+                "Start the raftnode, and wait until it is ready before you stop another node."
+            )
+        self.report(**result._asdict())
+        self.dialog.say(" ".join(sentences))
+
+
+class Systemd(Operation):
+    name = "systemd"
+    help = "Generate systemd units for the project and an environment file for each node."
+    description = (
+        "Generates systemd units for the raftnode, the web server and Celery, and an environment "
+        "file for each node in NODES. The command does not install the files and does not "
+        "require a running raftnode."
+    )
+    arguments = (
+        Argument(
+            "folder",
+            metavar="DIRECTORY",
+            type=Path,
+            help="Directory to write the files to. Existing files are never overwritten.",
+        ),
+        Argument(
+            "--user",
+            default="",
+            metavar="USER",
+            help="User that runs the services. Defaults to the current user.",
+        ),
+        Argument(
+            "--name",
+            default="",
+            metavar="NAME",
+            help="Prefix for the unit names. Defaults to the name of the project directory.",
+        ),
+        Argument(
+            "--web",
+            default="",
+            metavar="COMMAND",
+            help="Command that starts the web server. Defaults to gunicorn for WSGI projects.",
+        ),
+        Argument(
+            "--celery",
+            default="",
+            metavar="APP",
+            help="Celery application to run. Defaults to celery.py in the package that contains "
+            "the settings.",
+        ),
+        Argument(
+            "--env",
+            action="append",
+            default=[],
+            dest="copied",
+            metavar="NAME",
+            help="Environment variable to copy into the environment files. Can be used multiple "
+            "times.",
+        ),
+    )
+    # The system checks require the secret, which this subcommand has yet to generate.
+    needs_settings = False
+
+    def run(self) -> None:
+        options = self.options
+        directory = options.folder
+        project = inspect_project(
+            name=options.name,
+            user=options.user,
+            web=options.web,
+            celery=options.celery,
+            copied=options.copied,
+        )
+        paths = write_files(project, directory)
+        self.dialog.report({"files": [str(path) for path in paths], "notes": project.notes})
+        self.dialog.say(_format_installation(project, directory, paths))
+
+
+def _format_installation(project: Project, directory: Path, paths: list[Path]) -> str:
+    """Format the list of generated files and the commands that install them on a machine."""
+    node = project.nodes[0]
+    source = shlex.quote(str(directory))
+    data_directories = shlex.join(map(str, project.data_directories))
+    commands = [
+        f"mkdir -p {data_directories} && chown {project.user} {data_directories}",
+        f"install -m 600 -o {project.user} {source}/{node}.env {installed_env_file(project)}",
+        f"install -m 644 {source}/{project.name}-*.service /etc/systemd/system",
+        "systemctl daemon-reload",
+        f"systemctl enable --now {project.name}-raftnode",
+    ]
+    return "\n".join(
+        [
+            f"Created these files in {directory}: {', '.join(path.name for path in paths)}.",
+            *project.notes,
+            f"Run the following commands as root on each machine, replacing {node}.env with that "
+            "machine's environment file:",
+            *(f"    {command}" for command in commands),
+        ]
+    )

@@ -1,0 +1,456 @@
+"""The subcommands that change the membership or transfer leadership.
+
+Each change is a log entry. Any member can propose the entry, and the leader then carries out the
+change.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
+
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
+from raftdjango.conf import get_settings
+from raftdjango.entries import (
+    MEMBERS_FORMAT_VERSION,
+    ChangeMember,
+    MemberRole,
+    TransferLeadership,
+    member_id,
+)
+from raftdjango.node.status.reports import silence_timeout_s
+from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.health.audit_trail import record_event
+from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
+from raftdjango.ops.local_node import propose
+from raftdjango.ops.subcommands.operation import (
+    INCOMPATIBLE_WITH_ALL,
+    Argument,
+    Button,
+    Field,
+    Operation,
+)
+from raftdjango.wire.status import MemberState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from raftdjango.entries import Body
+    from raftdjango.ops.health.overview import Overview
+    from raftdjango.ops.subcommands.operation import Offer
+    from raftdjango.wire.status import MemberStatus, Status
+
+RESULT_TIMEOUT_S = 15.0
+"""How long to wait for a change to take effect. A timeout does not cancel the change."""
+NODE = Argument("node", metavar="id", help="ID of the node, as used in the NODES setting.")
+
+
+class NothingToChange(OperationAborted):
+    """The change does not apply to this database, usually because it has already been made."""
+
+
+class PlannedChange(NamedTuple):
+    """A change that has been validated but not yet proposed."""
+
+    body: Body
+    await_result: Callable[[], str]
+    """A function that waits for the proposed change to take effect and returns a message for the
+    operator. The message contains a `%(name)s` placeholder for the node ID."""
+
+
+class MemberChange(Operation):
+    """Base class for operations that change one member in every database.
+
+    The change is validated against all databases before anything is proposed. If it is invalid for
+    any database, no database is changed.
+    """
+
+    arguments: ClassVar[Sequence[Argument]] = (NODE,)
+    audit_message: ClassVar[str]
+    """The text to record in the audit trail, with a `{name}` placeholder for the node ID."""
+
+    def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
+        """Validate the change against the status of one database, and return the planned change."""
+        raise NotImplementedError
+
+    @classmethod
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
+        """Return whether the admin should offer the change for this member."""
+        return False
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        if not overview.can_commit(MEMBERS_FORMAT_VERSION):
+            return
+        for row in overview.members:
+            if cls.applies_to(row, overview.status):
+                yield cls.offer(row["id"])
+
+    def run(self) -> None:
+        name = self.options.node
+        changes = self._plan_changes(name)
+        # A raftnode exits as soon as it is removed from any of its databases. A node that removes
+        # itself must therefore deliver the audit events to the other members first, and must
+        # propose all entries before it waits for any result.
+        removes_self = isinstance(self, Remove) and name == get_settings().node_id
+        text = self.audit_message.format(name=name)
+        asked_by = self.options.asked_by
+        for alias in changes:
+            record_event(alias, "request", text, node=name, asked_by=asked_by, wait=removes_self)
+        for alias, change in changes.items():
+            propose(alias, change.body)
+        results = [change.await_result() % {"name": name} for change in changes.values()]
+        # The databases usually have identical results, so remove duplicates.
+        message = "\n".join(dict.fromkeys(results))
+        self.dialog.report({"done": message})
+        self.dialog.say(message)
+
+    def _plan_changes(self, name: str) -> dict[str, PlannedChange]:
+        """Return the planned changes by alias. Raise `NothingToChange` if there are none."""
+        changes: dict[str, PlannedChange] = {}
+        skip_reasons: list[NothingToChange] = []
+        for alias in self.aliases:
+            status = wait_for_leader(
+                alias, timeout_s=self.options.timeout, format_version=MEMBERS_FORMAT_VERSION
+            )
+            try:
+                changes[alias] = self.plan(alias, status, name)
+            except NothingToChange as error:
+                skip_reasons.append(error)
+        if not changes:
+            raise skip_reasons[0]
+        return changes
+
+    def wait_for_status(
+        self, alias: str, condition: Callable[[Status], object], timeout_s: float | None = None
+    ) -> bool:
+        """Poll the status until it satisfies `condition`.
+
+        Return False if the wait times out or the raftnode becomes unreachable.
+        """
+        for _poll in polling(timeout_s or RESULT_TIMEOUT_S):
+            try:
+                status = get_status(alias, timeout_s=self.options.timeout)
+            except Unreachable:
+                # This is expected if the local node was removed, because its raftnode then exits.
+                return False
+            if is_open(status) and condition(status):
+                return True
+        return False
+
+
+class Add(MemberChange):
+    name = "add"
+    help = "Allow a new machine to join the cluster."
+    arguments = (
+        NODE,
+        Argument("url", help="Address of the new raftnode, such as http://10.0.0.4:7001."),
+    )
+    audit_message = "Requested that {name} be allowed to join."
+    button = Button(
+        label=_("Add a machine"),
+        effect=_(
+            "A machine with this ID and address will be allowed to join all databases. When its "
+            "raftnode starts, it downloads a snapshot of each database. It becomes a voter once "
+            "it has caught up."
+        ),
+        position=60,
+        fields=[
+            Field("name", option="node", type="text", label=_("Node ID"), placeholder="n4"),
+            Field(
+                "url",
+                option="url",
+                type="url",
+                label=_("Raftnode address"),
+                placeholder="http://10.0.0.4:7001",
+            ),
+        ],
+    )
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        if overview.can_commit(MEMBERS_FORMAT_VERSION):
+            yield cls.offer()
+
+    def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
+        if not NAME_PATTERN.fullmatch(name):
+            raise OperationAborted(
+                gettext("%(name)r is not a valid node ID. Use %(rule)s.")
+                % {"name": name, "rule": NAME_RULE}
+            )
+        if problem := url_problem(self.options.url):
+            raise OperationAborted(
+                gettext("%(url)r is not a valid node address. %(problem)s")
+                % {"url": self.options.url, "problem": problem}
+            )
+        member_addresses = {row["id"]: row["address"] for row in status["members"]}
+        if name in member_addresses:
+            raise NothingToChange(
+                gettext(
+                    "Node %(name)s is already a member. If that machine is permanently lost, run "
+                    "'manage.py raftctl replace %(name)s'."
+                )
+                % {"name": name}
+            )
+        url = self.options.url.rstrip("/")
+        for other_name, address in (status["expected"] | member_addresses).items():
+            if address == url and other_name != name:
+                raise OperationAborted(
+                    gettext(
+                        "%(url)s is already the address of node %(other)s. Each node must have a "
+                        "unique address."
+                    )
+                    % {"url": url, "other": other_name}
+                )
+        return PlannedChange(
+            ChangeMember(member_id(name, b""), url, role=MemberRole.EXPECTED),
+            lambda: gettext("Node %(name)s may now join the cluster. Start its raftnode."),
+        )
+
+
+class Remove(MemberChange):
+    """Removes a member, or revokes a machine's permission to join if it has not joined yet."""
+
+    name = "remove"
+    help = "Permanently remove a member from the cluster."
+    audit_message = "Requested the removal of {name}."
+    button = Button(
+        label=_("Remove"),
+        effect=_(
+            "%(node)s will be removed from all databases, and its raftnode will exit. The machine "
+            "can rejoin only as a new member."
+        ),
+        position=50,
+        is_destructive=True,
+    )
+
+    @classmethod
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
+        return _removal_problem(status, row["id"]) is None
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        if overview.can_commit(MEMBERS_FORMAT_VERSION):
+            effect = _("%(node)s will no longer be allowed to join.")
+            for name in overview.status["expected"]:
+                offer = cls.offer(name)
+                button = offer.button._replace(effect=effect, is_destructive=False)
+                yield offer._replace(button=button)
+        yield from super().offers(overview)
+
+    def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
+        if name in status["expected"]:
+            return PlannedChange(
+                ChangeMember(member_id(name, b""), role=MemberRole.GONE),
+                lambda: gettext("Node %(name)s is no longer allowed to join."),
+            )
+        member = _member_row(status, name)["member"]
+        if problem := _removal_problem(status, name):
+            raise OperationAborted(problem)
+
+        def is_removed(current: Status) -> bool:
+            return all(row["member"] != member for row in current["members"])
+
+        def await_result() -> str:
+            if self.wait_for_status(alias, is_removed):
+                return gettext("Node %(name)s is no longer a member.")
+            return gettext("Node %(name)s is being removed.")
+
+        return PlannedChange(ChangeMember(member, role=MemberRole.LEAVING), await_result)
+
+
+class Replace(MemberChange):
+    name = "replace"
+    help = "Allow a new machine to replace a member that is permanently lost."
+    audit_message = "Requested that {name} be replaced with a new machine."
+    button = Button(
+        label=_("Replace"),
+        effect=_(
+            "%(node)s will be removed from all databases, and a new machine with the same ID will "
+            "be allowed to join. The old machine will not be able to rejoin."
+        ),
+        position=40,
+        is_destructive=True,
+        remedy_for=MemberState.DOWN,
+    )
+
+    @classmethod
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
+        return row["state"] == MemberState.DOWN
+
+    def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
+        address = status["expected"].get(name)
+        if address is None:
+            address = _member_row(status, name)["address"]
+            self._check_not_up(alias, status, name)
+        return PlannedChange(
+            ChangeMember(member_id(name, b""), address, role=MemberRole.EXPECTED),
+            lambda: gettext(
+                "A new machine may now join as %(name)s. Start its raftnode with an empty "
+                "DATA_DIR and no database file."
+            ),
+        )
+
+    def _check_not_up(self, alias: str, status: Status, name: str) -> None:
+        """Raise `OperationAborted` if the member to be replaced is still up."""
+
+        def is_not_up(current: Status) -> bool:
+            states = {row["id"]: row["state"] for row in current["members"]}
+            return states.get(name) != MemberState.UP
+
+        # After a machine loses power, it can take this long to be reported as down.
+        detection_time_s = silence_timeout_s(get_settings().election_timeout_ms / 1000) + 0.5
+        if name == status["node"] or not self.wait_for_status(alias, is_not_up, detection_time_s):
+            raise OperationAborted(
+                gettext(
+                    "Node %(name)s is running and in sync. To replace it with another machine, "
+                    "stop its raftnode first."
+                )
+                % {"name": name}
+            )
+
+
+class Promote(MemberChange):
+    name = "promote"
+    help = "Promote an observer to a voter."
+    audit_message = "Requested the promotion of {name} to voter."
+    button = Button(
+        label=_("Promote to voter"),
+        effect=_(
+            "%(node)s will become a voter once it has caught up, and will then count towards the "
+            "majority."
+        ),
+        position=20,
+    )
+
+    @classmethod
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
+        return row["state"] in SERVING_STATES and row["wanted"] == "observer"
+
+    def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
+        row = _member_row(status, name)
+        if row["voter"]:
+            raise NothingToChange(gettext("Node %(name)s is already a voter.") % {"name": name})
+
+        def await_result() -> str:
+            if self.wait_for_status(alias, lambda current: _member_row(current, name)["voter"]):
+                return gettext("Node %(name)s is now a voter.")
+            return gettext("Node %(name)s will become a voter as soon as it has caught up.")
+
+        return PlannedChange(ChangeMember(row["member"], role=MemberRole.VOTER), await_result)
+
+
+class Transfer(MemberChange):
+    name = "transfer"
+    help = "Transfer leadership to another member."
+    arguments = (
+        NODE,
+        Argument("--all", action="store_true", help="Transfer leadership of all databases."),
+    )
+    audit_message = "Requested a leadership transfer to {name}."
+    button = Button(
+        label=_("Make leader"),
+        effect=_("%(node)s will become the leader. Writes will pause briefly."),
+        position=10,
+    )
+
+    @property
+    def aliases(self) -> list[str]:
+        """The databases whose leadership is transferred.
+
+        Each database has its own leader, so unlike a membership change, a transfer applies to only
+        one database by default.
+        """
+        if self.options.all:
+            if self.options.database:
+                raise UsageError(INCOMPATIBLE_WITH_ALL)
+            return super().aliases
+        selected_in_admin: list[str] = getattr(self.options, "aliases", [])
+        return selected_in_admin or [self.alias]
+
+    @property
+    def command_for_all(self) -> str:
+        return f"transfer {self.options.node} --all"
+
+    @classmethod
+    def applies_to(cls, row: MemberStatus, status: Status) -> bool:
+        return (
+            row["state"] == MemberState.UP and bool(row["voter"]) and row["id"] != status["leader"]
+        )
+
+    def plan(self, alias: str, status: Status, name: str) -> PlannedChange:
+        row = _member_row(status, name)
+        if status["leader"] == name:
+            raise NothingToChange(gettext("Node %(name)s is already the leader.") % {"name": name})
+        if not row["voter"]:
+            raise OperationAborted(
+                gettext(
+                    "Node %(name)s cannot become the leader because it is not a voter. To promote "
+                    "it, run 'manage.py raftctl promote %(name)s'."
+                )
+                % {"name": name}
+            )
+        if row["state"] == MemberState.DOWN:
+            raise OperationAborted(
+                gettext("Node %(name)s is unreachable. Start its raftnode first.") % {"name": name}
+            )
+
+        def await_result() -> str:
+            if self.wait_for_status(alias, lambda current: current["leader"] == name):
+                return gettext("Node %(name)s is now the leader.")
+            raise OperationAborted(
+                gettext(
+                    "Timed out waiting for node %(name)s to become the leader. To investigate, "
+                    "run 'manage.py raftctl status'."
+                )
+                % {"name": name}
+            )
+
+        return PlannedChange(TransferLeadership(row["member"]), await_result)
+
+
+def _member_row(status: Status, name: str) -> MemberStatus:
+    """Return the status row of the named member. Raise `NothingToChange` if there is none.
+
+    While a member is being replaced, two rows can have the same name. In that case, prefer the
+    member that is not leaving.
+    """
+    rows = [row for row in status["members"] if row["id"] == name]
+    if not rows:
+        names = ", ".join(sorted({row["id"] for row in status["members"]}))
+        raise NothingToChange(
+            gettext("Node %(name)s is not a member. The members are: %(names)s.")
+            % {"name": name, "names": names}
+        )
+    return next((row for row in rows if row["wanted"] != "leaving"), rows[0])
+
+
+def _removal_problem(status: Status, name: str) -> str | None:
+    """Return an error message if removing the member would leave no working majority, or None."""
+    members = status["members"]
+    other_voters = sorted(row["id"] for row in members if row["voter"] and row["id"] != name)
+    if not other_voters:
+        message = gettext("Node %(name)s is the only voter. Add another voter first.")
+        return message % {"name": name}
+    rows = {row["id"]: row for row in members}
+    unavailable = [voter for voter in other_voters if not _can_acknowledge_entries(rows[voter])]
+    available_count = len(other_voters) - len(unavailable)
+    if 2 * available_count > len(other_voters):
+        return None
+    return gettext(
+        "Removing %(name)s would leave the cluster without a majority, because these voters are "
+        "unreachable or behind: %(unavailable)s. Start or replace them first, or wait until "
+        "'manage.py raftctl status' shows that they are in sync."
+    ) % {"name": name, "unavailable": ", ".join(unavailable)}
+
+
+def _can_acknowledge_entries(row: MemberStatus) -> bool:
+    """Return whether the member can currently help to commit new entries.
+
+    A member that is far behind cannot acknowledge new entries until it has caught up. A member
+    marked `is_unreached` still counts, because the leader can reach it even if this node cannot.
+    """
+    return row["state"] not in {*SILENT_STATES, MemberState.BEHIND} or bool(row["is_unreached"])

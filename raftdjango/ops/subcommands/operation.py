@@ -1,0 +1,280 @@
+"""The base class for all operations, and the classes that define their arguments and buttons.
+
+An operation declares its arguments and its button, and communicates with the operator only through
+a `Dialog`. `raftctl` and the admin therefore need no operation-specific code.
+"""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, Namespace
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
+
+from django.core.management.color import no_style
+
+from raftdjango.archive import ArchiveError
+from raftdjango.conf import replicated_aliases
+from raftdjango.fileio.progress import no_progress
+from raftdjango.ops.errors import OperationAborted, UsageError
+
+if TYPE_CHECKING:
+    from argparse import Action
+    from collections.abc import Iterator, Mapping, Sequence
+    from typing import BinaryIO
+
+    from django_stubs_ext import StrOrPromise
+
+    from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.ops.health.overview import Overview
+
+T = TypeVar("T", bound="Operation")
+
+NOTHING_CHANGED = "Nothing was changed."
+INCOMPATIBLE_WITH_ALL = (
+    "--all cannot be combined with arguments that apply to a single database: --database, "
+    "--missing-rows, a log index, or - for standard output."
+)
+
+
+class Argument:
+    """A subcommand's argument. Accepts the same parameters as `ArgumentParser.add_argument()`."""
+
+    def __init__(self, name: str, **options: Any) -> None:
+        self._name = name
+        self._options = options
+
+    def add_to(self, parser: ArgumentParser) -> Action:
+        """Add this argument to a parser."""
+        return parser.add_argument(self._name, **self._options)
+
+
+YES = Argument("--yes", action="store_true", help="Do not prompt for confirmation.")
+ALL_DATABASES = Argument(
+    "--all", action="store_true", help="Run the command for each replicated database in turn."
+)
+"""The `--all` option for operations that work on one database at a time.
+
+An operation that declares this argument is run once per database. It must report its result with
+`Operation.report()`, so that the results can be combined.
+"""
+
+
+class Field(NamedTuple):
+    """An input field on the admin's confirmation form."""
+
+    name: str
+    option: str
+    """The name of the operation's option that receives the field's value."""
+    type: str = "text"
+    """The HTML input type. A hidden field takes its value from `Offer.details`, so that the
+    operation acts on exactly what the operator confirmed."""
+    label: StrOrPromise = ""
+    placeholder: str = ""
+
+
+class Button(NamedTuple):
+    """The appearance of an operation in the admin, and the permission that it requires."""
+
+    label: StrOrPromise
+    effect: StrOrPromise
+    """A description of what the operation will do, in complete sentences. It may contain
+    placeholders for `%(node)s` and for the keys of `Offer.details`."""
+    position: int
+    """The sort key that determines the order of the buttons."""
+    permission: str = "change_cluster"
+    is_destructive: bool = False
+    fields: Sequence[Field] = ()
+    remedy_for: str = ""
+    """The member state that the operation fixes. If a member is in this state, the button is also
+    shown next to that member's problem."""
+
+
+class Offer(NamedTuple):
+    """A button that is available in the current state of the cluster."""
+
+    subcommand: str
+    node: str
+    """The member that the operation acts on, or "" if it acts on the whole cluster."""
+    button: Button
+    details: Mapping[str, object]
+    """Values for the placeholders in `Button.effect` and for the hidden form fields."""
+
+    @property
+    def effect(self) -> str:
+        """The description of what the operation will do, with its placeholders filled in."""
+        return self.button.effect % {"node": self.node, **self.details}
+
+
+class AdminResult(NamedTuple):
+    """The message that the admin displays after an operation, and an optional file to download."""
+
+    text: str
+    file: BinaryIO | None = None
+    filename: str = ""
+
+
+class Dialog:
+    """The interface through which an operation communicates with the operator.
+
+    The admin uses this base class, which only collects messages: the operator has already confirmed
+    the operation and sees only its result. `raftctl` uses an interactive subclass, `Terminal`.
+    """
+
+    style = no_style()
+    is_stdout_reserved = False
+    """Whether a file is being written to standard output. If so, messages must go elsewhere."""
+
+    def __init__(self) -> None:
+        self.messages: list[str] = []
+
+    def say(self, text: str) -> None:
+        """Display a human-readable message. `--json` suppresses these messages."""
+        self.messages.append(text)
+
+    def warn(self, text: str, *, is_error: bool = False) -> None:
+        """Display a warning. Warnings are displayed even with `--json`."""
+        self.messages.append(text)
+
+    def report(self, result: object, indent: int | None = None) -> None:
+        """Output the machine-readable result if `--json` was given."""
+
+    def confirm(self, question: str) -> None:
+        """Ask for confirmation, and raise `OperationAborted` if the operator declines."""
+
+    def step(self, label: str) -> ProgressCallback:
+        """Return a progress callback for a long step. It accepts `(done, total)` in any unit."""
+        return no_progress
+
+    def begin(self, label: str) -> None:
+        """Indicate the start of a long step whose progress cannot be measured."""
+        self.step(label)(0, 0)
+
+
+class Operation:
+    """A subcommand of `raftctl`. Each instance represents one invocation of the subcommand."""
+
+    name: ClassVar[str]
+    help: ClassVar[str]
+    description: ClassVar[str | None] = None
+    arguments: ClassVar[Sequence[Argument]] = ()
+    """The subcommand's own arguments. `--json`, `--database` and `--timeout` are always added."""
+    works_on_replica: ClassVar[bool] = False
+    needs_settings: ClassVar[bool] = True
+    """Whether the operation requires complete settings. If False, system checks are skipped."""
+    interrupt_message: ClassVar[str] = (
+        "The operation may still complete. To check, run 'manage.py raftctl status'."
+    )
+    """The message to display if the operator interrupts the operation with Ctrl-C."""
+    button: ClassVar[Button | None] = None
+
+    def __init__(self, alias: str, dialog: Dialog, /, **options: Any) -> None:
+        self.alias = alias
+        """The database selected with `--database`, or the default database."""
+        self.dialog = dialog
+        self.options = Namespace(**(self._default_options() | options))
+        self.result: dict[str, Any] = {}
+        """The result for `--json`, for operations that build it incrementally."""
+
+    def _default_options(self) -> dict[str, Any]:
+        """Return the default option values for callers that bypass the argument parser."""
+        defaults: dict[str, Any] = {"database": None, "json": False, "verbosity": 1, "asked_by": ""}
+        parser = ArgumentParser()
+        for argument in self.arguments:
+            action = argument.add_to(parser)
+            defaults[action.dest] = action.default
+        return defaults
+
+    @property
+    def aliases(self) -> list[str]:
+        """The database selected with `--database`, or all replicated databases by default."""
+        return [self.alias] if self.options.database else replicated_aliases()
+
+    def sub_operation(self, operation_class: type[T], alias: str, **overrides: Any) -> T:
+        """Create another operation that inherits this operation's dialog and options."""
+        return operation_class(alias, self.dialog, **(vars(self.options) | overrides))
+
+    @property
+    def command_for_all(self) -> str | None:
+        """The `raftctl` arguments that perform this operation on all databases.
+
+        The value is "" if there is no such command, and None if the operation already covers all
+        databases.
+        """
+        return f"{self.name} --all" if ALL_DATABASES in self.arguments else None
+
+    def run_in_terminal(self) -> None:
+        """Run the operation from the command line."""
+        has_all_option = getattr(self.options, "all", False)
+        if has_all_option and ALL_DATABASES in self.arguments:
+            self._run_for_each_database()
+            return
+        if not has_all_option and not self.options.database:
+            self._warn_about_other_databases()
+        self.run()
+
+    def _warn_about_other_databases(self) -> None:
+        """Warn if the project has several databases but the operation covers only the default."""
+        database_count = len(replicated_aliases())
+        command = self.command_for_all
+        if database_count == 1 or command is None or self.options.verbosity < 1:
+            return
+        if command:
+            advice = f"To include all databases, run: manage.py raftctl {command}"
+        else:
+            advice = "Use --database to select a different database."
+        self.dialog.warn(
+            f"This command applies only to database {self.alias}, but the project has "
+            f"{database_count} replicated databases. {advice}"
+        )
+
+    def _run_for_each_database(self) -> None:
+        """Run the operation on every database, and then raise a single error for all failures."""
+        if self.options.database:
+            raise UsageError(INCOMPATIBLE_WITH_ALL)
+        failures = []
+        for alias in self.aliases:
+            self.dialog.say(f"Database {alias}:")
+            operation = self.sub_operation(type(self), alias, database=alias)
+            try:
+                operation.run()
+            except (OperationAborted, ArchiveError) as error:
+                failures.append(f"Database {alias}: {error}")
+            self.result[alias] = operation.result
+        self.dialog.report(self.result)
+        if failures:
+            raise OperationAborted("\n".join(failures))
+
+    def report(self, **result: object) -> None:
+        """Report the result for `--json`.
+
+        With `--all`, only store the result. The results of all databases are output at the end.
+        """
+        self.result.update(result)
+        if not self.options.all:
+            self.dialog.report(self.result)
+
+    def run(self) -> None:
+        """Run the operation. Raise `OperationAborted`, `UsageError` or `Unreachable` on failure.
+
+        Implementations must check their own preconditions, because the state of the cluster may
+        have changed since the admin displayed the button.
+        """
+        raise NotImplementedError
+
+    def run_in_admin(self) -> AdminResult:
+        """Run the operation during an admin request.
+
+        Long-running operations override this method to start the work without waiting for it.
+        """
+        self.run()
+        return AdminResult("\n".join(self.dialog.messages))
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        """Yield an `Offer` for each of this operation's buttons that is currently available."""
+        yield from ()
+
+    @classmethod
+    def offer(cls, node: str = "", **details: object) -> Offer:
+        """Create an `Offer` for the given member, or for the whole cluster if `node` is empty."""
+        assert cls.button is not None
+        return Offer(cls.name, node, cls.button, details)

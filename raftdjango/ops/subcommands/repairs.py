@@ -1,0 +1,313 @@
+"""The subcommands that diagnose and repair a member or the whole cluster."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from raftdjango.conf import get_settings, raftctl
+from raftdjango.entries import RESTORE_FORMAT_VERSION
+from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import record_event
+from raftdjango.ops.repair.recover import (
+    check_others_are_down,
+    node_stopped,
+    read_surviving_state,
+    recover,
+)
+from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
+from raftdjango.ops.repair.resync import begin_resync, resync
+from raftdjango.ops.repair.verify import begin_verify, compare_members
+from raftdjango.ops.subcommands.operation import (
+    ALL_DATABASES,
+    NOTHING_CHANGED,
+    YES,
+    AdminResult,
+    Argument,
+    Button,
+    Field,
+    Operation,
+)
+from raftdjango.wire.status import MemberState
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftdjango.ops.health.overview import Overview
+    from raftdjango.ops.repair.recover import SurvivingState
+    from raftdjango.ops.repair.verify import MemberComparison
+    from raftdjango.ops.subcommands.operation import Offer
+
+RESYNC_TIMEOUT_S = 600.0
+
+
+class Verify(Operation):
+    name = "verify"
+    help = "Check that all members have the same data."
+    description = (
+        "Compares the tables of all members at the same log index while the cluster is running. "
+        "Exits with status 1 if any tables differ or a member does not respond."
+    )
+    arguments = (ALL_DATABASES,)
+    interrupt_message = NOTHING_CHANGED
+    button = Button(
+        label=_("Compare databases"),
+        effect=_(
+            "All members will compare their tables at the same log index while the site stays "
+            "online. Any member whose database has diverged will be taken out of service."
+        ),
+        position=70,
+    )
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        reachable_count = sum(row["state"] not in SILENT_STATES for row in overview.members)
+        if overview.can_commit(RESTORE_FORMAT_VERSION) and reachable_count > 1:
+            yield cls.offer()
+
+    def run(self) -> None:
+        index, comparisons = compare_members(
+            self.alias, timeout_s=self.options.timeout, progress=self.dialog.step("Comparing")
+        )
+        members = {
+            comparison.node: {"differs": comparison.diverged_tables, "trouble": comparison.error}
+            for comparison in comparisons
+        }
+        self.report(index=index, members=members)
+        self.dialog.say(f"As of index {index:,}:")
+        for comparison in comparisons:
+            self.dialog.say(f"  {comparison.node}: {_describe_comparison(comparison)}")
+        self._check_comparisons(comparisons)
+
+    def _check_comparisons(self, comparisons: Sequence[MemberComparison]) -> None:
+        """Raise `OperationAborted` if any member has diverged or could not be compared."""
+        diverged = [comparison.node for comparison in comparisons if comparison.diverged_tables]
+        if diverged:
+            command = raftctl(f"resync {diverged[0]}", self.alias)
+            raise OperationAborted(
+                "The databases have diverged, most likely because a program other than Django "
+                f"wrote to the database on {' or '.join(diverged)}. To replace a diverged "
+                f"database with a snapshot from another member, run '{command}'."
+            )
+        if any(comparison.error for comparison in comparisons):
+            raise OperationAborted(
+                "Some members could not be compared. Try again when 'manage.py raftctl status' "
+                "shows that all members are in sync."
+            )
+
+    def run_in_admin(self) -> AdminResult:
+        options = self.options
+        index = begin_verify(self.alias, timeout_s=options.timeout, asked_by=options.asked_by)
+        message = gettext(
+            "The members are comparing their databases as of entry %(index)s. If a member's "
+            "database has diverged, that member will be taken out of service and this page will "
+            "show the reason."
+        )
+        return AdminResult(message % {"index": index})
+
+
+def _describe_comparison(comparison: MemberComparison) -> str:
+    if comparison.diverged_tables:
+        return f"has diverged in {', '.join(comparison.diverged_tables)}"
+    return comparison.error or "matches the other members"
+
+
+class Resync(Operation):
+    name = "resync"
+    help = "Replace a member's database with a snapshot from another member."
+    arguments = (
+        Argument(
+            "node",
+            nargs="?",
+            metavar="id",
+            help="ID of the member to resync. Defaults to this machine.",
+        ),
+        ALL_DATABASES,
+        YES,
+    )
+    button = Button(
+        label=_("Resync"),
+        effect=_(
+            "%(node)s will replace its database with a snapshot from another member. Changes that "
+            "exist only in its current database will be lost, and writes on that machine will "
+            "fail until the snapshot is installed."
+        ),
+        position=30,
+        is_destructive=True,
+        remedy_for=MemberState.DIFFERS,
+    )
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        members = overview.members
+        for member in members:
+            has_source = any(row["state"] in SERVING_STATES for row in members if row is not member)
+            if has_source and member["state"] not in SILENT_STATES:
+                yield cls.offer(member["id"])
+
+    @property
+    def command_for_all(self) -> str:
+        if self.options.node:
+            return f"resync {self.options.node} --all"
+        return "resync --all"
+
+    def run(self) -> None:
+        node = self.options.node
+        machine = f"node {node}" if node else "this machine"
+        self.dialog.confirm(
+            f"Changes that exist only in the database on {machine} will be lost. Replace that "
+            "database with a snapshot from another member?"
+        )
+        index = resync(
+            self.alias,
+            node or get_settings().node_id,
+            timeout_s=self.options.timeout,
+            copy_timeout_s=RESYNC_TIMEOUT_S,
+            progress=self.dialog.step("Copying"),
+        )
+        self.report(index=index)
+        self.dialog.say(
+            f"The database on {machine} has been resynced from another member and is back in "
+            f"service at log index {index:,}."
+        )
+
+    def run_in_admin(self) -> AdminResult:
+        options = self.options
+        begin_resync(self.alias, options.node, timeout_s=options.timeout, asked_by=options.asked_by)
+        message = gettext("Node %(node)s is resyncing its database from another member.")
+        return AdminResult(message % {"node": options.node})
+
+
+class Reject(Operation):
+    name = "reject"
+    help = "Reject a log entry that all nodes are stuck on."
+    description = (
+        "Shows the log entry that all nodes are stuck on and, after confirmation, rejects it on "
+        "every node. The command fails if any member has already applied the entry."
+    )
+    arguments = (
+        Argument(
+            "index",
+            nargs="?",
+            type=int,
+            default=0,
+            help="Expected log index of the stuck entry. The command fails if the nodes are stuck "
+            "on a different entry.",
+        ),
+        Argument(
+            "--lost",
+            action="append",
+            default=[],
+            metavar="ID",
+            help="Proceed without this permanently lost member, and remove it from the cluster. "
+            "Can be used multiple times.",
+        ),
+        YES,
+    )
+    button = Button(
+        label=_("Reject the stuck write"),
+        effect=_(
+            "All members will reject entry %(index)s (tables: %(tables)s). The write will have no "
+            "effect, and later writes will proceed. Do not reject a migration that is merely slow."
+        ),
+        position=80,
+        is_destructive=True,
+        fields=[Field("index", option="index", type="hidden")],
+    )
+
+    @classmethod
+    def offers(cls, overview: Overview) -> Iterator[Offer]:
+        entry = overview.status.get("stuck_entry") if overview.reaches_leader else None
+        if entry is not None and {"applied", "silent"}.isdisjoint(entry["members"].values()):
+            tables = ", ".join(entry["tables"]) or gettext("unknown")
+            yield cls.offer(index=entry["index"], tables=tables)
+
+    @property
+    def command_for_all(self) -> str:
+        return ""
+
+    def run(self) -> None:
+        alias = self.alias
+        options = self.options
+        entry = find_stuck_entry(alias, options.index, options.lost, timeout_s=options.timeout)
+        self.dialog.say(format_stuck_entry(entry, options.lost))
+        self.dialog.confirm("Reject this write on all nodes?")
+        reject(alias, entry, options.lost, timeout_s=options.timeout, asked_by=options.asked_by)
+        self.dialog.report({"rejected": entry})
+        self.dialog.say(
+            f"Entry {entry['index']} was rejected and had no effect. The nodes will continue with "
+            "the next entry. Fix the code that made this write, or the problem will recur."
+        )
+
+    def run_in_admin(self) -> AdminResult:
+        index = self.options.index
+        # An index of 0 would match any stuck entry, not just the entry that the operator saw.
+        if not index.isdecimal() or int(index) == 0:
+            raise OperationAborted(gettext("Nothing was changed because no entry was specified."))
+        self.sub_operation(Reject, self.alias, index=int(index)).run()
+        message = gettext(
+            "Entry %(index)s was rejected. Fix the code that made this write, or the problem will "
+            "recur."
+        )
+        return AdminResult(message % {"index": index})
+
+
+class Recover(Operation):
+    name = "recover"
+    help = "Create a new cluster from this machine's data after a majority of the members is lost."
+    description = (
+        "Creates a new cluster from this machine's data, with this machine as its only member. "
+        "Use this command when a majority of the members is permanently lost. Stop this machine's "
+        "raftnode first."
+    )
+    arguments = (YES,)
+    interrupt_message = "Run the command again to complete the recovery."
+
+    def run(self) -> None:
+        with node_stopped():
+            progress = self.dialog.step("Checking the database")
+            states = [read_surviving_state(alias, progress) for alias in self.aliases]
+            check_others_are_down(states)
+            self._confirm_recovery(states)
+            self.dialog.begin("Recovering")
+            old_logs = [recover(state) for state in states]
+            for alias in self.aliases:
+                record_event(
+                    alias, "restore", f"A new cluster was recovered from {get_settings().node_id}."
+                )
+        recovered = [
+            {"database": str(state.database), "index": state.last_index, "term": state.last_term}
+            for state in states
+        ]
+        self.dialog.report({"recovered": recovered})
+        for path in filter(None, old_logs):
+            self.dialog.say(
+                f"The old log was moved to {path}. Delete it once you have verified the recovery."
+            )
+        self.dialog.say(
+            "Now start the raftnode with 'manage.py raftnode'. To add another machine, make sure "
+            "that it has an empty DATA_DIR and no database file, and run 'manage.py raftnode "
+            "--join' on that machine."
+        )
+
+    def _confirm_recovery(self, states: Sequence[SurvivingState]) -> None:
+        """Show how recent this machine's data is, and ask for confirmation."""
+        for state in states:
+            self.dialog.say(
+                f"{state.database}: The last entry is {state.last_index:,} in term "
+                f"{state.last_term:,}. The last write was at "
+                f"{state.last_written:%Y-%m-%d %H:%M %Z}."
+            )
+        other_members = ", ".join(
+            sorted({name for state in states for name in state.other_members})
+        )
+        self.dialog.say(
+            f"Unreachable members: {other_members or 'none'}. Writes that reached only those "
+            "members will be lost. If the disk of such a member is still readable, run this "
+            "command on that member too before you confirm. Recover from the machine with the "
+            "highest term or, if the terms are equal, the highest log index."
+        )
+        self.dialog.confirm("Create a new cluster with this machine as its only member?")

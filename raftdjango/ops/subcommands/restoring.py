@@ -1,0 +1,184 @@
+"""The `restore` and `adopt` subcommands. The restore itself is implemented in `ops/restore/`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raftdjango.conf import database_path
+from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
+from raftdjango.ops.errors import UsageError
+from raftdjango.ops.restore.execution import execute
+from raftdjango.ops.restore.plan import plan_restore
+from raftdjango.ops.restore.request import RestoreRequest
+from raftdjango.ops.subcommands.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
+from raftdjango.ops.subcommands.formatting import shell_quote
+from raftdjango.ops.subcommands.operation import YES, Argument, Operation
+from raftdjango.ops.subcommands.restore_text import RestorePrinter
+
+HOLD_TASKS = Argument(
+    "--hold-tasks",
+    action="store_true",
+    help="Move the backup's Celery tasks to the dead-letter queue instead of running them again.",
+)
+
+
+class Restore(FileOperation):
+    name = "restore"
+    help = "Restore all nodes to a backup or a point in time, or restore only deleted rows."
+    description = (
+        "Replaces the database on all nodes with an ordinary SQLite file while the cluster is "
+        "running. The command previews the changes and asks for confirmation if data would be "
+        "lost. With --as-of, the data is read from the archive instead of from a file."
+    )
+    arguments = (
+        Argument("file", nargs="?", help="Backup file to restore."),
+        Argument(
+            "--all",
+            action="store_true",
+            help="Restore all replicated databases, from a directory of backups or with --as-of. "
+            "This also works on empty machines whose raftnodes have not been started.",
+        ),
+        Argument(
+            "--missing-rows",
+            nargs="+",
+            default=[],
+            metavar="TABLE",
+            help="Restore only the rows that were deleted from these tables or models, together "
+            "with their child rows, and keep all later writes.",
+        ),
+        Argument(
+            "--skip-conflicts",
+            action="store_true",
+            help="With --missing-rows, skip rows that cannot be restored.",
+        ),
+        Argument(
+            "--trust-migrations",
+            action="store_true",
+            help="With --missing-rows, assume that the data migrations applied since the backup "
+            "either do not touch these tables or convert each row independently of other rows.",
+        ),
+        HOLD_TASKS,
+        AS_OF,
+        ARCHIVE,
+        TIMELINE,
+        STORAGE,
+        YES,
+    )
+    interrupt_message = (
+        f"{Operation.interrupt_message} To finish an incomplete restore, run the command again."
+    )
+
+    @property
+    def command_for_all(self) -> str:
+        options = self.options
+        if options.missing_rows:
+            return ""
+        command = "restore DIRECTORY --all" if options.file else "restore --all"
+        if options.hold_tasks:
+            command += " --hold-tasks"
+        return command + self.source_options_for_all()
+
+    def run(self) -> None:
+        request = self._parse_request()
+        printer = RestorePrinter(
+            self.dialog,
+            self.result if request.all_databases else {request.alias: self.result},
+            all_databases=request.all_databases,
+            undo_needs_database=request.all_databases or bool(self.options.database),
+        )
+        with plan_restore(request, printer) as plan:
+            printer.confirm_plan(plan)
+            execute(plan, printer)
+        printer.print_next_steps(plan)
+        self.dialog.report(self.result)
+
+    def _parse_request(self) -> RestoreRequest:
+        """Build the request from the options. Raise `UsageError` if they are incompatible."""
+        options = self.options
+        if (options.file is None) == (options.as_of is None):
+            raise UsageError(
+                "Specify either a backup (restore FILE) or a point in time (restore --as-of TIME). "
+                "If you use --missing-rows, the file name must come before that option."
+            )
+        if options.hold_tasks and options.missing_rows:
+            raise UsageError(
+                "--hold-tasks cannot be combined with --missing-rows, which does not restore tasks."
+            )
+        self.check_usage()
+        return RestoreRequest(
+            source=self.source,
+            alias=self.alias,
+            all_databases=options.all,
+            missing_rows=tuple(options.missing_rows),
+            skip_conflicts=options.skip_conflicts,
+            trust_migrations=options.trust_migrations,
+            hold_tasks=options.hold_tasks,
+            timeout_s=options.timeout,
+        )
+
+
+class Adopt(Operation):
+    name = "adopt"
+    help = "Bring an existing Django SQLite database into the cluster."
+    description = (
+        "Without a file, converts the ordinary SQLite database configured in DATABASES to a "
+        "replicated database, and keeps the original file next to it. With a file, replaces the "
+        "database on all nodes with that file while the cluster is running. In that case, it shows "
+        "a preview of the changes first, and asks for confirmation if data would be lost."
+    )
+    arguments = (
+        Argument(
+            "file",
+            nargs="?",
+            help="SQLite file to adopt. Defaults to the database configured in DATABASES.",
+        ),
+        HOLD_TASKS,
+        STORAGE,
+        YES,
+    )
+
+    @property
+    def command_for_all(self) -> str | None:
+        return None if self.options.file is None else ""
+
+    def run(self) -> None:
+        file = self.options.file
+        restore = self.sub_operation(Restore, self.alias)
+        restore.check_usage()
+        if file is None:
+            self._adopt_in_place(self.aliases)
+        elif self.options.storage is None and is_unadopted_own_file(self.alias, Path(file)):
+            self._adopt_in_place([self.alias])
+        else:
+            restore.run()
+        command = "manage.py migrate"
+        if self.options.database:
+            command += f" --database {shell_quote(self.alias)}"
+        self.dialog.say(
+            f"Next, apply any pending migrations by running '{command}' on any machine."
+        )
+
+    def _adopt_in_place(self, aliases: list[str]) -> None:
+        if self.options.hold_tasks:
+            raise UsageError(
+                "--hold-tasks can be used only when the database is replaced with another file. "
+                "Omit the option, and cancel unwanted tasks with 'celery queues --cancel' before "
+                "you start the workers."
+            )
+        dialog = self.dialog
+        adopted = []
+        for alias in filter(needs_adopting, aliases):
+            database, original, old_log = adopt_in_place(alias, dialog.step("Checking the file"))
+            adopted.append({"database": str(database), "original": str(original)})
+            dialog.say(f"{database} has been adopted. The original file is kept as {original}.")
+            if old_log is not None:
+                dialog.say(
+                    f"The old log was moved to {old_log}. Delete it once the cluster is working."
+                )
+        dialog.report({"adopted": adopted})
+        if not adopted:
+            files = ", ".join(str(database_path(alias)) for alias in aliases)
+            dialog.say(
+                f"There is nothing to adopt in {files}. The database is empty or has already been "
+                "adopted. To adopt a different file, run 'manage.py raftctl adopt FILE'."
+            )

@@ -233,6 +233,43 @@ class JobRun(InternalModel, ReplicatedModel):
         return f"{self.job} on {self.machine}"
 
 
+class ChannelMessage(InternalModel):
+    """A message or a change to a group, written by `raftdjango.channels.ChannelLayer`."""
+
+    class Kind(models.IntegerChoices):
+        """The meaning of a row. These values are stored and must not change."""
+
+        SEND = 1
+        """A message for a process-specific channel."""
+        GROUP_SEND = 2
+        GROUP_ADD = 3
+        """Tells the process that owns a process-specific channel to add it to a group."""
+        GROUP_DISCARD = 4
+        FLUSH = 5
+        QUEUED = 6
+        """A message for a normal channel. A receiver claims it by deleting the row."""
+        MEMBERSHIP = 7
+        """A normal channel's membership in a group, which lasts as long as the row."""
+
+    prefix = models.TextField()
+    """The layer's `prefix` option, which separates layers that share a database."""
+    kind = models.SmallIntegerField()
+    channel = models.TextField()
+    group_name = models.TextField()
+    expires_ms = models.BigIntegerField(db_index=True)
+    """The cluster time at which the message or membership expires."""
+    payload = models.BinaryField(default=b"")
+    """The message, encoded with MessagePack."""
+
+    class Meta:
+        db_table = "raft_channel_message"
+        default_permissions = ()
+        indexes: ClassVar = [models.Index(fields=["kind", "channel"], name="raft_channel_kind")]
+
+    def __str__(self) -> str:
+        return self.channel or self.group_name
+
+
 class Cluster(models.Model):
     """A placeholder model that provides the cluster page's permissions and admin link."""
 

@@ -8,7 +8,7 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.conf import replicated_aliases
-from raftdjango.models import ReplicatedModel, SystemTableModel
+from raftdjango.models import ChannelMessage, ReplicatedModel, SystemTableModel
 
 if TYPE_CHECKING:
     from django.db.models import Model
@@ -64,11 +64,13 @@ class ReplicatedRouter:
         try:
             # Look up the current model because the historical model in `hints` does not inherit
             # from abstract base classes such as `ReplicatedModel`.
-            alias = replicated_alias_of(apps.get_model(app_label, model_name))
+            model = apps.get_model(app_label, model_name)
         except LookupError:
             return None
-        if db == self.dumped_alias:
+        # A channel layer may use any replicated database, so its table is created in all of them.
+        if db == self.dumped_alias or model is ChannelMessage:
             return None
+        alias = replicated_alias_of(model)
         if alias is not None:
             return db == alias
         if db != DEFAULT_DB_ALIAS and db in replicated_aliases():

@@ -20,6 +20,7 @@ from raftdjango.system_tables.schema import TABLES
 
 OWN_TABLES = (
     *TABLES,
+    "raft_channel_message",
     "raft_file",
     "raft_file_piece",
     "raft_file_unused",

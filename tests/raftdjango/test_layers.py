@@ -12,7 +12,7 @@ from tests import ROOT
 # From the top down, as in docs/architecture.md.  A part may import the parts of later rows.
 LAYERS = [
     "__main__ apps",
-    "admin api celery management",
+    "admin api celery channels management",
     "ops",
     "checks",
     "patches",

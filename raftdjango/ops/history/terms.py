@@ -9,8 +9,10 @@ from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 OUTBOX = "raft_outbox"
 TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
+CHANNEL_TABLE = "raft_channel_message"
 BOOKKEEPING_TABLES = frozenset(
     {CHUNK_TABLE, UNUSED_TABLE, *TASK_TABLES, "raft_named_lock", "raft_lock_place", "raft_job_run"}
+    | {CHANNEL_TABLE}
 )
 """Internal tables whose rows are constantly inserted and deleted in normal operation.
 

@@ -32,6 +32,7 @@ from raftdjango.ops.missing_rows.files import find_file_storage_aliases
 from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore import empty_machine
+from raftdjango.ops.restore.channel_messages import discard_channel_messages
 from raftdjango.ops.restore.pending import begin_restore
 from raftdjango.ops.restore.preview import (
     DatabasePreview,
@@ -253,6 +254,7 @@ def _prepare_tasks_and_preview(
 ) -> DatabasePreview:
     """Adjust the Celery tasks in `new_path`, and then compare that file with `database`."""
     with translate_read_errors(database):
+        discard_channel_messages(new_path)
         tasks = prepare_tasks(database, new_path, hold=hold_tasks)
     return DatabasePreview(alias, source_name, preview(database, new_path), tasks)
 

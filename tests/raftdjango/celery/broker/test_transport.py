@@ -25,13 +25,14 @@ from kombu.asynchronous import Hub
 from kombu.common import Broadcast
 
 from raftdjango.celery import results, send
-from raftdjango.celery.broker import command, notices, queues, sending
+from raftdjango.celery.broker import command, queues, sending
 from raftdjango.celery.broker.worker import WorkerProcessState
 from raftdjango.celery.checks import check_broker
 from raftdjango.celery.models import Message, Notice, QueuedTask
 from raftdjango.celery.outbox import Delivery, build_message, deliver
 from raftdjango.celery.results import ResultBackend
 from raftdjango.celery.wait_for_sender import HEADER
+from raftdjango.events.broadcasts import PURGE_DELAY_MS
 from raftdjango.exceptions import (
     ClusterUnavailable,
     CommitUncertain,
@@ -373,7 +374,7 @@ def test_old_notices_and_unread_results_are_deleted(app: Celery) -> None:
     app.backend.result_consumer.stop()
     app.control.revoke("old")
     for model in (Notice, QueuedTask):
-        assert model.objects.exclude(expires_ms=None).update(expires_ms=-notices.PURGE_DELAY_MS - 1)
+        assert model.objects.exclude(expires_ms=None).update(expires_ms=-PURGE_DELAY_MS - 1)
     app.control.revoke("new")
     assert (Notice.objects.count(), QueuedTask.objects.count()) == (1, 1)
 

@@ -1,0 +1,12 @@
+"""A channel layer for Django Channels that sends its messages through a replicated table.
+
+* `layer.py` implements the Channels API, and decides how a call relates to the caller's transaction.
+* `encoding.py` converts messages to and from bytes.
+* `endpoint.py` connects one process to the table, using the threads in `batching.py`.
+* `table.py` contains the queries.
+* `inboxes.py` holds a process's undelivered messages and group memberships in memory.
+"""
+
+from raftdjango.channels.layer import ChannelLayer
+
+__all__ = ["ChannelLayer"]

@@ -1,0 +1,170 @@
+"""Broadcast tables, which Celery's broker and the channel layer use to reach many processes.
+
+A broadcast is stored as a single row regardless of the number of readers, and each reader tracks
+its own position in the table. Reading therefore requires no writes, and a reader that dies leaves
+nothing to clean up. A broadcast table has an auto-increment `id` and an indexed `expires_ms`.
+
+Readers rely on the ids being in commit order. `append()` describes how to keep that order.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from django.db import connections
+
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.events.sources import local_database
+from raftdjango.exceptions import CommitUncertain
+from raftdjango.sql.quoting import quote
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Iterable, Sequence
+
+    from django.db.models import Model
+
+PURGE_DELAY_MS = 60_000
+"""Expired rows are purged once any row is this far past its expiry time.
+
+Purging in batches means that most messages don't incur a second write.
+"""
+BATCH_SIZE = 200
+"""Maximum number of rows read or appended in one batch."""
+REMEMBERED_ROWS = 1000
+"""Number of recent rows that a reader can identify individually if the database reverts."""
+
+
+def append(using: str, rows: Sequence[Model]) -> None:
+    """Insert up to `BATCH_SIZE` rows of one model atomically.
+
+    Don't call this inside an application's transaction. Such a transaction may yield the write lock
+    and keep its ids, which would then be committed after higher ones. For the same reason, this
+    function executes a single statement instead of calling `bulk_create()`, which may open a
+    transaction.
+    """
+    meta = rows[0]._meta
+    fields = [field for field in meta.concrete_fields if not field.primary_key]
+    columns = ", ".join(quote(str(field.column)) for field in fields)
+    placeholders = f"({', '.join(['%s'] * len(fields))})"
+    values = ", ".join([placeholders] * len(rows))
+    with connections[using].cursor() as cursor:
+        cursor.execute(
+            f"INSERT INTO {quote(meta.db_table)} ({columns}) VALUES {values}",  # noqa: S608
+            tuple(getattr(row, field.attname) for row in rows for field in fields),
+        )
+
+
+def purge(using: str, models: Iterable[type[Model]]) -> int:
+    """Delete the expired rows of these models if a purge is due, and return the cluster time."""
+    now_ms = replication_of(connections[using]).client.cluster_time_ms()
+    for model in models:
+        rows = model._default_manager.using(using)
+        if rows.filter(expires_ms__lt=now_ms - PURGE_DELAY_MS).exists():
+            # If `CommitUncertain` propagated, the caller would assume that its own message might
+            # have been committed.
+            with suppress(CommitUncertain):
+                rows.filter(expires_ms__lt=now_ms).delete()
+    return now_ms
+
+
+class _RowKey(NamedTuple):
+    """Identifies a row. The expiry time distinguishes it from a later row that reuses its id."""
+
+    id: int
+    expires_ms: int
+
+
+_BEFORE_FIRST_ROW = _RowKey(0, 0)
+
+
+class Reader:
+    """Returns each row that is appended after the first call to `read()`, once and in order.
+
+    Ids normally only increase, even across `raftctl restore`. However, they are reused if the
+    database reverts to an earlier state, for example when a cluster is recovered from a member that
+    was lagging. Each read therefore verifies that the row at the current position still exists. If
+    it doesn't, the reader resumes after the last remaining row that it has seen.
+    """
+
+    def __init__(self, using: str, model: type[Model], columns: Sequence[str]) -> None:
+        self._using = using
+        self._table = quote(model._meta.db_table)
+        self._columns = ", ".join(map(quote, columns))
+        self._position: _RowKey | None = None
+        self._recent_keys: dict[_RowKey, None] = {}
+        """The keys of the last `REMEMBERED_ROWS` rows, oldest first."""
+        self._horizon = _BEFORE_FIRST_ROW
+        """The highest id and the latest expiry time among the rows before `_recent_keys`."""
+
+    def read(self) -> list[tuple[Any, ...]]:
+        """Return the columns of the next batch of rows, or an empty list if there are no more.
+
+        The first successful call only determines the starting position.
+        """
+        with local_database(self._using) as database:
+            if self._position is None:
+                self._position = self._skip_existing_rows(database)
+                return []
+            while rows := self._rows_after(database, self._position):
+                self._position = _RowKey(*rows[-1][:2])
+                new_rows = [row for row in rows if not self._has_seen(_RowKey(*row[:2]))]
+                for row in new_rows:
+                    self._remember(_RowKey(*row[:2]))
+                if new_rows:
+                    return [row[2:] for row in new_rows]
+        return []
+
+    def _skip_existing_rows(self, database: sqlite3.Connection) -> _RowKey:
+        key = _BEFORE_FIRST_ROW
+        for row in self._select(database, "id, expires_ms", "ORDER BY id"):
+            key = _RowKey(*row)
+            self._remember(key)
+        return key
+
+    def _rows_after(self, database: sqlite3.Connection, position: _RowKey) -> list[Any]:
+        """Return the rows after `position`, first moving back if that row no longer exists."""
+        while True:
+            # A single query verifies the position and reads the rows, so both use one snapshot.
+            rows = self._select(
+                database,
+                f"id, expires_ms, {self._columns}",
+                f"WHERE id >= {position.id} ORDER BY id LIMIT {BATCH_SIZE}",
+            )
+            if position == _BEFORE_FIRST_ROW:
+                return rows
+            if rows and rows[0][:2] == position:
+                return rows[1:]
+            position = self._last_seen_row_before(database, position)
+            self._position = position
+
+    def _last_seen_row_before(self, database: sqlite3.Connection, position: _RowKey) -> _RowKey:
+        before_id = position.id
+        while rows := self._select(
+            database,
+            "id, expires_ms",
+            f"WHERE id < {before_id} ORDER BY id DESC LIMIT {BATCH_SIZE}",
+        ):
+            for key in map(_RowKey._make, rows):
+                if self._has_seen(key):
+                    return key
+            before_id = rows[-1][0]
+        return _BEFORE_FIRST_ROW
+
+    def _has_seen(self, key: _RowKey) -> bool:
+        if key in self._recent_keys:
+            return True
+        return key.id <= self._horizon.id and key.expires_ms <= self._horizon.expires_ms
+
+    def _remember(self, key: _RowKey) -> None:
+        self._recent_keys[key] = None
+        if len(self._recent_keys) > REMEMBERED_ROWS:
+            oldest = next(iter(self._recent_keys))
+            del self._recent_keys[oldest]
+            self._horizon = _RowKey(
+                max(self._horizon.id, oldest.id), max(self._horizon.expires_ms, oldest.expires_ms)
+            )
+
+    def _select(self, database: sqlite3.Connection, columns: str, clauses: str) -> list[Any]:
+        return database.execute(f"SELECT {columns} FROM {self._table} {clauses}").fetchall()  # noqa: S608

@@ -1,0 +1,55 @@
+"""The system checks of `CHANNEL_LAYERS`."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from raftdjango.checks.channel_layers import BACKEND, check_channel_layers
+
+
+class ExcludingRouter:
+    def allow_migrate(self, db, app_label, **hints):
+        return db != "other"
+
+
+def check(settings, config):
+    settings.CHANNEL_LAYERS = {
+        "default": {"BACKEND": BACKEND, "CONFIG": config},
+        "foreign": {"BACKEND": "some.other.Layer", "CONFIG": {"hosts": []}},
+    }
+    return [f"{message.id} {message.msg}" for message in check_channel_layers()]
+
+
+@pytest.mark.parametrize(
+    ("config", "code", "text"),
+    [
+        ({"hosts": []}, "E076", "'hosts'"),
+        (None, "E076", "must be a mapping"),
+        ({"expiry": 0}, "E076", "expiry must be a positive number"),
+        ({"channel_capacity": {"a*": "9"}}, "E076", "channel_capacity['a*'] must be"),
+        ({"database": ["default"]}, "E076", "database must be a str"),
+        ({"database": "plain"}, "E077", "not replicated"),
+        ({"database": "unknown"}, "E077", "missing"),
+    ],
+)
+def test_invalid_options_are_reported(settings, config, code, text):
+    (message,) = check(settings, config)
+    assert code in message
+    assert text in message
+    assert check(settings, {}) == []
+
+
+def test_a_router_must_allow_the_table(settings):
+    settings.DATABASE_ROUTERS = [ExcludingRouter()]
+    (message,) = check(settings, {"database": "other"})
+    assert "E077" in message
+    settings.DATABASE_ROUTERS = ["raftdjango.routers.ReplicatedRouter"]
+    assert check(settings, {"database": "other"}) == []
+
+
+def test_a_missing_package_is_reported(settings, monkeypatch):
+    monkeypatch.setitem(sys.modules, "raftdjango.channels", None)
+    (message,) = check(settings, {})
+    assert "requires Channels" in message

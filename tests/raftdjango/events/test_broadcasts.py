@@ -1,0 +1,54 @@
+"""A reader returns each row once and in order, even if the database reverts to an earlier state."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.events import broadcasts
+from raftdjango.models import ChannelMessage
+
+pytestmark = pytest.mark.django_db
+
+
+def set_rows(*rows):
+    """Replace the table's contents with (id, expiry time) rows, named after their expiry time."""
+    ChannelMessage.objects.all().delete()
+    ChannelMessage.objects.bulk_create(
+        ChannelMessage(pk=pk, kind=1, expires_ms=expires_ms) for pk, expires_ms in rows
+    )
+
+
+def read_all(reader):
+    return [value for rows in iter(reader.read, []) for (value,) in rows]
+
+
+@pytest.fixture(params=[1000, 1], ids=["remembered", "forgotten"])
+def reader(request, monkeypatch):
+    """A reader that started after row 1, and has read rows 2 to 4."""
+    monkeypatch.setattr(broadcasts, "REMEMBERED_ROWS", request.param)
+    monkeypatch.setattr(broadcasts, "BATCH_SIZE", 2)
+    reader = broadcasts.Reader("default", ChannelMessage, ["expires_ms"])
+    set_rows((1, 10))
+    assert read_all(reader) == []
+    set_rows((1, 10), (2, 20), (3, 30), (4, 40))
+    assert read_all(reader) == [20, 30, 40]
+    return reader
+
+
+@pytest.mark.parametrize("count", [1, 3, 5])
+def test_new_rows_that_reuse_ids_are_not_skipped(reader, count):
+    new_rows = [(2 + n, 50 + n) for n in range(count)]
+    set_rows((1, 10), *new_rows)
+    assert read_all(reader) == [expires_ms for _, expires_ms in new_rows]
+
+
+def test_old_rows_that_return_are_not_read_again(reader):
+    set_rows()
+    assert read_all(reader) == []
+    set_rows((1, 10), (2, 20), (3, 30), (4, 40), (5, 50))
+    assert read_all(reader) == [50]
+
+
+def test_deleting_the_row_at_the_position_repeats_nothing(reader):
+    set_rows((1, 10), (2, 20), (5, 50))
+    assert read_all(reader) == [50]

@@ -256,6 +256,8 @@ class ChannelMessage(InternalModel):
     kind = models.SmallIntegerField()
     channel = models.TextField()
     group_name = models.TextField()
+    sent_ms = models.BigIntegerField()
+    """The cluster time at which the row was written."""
     expires_ms = models.BigIntegerField(db_index=True)
     """The cluster time at which the message or membership expires."""
     payload = models.BinaryField(default=b"")

@@ -203,7 +203,7 @@ class ChannelLayer(BaseChannelLayer):
             await asyncio.wrap_future(future)
 
     def _write_in_transaction(self, operation: Operation) -> bool:
-        """Handle a write from a thread that is inside `atomic()`. Return False for other threads."""
+        """Handle the write if this thread is inside `atomic()`. Otherwise, return False."""
         endpoint = self._endpoint
 
         def send_to_channel_layer() -> None:

@@ -117,6 +117,7 @@ class MessageTable:
             kind=operation.kind.value,
             channel=operation.channel,
             group_name=operation.group,
+            sent_ms=now_ms,
             expires_ms=now_ms + int(1000 * lifetime_s),
             payload=operation.payload,
         )

@@ -70,10 +70,10 @@ def purge(using: str, models: Iterable[type[Model]]) -> int:
 
 
 class _RowKey(NamedTuple):
-    """Identifies a row. The expiry time distinguishes it from a later row that reuses its id."""
+    """Identifies a row. The timestamp distinguishes it from a later row that reuses its id."""
 
     id: int
-    expires_ms: int
+    time_ms: int
 
 
 _BEFORE_FIRST_ROW = _RowKey(0, 0)
@@ -88,7 +88,11 @@ class Reader:
     it doesn't, the reader resumes after the last remaining row that it has seen.
     """
 
-    def __init__(self, using: str, model: type[Model], columns: Sequence[str]) -> None:
+    def __init__(
+        self, using: str, model: type[Model], columns: Sequence[str], *, time_column: str
+    ) -> None:
+        """Create a reader of `columns`. The value in `time_column` must be higher in newer rows."""
+        self._key_columns = f"id, {quote(time_column)}"
         self._using = using
         self._table = quote(model._meta.db_table)
         self._columns = ", ".join(map(quote, columns))
@@ -96,7 +100,7 @@ class Reader:
         self._recent_keys: dict[_RowKey, None] = {}
         """The keys of the last `REMEMBERED_ROWS` rows, oldest first."""
         self._horizon = _BEFORE_FIRST_ROW
-        """The highest id and the latest expiry time among the rows before `_recent_keys`."""
+        """The highest id and the latest timestamp among the rows before `_recent_keys`."""
 
     def read(self) -> list[tuple[Any, ...]]:
         """Return the columns of the next batch of rows, or an empty list if there are no more.
@@ -118,7 +122,7 @@ class Reader:
 
     def _skip_existing_rows(self, database: sqlite3.Connection) -> _RowKey:
         key = _BEFORE_FIRST_ROW
-        for row in self._select(database, "id, expires_ms", "ORDER BY id"):
+        for row in self._select(database, self._key_columns, "ORDER BY id"):
             key = _RowKey(*row)
             self._remember(key)
         return key
@@ -129,7 +133,7 @@ class Reader:
             # A single query verifies the position and reads the rows, so both use one snapshot.
             rows = self._select(
                 database,
-                f"id, expires_ms, {self._columns}",
+                f"{self._key_columns}, {self._columns}",
                 f"WHERE id >= {position.id} ORDER BY id LIMIT {BATCH_SIZE}",
             )
             if position == _BEFORE_FIRST_ROW:
@@ -143,7 +147,7 @@ class Reader:
         before_id = position.id
         while rows := self._select(
             database,
-            "id, expires_ms",
+            self._key_columns,
             f"WHERE id < {before_id} ORDER BY id DESC LIMIT {BATCH_SIZE}",
         ):
             for key in map(_RowKey._make, rows):
@@ -155,7 +159,7 @@ class Reader:
     def _has_seen(self, key: _RowKey) -> bool:
         if key in self._recent_keys:
             return True
-        return key.id <= self._horizon.id and key.expires_ms <= self._horizon.expires_ms
+        return key.id <= self._horizon.id and key.time_ms <= self._horizon.time_ms
 
     def _remember(self, key: _RowKey) -> None:
         self._recent_keys[key] = None
@@ -163,7 +167,7 @@ class Reader:
             oldest = next(iter(self._recent_keys))
             del self._recent_keys[oldest]
             self._horizon = _RowKey(
-                max(self._horizon.id, oldest.id), max(self._horizon.expires_ms, oldest.expires_ms)
+                max(self._horizon.id, oldest.id), max(self._horizon.time_ms, oldest.time_ms)
             )
 
     def _select(self, database: sqlite3.Connection, columns: str, clauses: str) -> list[Any]:

@@ -20,6 +20,7 @@ class Migration(migrations.Migration):
                 ("kind", models.SmallIntegerField()),
                 ("channel", models.TextField()),
                 ("group_name", models.TextField()),
+                ("sent_ms", models.BigIntegerField()),
                 ("expires_ms", models.BigIntegerField(db_index=True)),
                 ("payload", models.BinaryField(default=b"")),
             ],

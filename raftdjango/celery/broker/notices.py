@@ -48,7 +48,8 @@ class Listener(broadcasts.Reader):
     """
 
     def __init__(self, using: str) -> None:
-        super().__init__(using, Notice, ("exchange", "routing_key", "payload"))
+        columns = ("exchange", "routing_key", "payload")
+        super().__init__(using, Notice, columns, time_column="expires_ms")
         # Catch up first. Otherwise, a worker on a lagging machine would execute old commands,
         # such as a shutdown.
         with suppress(Error):

@@ -11,8 +11,15 @@ OUTBOX = "raft_outbox"
 TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
 CHANNEL_TABLE = "raft_channel_message"
 BOOKKEEPING_TABLES = frozenset(
-    {CHUNK_TABLE, UNUSED_TABLE, *TASK_TABLES, "raft_named_lock", "raft_lock_place", "raft_job_run"}
-    | {CHANNEL_TABLE}
+    {
+        CHANNEL_TABLE,
+        CHUNK_TABLE,
+        UNUSED_TABLE,
+        *TASK_TABLES,
+        "raft_named_lock",
+        "raft_lock_place",
+        "raft_job_run",
+    }
 )
 """Internal tables whose rows are constantly inserted and deleted in normal operation.
 

@@ -252,7 +252,7 @@ def _prepare_replacement(
 def _prepare_tasks_and_preview(
     alias: str, source_name: str, database: Path, new_path: Path, *, hold_tasks: bool
 ) -> DatabasePreview:
-    """Adjust the Celery tasks in `new_path`, and then compare that file with `database`."""
+    """Adjust the tasks and channel messages in `new_path`, and compare it with `database`."""
     with translate_read_errors(database):
         discard_channel_messages(new_path)
         tasks = prepare_tasks(database, new_path, hold=hold_tasks)

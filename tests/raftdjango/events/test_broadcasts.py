@@ -11,10 +11,10 @@ pytestmark = pytest.mark.django_db
 
 
 def set_rows(*rows):
-    """Replace the table's contents with (id, expiry time) rows, named after their expiry time."""
+    """Replace the table's contents with (id, timestamp) rows."""
     ChannelMessage.objects.all().delete()
     ChannelMessage.objects.bulk_create(
-        ChannelMessage(pk=pk, kind=1, expires_ms=expires_ms) for pk, expires_ms in rows
+        ChannelMessage(pk=pk, kind=1, sent_ms=sent_ms, expires_ms=0) for pk, sent_ms in rows
     )
 
 
@@ -27,7 +27,7 @@ def reader(request, monkeypatch):
     """A reader that started after row 1, and has read rows 2 to 4."""
     monkeypatch.setattr(broadcasts, "REMEMBERED_ROWS", request.param)
     monkeypatch.setattr(broadcasts, "BATCH_SIZE", 2)
-    reader = broadcasts.Reader("default", ChannelMessage, ["expires_ms"])
+    reader = broadcasts.Reader("default", ChannelMessage, ["sent_ms"], time_column="sent_ms")
     set_rows((1, 10))
     assert read_all(reader) == []
     set_rows((1, 10), (2, 20), (3, 30), (4, 40))
@@ -39,7 +39,7 @@ def reader(request, monkeypatch):
 def test_new_rows_that_reuse_ids_are_not_skipped(reader, count):
     new_rows = [(2 + n, 50 + n) for n in range(count)]
     set_rows((1, 10), *new_rows)
-    assert read_all(reader) == [expires_ms for _, expires_ms in new_rows]
+    assert read_all(reader) == [sent_ms for _, sent_ms in new_rows]
 
 
 def test_old_rows_that_return_are_not_read_again(reader):

@@ -21,7 +21,7 @@ HERE = Path(__file__).resolve().parent
 SIGNATURE = re.compile(r"(\.?\w+)(\(.*\))?")
 
 PARTLY_PUBLIC = {
-    *("HeldLock", "Injection", "QueuedTask", "Retry", "Serializable"),
+    *("ChannelLayer", "HeldLock", "Injection", "QueuedTask", "Retry", "Serializable"),
     *("ReplicatedRouter", "ResultBackend", "Scheduler", "ShardRouter"),
 }
 """Classes that also have internal members without an underscore. The page lists the others."""

@@ -1,6 +1,7 @@
 """`python -m benchmarks.events` compares writes with and without a subscription to their table.
 
-Two clusters run side by side, and take turns as in `encryption.py`.
+Two clusters run side by side, and take turns as in `encryption.py`. With `--watcher`, it
+instead measures how soon a watcher sees a write of its machine, and what an idle watcher costs.
 """
 
 from __future__ import annotations
@@ -35,6 +36,23 @@ began = time.perf_counter()
 Item.objects.filter(owner=1).update(count=F("count") + 1)
 print(time.perf_counter() - began)
 """
+WATCH = """
+import statistics, threading, time
+from raftdjango.events import watch
+changes, written_at, delays = watch(Item), [], []
+def follow(changes=changes, written_at=written_at, delays=delays, time=time):
+    for _ in changes:
+        delays.append(time.perf_counter() - written_at[len(delays)])
+threading.Thread(target=follow, daemon=True).start()
+for _ in range({turns}):
+    time.sleep(0.083)
+    written_at.append(time.perf_counter())
+    Item.objects.create(owner=1, name="item", price=1, weight=1)
+time.sleep(1)
+began = time.process_time()
+time.sleep({idle_s})
+print(statistics.median(delays), (time.process_time() - began) / {idle_s})
+"""
 
 
 def shell(cluster: Cluster, code: str) -> str:
@@ -44,11 +62,28 @@ def shell(cluster: Cluster, code: str) -> str:
     return done.stdout
 
 
+def measure_watcher(options: argparse.Namespace) -> None:
+    with (
+        tempfile.TemporaryDirectory(prefix="raftdjango-") as directory,
+        Cluster(Path(directory), django_settings=SETTINGS, COMMIT_TIMEOUT_S=60) as cluster,
+    ):
+        cluster.start_and_migrate()
+        output = shell(cluster, WATCH.format(turns=options.turns, idle_s=options.idle_s))
+    delay_s, idle_share = map(float, output.split())
+    print(f"{1000 * delay_s:6.2f} ms from the start of `create()` to the change (median)")
+    print(f"{100 * idle_share:6.2f} % of a processor for a process with an idle watcher")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.events", description=__doc__)
     parser.add_argument("--turns", type=int, default=40)
     parser.add_argument("--rows", type=int, default=1_000_000, help="of the large update")
+    parser.add_argument("--watcher", action="store_true", help="measure a watcher instead")
+    parser.add_argument("--idle-s", type=float, default=10, help="with --watcher")
     options = parser.parse_args()
+    if options.watcher:
+        measure_watcher(options)
+        return
     times: dict[tuple[str, int], list[float]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="raftdjango-") as directory, ExitStack() as stack:
         clusters = [

@@ -14,12 +14,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import mean, median, quantiles
 
 from celery import Celery
 from redis import Redis as Client
 
 from benchmarks.encryption import time_writes
+from benchmarks.processes import threads_cpu_s
 from tests.support.harness import Cluster
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.celery.brokers import Redis
@@ -63,8 +64,9 @@ def consume(is_on: bool) -> bool:
 class Bench:
     """Three workers of one broker, and a sender on a follower of the queues' database."""
 
-    def __init__(self, cluster: Cluster, options: argparse.Namespace) -> None:
+    def __init__(self, cluster: Cluster, options: argparse.Namespace, pids: list[int]) -> None:
         self.cluster, self.options = cluster, options
+        self.worker_pids = pids
         self.file = Path(os.environ[STARTS])
         leader = cluster.await_status("n1", "tasks")["leader"]
         self.senders = [cluster.worker(name) for name in cluster.names if name != leader]
@@ -93,6 +95,10 @@ class Bench:
         statuses = (self.cluster.await_status("n1", alias) for alias in self.cluster.databases)
         return sum(status["last_index"] for status in statuses)
 
+    def workers_cpu_s(self) -> float:
+        """Return the mean CPU time of the workers' main processes."""
+        return mean(map(threads_cpu_s, self.worker_pids))
+
     def site_writes(self, goes_on: Callable[[int], bool]) -> str:
         """Time writes to the default database, and return their median and 99th percentile."""
         times: list[float] = []
@@ -116,11 +122,16 @@ class Bench:
 
         time.sleep(1)
         before = self.entries()
+        cpu_before_s = self.workers_cpu_s()
         time.sleep(options.idle_s)
+        idle_share = (self.workers_cpu_s() - cpu_before_s) / options.idle_s
+        yield "processor time of an idle worker", f"{100 * idle_share:.2f} %"
         yield (
             f"entries that idle workers append in {options.idle_s} s",
             f"{self.entries() - before}",
         )
+        if options.no_load:
+            return
         quiet = self.site_writes(lambda turn: turn < SITE_TURNS)
         yield "a write of the site, beside idle workers", quiet
 
@@ -148,12 +159,12 @@ def spread(seconds: list[float]) -> str:
 
 
 @contextmanager
-def workers(cluster: Cluster, url: str, concurrency: int) -> Iterator[None]:
-    """Run a worker on each node. The senders that start meanwhile have the same broker."""
+def workers(cluster: Cluster, url: str, concurrency: int) -> Iterator[list[int]]:
+    """Run a worker on each node, and yield their pids. New senders use the same broker."""
     os.environ["CELERY_BROKER_URL"] = url
     command = ["celery", "-A", "benchmarks.tasks", "worker", f"--concurrency={concurrency}"]
     started = [cluster.spawn(n, [*command, "-n", n], log="celery.log") for n in cluster.names]
-    yield
+    yield [process.pid for process in started]
     cluster.dismiss_workers()
     for process in started:
         process.terminate()
@@ -167,6 +178,7 @@ def main() -> None:
     parser.add_argument("--singles", type=int, default=200, help="tasks that are sent alone")
     parser.add_argument("--idle-s", type=int, default=10)
     parser.add_argument("--concurrency", type=int, default=4, help="of each worker")
+    parser.add_argument("--no-load", action="store_true", help="only latency and idle workers")
     options = parser.parse_args()
     columns = {}
     with tempfile.TemporaryDirectory(prefix="raftdjango-") as name, ExitStack() as stack:
@@ -190,8 +202,8 @@ def main() -> None:
             urls[title] = redis.settings["CELERY_BROKER_URL"]
             Client.from_url(urls[title]).config_set("appendonly", appends)
         for title, url in urls.items():
-            with workers(cluster, url, options.concurrency):
-                columns[title] = dict(Bench(cluster, options).run())
+            with workers(cluster, url, options.concurrency) as pids:
+                columns[title] = dict(Bench(cluster, options, pids).run())
     print(f"| median (99th percentile) | {' | '.join(columns)} |\n|{'---|' * (len(columns) + 1)}")
     for figure in columns["raftdjango"]:
         print(f"| {figure} | {' | '.join(column[figure] for column in columns.values())} |")

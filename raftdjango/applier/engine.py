@@ -49,6 +49,7 @@ from raftdjango.entries import (
 from raftdjango.sql.computed_indexes import computed_indexes, is_index_mismatch, reindex
 from raftdjango.sql.pinning import Pinning
 from raftdjango.sql.virtual_tables import rebuild_indexes
+from raftdjango.system_tables.changes import ALL_TABLES
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import AppliedState, create_tables, has_system_tables
 from raftdjango.system_tables.statistics import delete_own_statistics, has_own_statistics
@@ -121,6 +122,12 @@ class Applier:
     def state(self) -> AppliedState:
         """The state of the database as of this applier's last COMMIT."""
         return self._state
+
+    def take_changed_tables(self) -> set[str]:
+        """Return the tables that entries may have changed since the previous call."""
+        tables = self._machine.changed_tables
+        self._machine.changed_tables = set()
+        return tables
 
     def prepare(self) -> None:
         """Create the system tables if they are missing, and load the applied state from them."""
@@ -415,6 +422,7 @@ class Applier:
                 raise
         self.current = None
         self.rebuild_errors_by_index = restored_applier.rebuild_errors_by_index
+        state_machine.changed_tables.add(ALL_TABLES)
         state_machine.discard_uncommitted()
         state_machine.schema.clear()
         self._state = state_machine.load_state()

@@ -40,7 +40,7 @@ from raftdjango.entries import (
     WriteSet,
 )
 from raftdjango.entries.packed import has_operation
-from raftdjango.system_tables.changes import TableChanges
+from raftdjango.system_tables.changes import ALL_TABLES, TableChanges
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import (
     AppliedState,
@@ -98,6 +98,8 @@ class StateMachine:
         self._after_write_set = after_write_set
         self._after_command = after_command
         self._foreign_keys_on = False
+        self.changed_tables: set[str] = set()
+        """The tables whose waiters must be woken. Apply results never depend on this set."""
         self.state = AppliedState()
         """The applied state within the open transaction. Only `store()` advances its index."""
 
@@ -197,6 +199,7 @@ class StateMachine:
                 self.state.schema_version, *map(self._table_changes.last, tables)
             )
             self.recorder.subscribe(entry, body, last_change_index)
+            self.changed_tables.add(body.table)  # The recorder may have recorded a reset.
             return ApplyResult(ApplyResultKind.APPLIED)
         result = commands.execute(self._cursor, self.schema, body, entry.time_ms)
         if isinstance(body, FormCluster):
@@ -231,6 +234,7 @@ class StateMachine:
                 # The write itself may have succeeded, with the error occurring only when its result
                 # was read. The row then remains in the table, so the change must still be recorded.
                 self.recorder.finish()
+                self._collect_changed_tables()
                 raise
         self.recorder.finish()
         if self._after_write_set is not None:
@@ -239,7 +243,14 @@ class StateMachine:
             self._record_schema_change(entry)
         else:
             self._table_changes.record(self._executor.changed_tables, entry.index)
+            self._collect_changed_tables()
         return result
+
+    def _collect_changed_tables(self) -> None:
+        tables = self._executor.changed_tables
+        self.changed_tables |= tables
+        if any(map(self.schema.has_triggers, tables)):
+            self.changed_tables |= self.schema.trigger_targets()
 
     def _has_schema_conflict(self, write_set: WriteSet, *, has_statements: bool) -> bool:
         """Return whether the write-set depends on a schema version that is no longer current."""
@@ -303,4 +314,5 @@ class StateMachine:
 
     def _record_schema_change(self, entry: LogEntry) -> None:
         self._table_changes.schema_changed()
+        self.changed_tables.add(ALL_TABLES)
         self.state = replace(self.state, schema_version=entry.index)

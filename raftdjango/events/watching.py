@@ -10,8 +10,8 @@ import asyncio
 import math
 import time
 from collections import deque
-from concurrent.futures import wait
-from contextlib import suppress
+from concurrent.futures import Future, InvalidStateError, wait
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Self
 
 from asgiref.sync import sync_to_async
@@ -19,14 +19,13 @@ from django.db import OperationalError, connections
 from django.db.transaction import TransactionManagementError
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.events.poller import poller
 from raftdjango.events.sources import Change, ChangeSource
+from raftdjango.events.wakeups import on_table_change
 from raftdjango.exceptions import ChangesLost, ClusterUnavailable
 from raftdjango.system_tables.events import RETENTION_MS, WATCHERS, Position
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
-    from contextlib import AbstractContextManager
+    from collections.abc import Iterator
 
     from django.db.models import Model
 
@@ -108,14 +107,14 @@ class Watch:
     def __next__(self) -> Change:
         deadline = time.monotonic() + self._timeout_s
         while not self._buffer:
-            changes, applied_index = self._read_changes(self._position)
-            self._add_to_buffer(changes, applied_index)
-            if self._buffer:
-                break
-            remaining_s = deadline - time.monotonic()
-            if remaining_s <= 0:
-                raise StopIteration
-            with self._waiting() as changed:
+            with self._listening() as changed:
+                changes, applied_index = self._read_changes(self._position)
+                self._add_to_buffer(changes, applied_index)
+                if self._buffer:
+                    break
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
+                    raise StopIteration
                 wait([changed], min(remaining_s, CHECK_INTERVAL_S))
         return self._pop_change()
 
@@ -125,16 +124,16 @@ class Watch:
     async def __anext__(self) -> Change:
         deadline = time.monotonic() + self._timeout_s
         while not self._buffer:
-            # Update the position here rather than in the `sync_to_async()` thread, which keeps
-            # running even if this task is cancelled.
-            changes, applied_index = await sync_to_async(self._read_changes)(self._position)
-            self._add_to_buffer(changes, applied_index)
-            if self._buffer:
-                break
-            remaining_s = deadline - time.monotonic()
-            if remaining_s <= 0:
-                raise StopAsyncIteration
-            with self._waiting() as changed:
+            with self._listening() as changed:
+                # Update the position here rather than in the `sync_to_async()` thread, which keeps
+                # running even if this task is cancelled.
+                changes, applied_index = await sync_to_async(self._read_changes)(self._position)
+                self._add_to_buffer(changes, applied_index)
+                if self._buffer:
+                    break
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
+                    raise StopAsyncIteration
                 await asyncio.wait(
                     [asyncio.wrap_future(changed)], timeout=min(remaining_s, CHECK_INTERVAL_S)
                 )
@@ -144,8 +143,24 @@ class Watch:
         change, self._position = self._buffer.popleft()
         return change
 
-    def _waiting(self) -> AbstractContextManager[Future[None]]:
-        return poller.waiting(self._alias, self._source.table, self._position.log_index)
+    @contextmanager
+    def _listening(self) -> Iterator[Future[None]]:
+        """Yield a future that completes when the model's rows may have changed.
+
+        Enter this block before reading, or a change just after the read would wake nobody.
+        """
+        changed: Future[None] = Future()
+        if not self._timeout_s:
+            yield changed  # This watcher never waits, so it needs no background thread.
+            return
+
+        def wake() -> None:
+            with suppress(InvalidStateError):  # The future has already completed.
+                changed.set_result(None)
+
+        tables = [self._source.table, *(parent for *_, parent in self._source.parents)]
+        with on_table_change(self._alias, tables, wake):
+            yield changed
 
     def _add_to_buffer(self, changes: list[tuple[Change, Position]], applied_index: int) -> None:
         """Buffer the changes or, if there are none, advance the position past `applied_index`."""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.tasks import Tasks
+from raftdjango.node.wakeups import Wakeups
 from raftdjango.wire.peer_pb2 import History
 
 if TYPE_CHECKING:
@@ -85,6 +86,7 @@ class Context:
         self.problems = Problems(self.machine, name)
         self.tasks = Tasks()
         """The tasks that run until the database is closed."""
+        self.wakeups = Wakeups()
         self.applied_index = 0
         """The index of the last entry that was reported to the event loop as applied."""
         self.format_version = 1

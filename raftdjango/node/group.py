@@ -178,6 +178,7 @@ class Group:
             if state.roster.eviction_reason:
                 state.process.fail(state.roster.eviction_reason)
         self.raft.on_applied(batch)
+        state.wakeups.on_changed(batch.changed_tables)
 
     def on_applier_fault(self, error: BaseException) -> None:
         # Closing the group interrupts the applier, and the resulting error is not a fault.

@@ -28,6 +28,10 @@ APP_INPUT_BYTES_MAX = 256 * 1024 * 1024
 """Maximum total size of incomplete frames on all connections. A single frame may be larger."""
 APP_REQUESTS_MAX = 256
 """Maximum number of outstanding requests on one connection."""
+WAIT_TABLES_MAX = 512
+"""Maximum number of tables whose changes one connection can wait for."""
+WAIT_NAMES_LENGTH_MAX = 32 * 1024
+"""Maximum total length of the table names in one `WaitForChanges` request."""
 
 WAITING_READS_MAX = 8192
 """Maximum number of reads waiting for a read index. Reads share their round trips to the leader, so

@@ -1,9 +1,10 @@
 """The raftnode that an application process starts for a project without `NODES`.
 
 See `client/starter.py` for the application's side. The node is in use while any connection to its
-application sockets is open. A process that has written keeps a connection open, either active or
-pooled, and the operating system closes that connection even if the process crashes. The node exits
-when it has been unused for `LINGER_S`, or when another process claims `DATA_DIR`.
+application sockets is open, apart from connections that only wait for changes. A process that has
+written keeps a connection open, either active or pooled, and the operating system closes that
+connection even if the process crashes. The node exits when it has been unused for `LINGER_S`, or
+when another process claims `DATA_DIR`.
 """
 
 from __future__ import annotations
@@ -121,7 +122,9 @@ class OnDemandNode(RaftNode):
         while True:
             await asyncio.sleep(WATCH_INTERVAL_S)
             _exit_if_replaced(inodes)
-            is_used = any(len(group.app_socket) for group in self.groups.values())
+            is_used = any(
+                len(group.app_socket) > len(group.context.wakeups) for group in self.groups.values()
+            )
             if is_used or self._phase == "starting":
                 last_used_at = loop.time()
             should_stop = loop.time() - last_used_at > LINGER_S or is_locked(

@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Iterable
 
+ALL_TABLES = ""
+"""In a collection of changed tables, this name means that any table may have changed."""
+
 _SELECT_INDEX = f"SELECT log_index FROM main.{CHANGES} WHERE name = ?"
 _SELECT_MAX_INDEX = f"SELECT max(log_index) FROM main.{CHANGES}"
 _INSERT = f"INSERT INTO main.{CHANGES} (log_index, name) VALUES (?, ?)"

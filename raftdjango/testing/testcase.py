@@ -26,7 +26,7 @@ from raftdjango.backends.sqlite3 import committer
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
-from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.backends.sqlite3.replication import replication_of, test_case_write_counts
 from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.client import Outcome
 from raftdjango.client.own_writes import record_commit
@@ -107,6 +107,8 @@ class CommitterUnderTest(committer.Committer):
 
     def start_writing(self) -> None:
         """Acquire SQLite's write lock without acquiring the cluster-wide write lock."""
+        if self._in_test_case:
+            test_case_write_counts[self.django.alias] += 1
         if self.local.state is not LocalState.WRITING:
             self.executor.catch_up(writes=True)
 

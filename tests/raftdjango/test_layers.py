@@ -43,6 +43,7 @@ NODE_LAYERS = [
     "database",
     "link",
     "context",
+    "wakeups",
     "duration_average errors limits problems resources tasks",
 ]
 layered = pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -48,6 +49,8 @@ class ConnectionComponents(NamedTuple):
 _DEFAULT_COMPONENTS = ConnectionComponents()
 component_overrides: dict[str, ConnectionComponents] = {}
 """The components that new connections use instead of the defaults, keyed by alias."""
+test_case_write_counts: Counter[str] = Counter()
+"""Counts the writes inside a `TestCase`, which other connections cannot see, keyed by alias."""
 
 
 class Replication:

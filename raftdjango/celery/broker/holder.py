@@ -7,6 +7,10 @@ restore therefore needs no special handling, because the next transaction reads 
 
 These transactions run in a dedicated thread, so the lease is renewed even while the worker's other
 threads are busy. The thread retries indefinitely, so Celery never sees a broker failure.
+
+The thread is woken when the queues or the leases change. While it holds no messages, it otherwise
+sleeps until a scheduled task or a lease is due. While it holds messages, it also polls, because
+Celery does not announce every event that lets a task start, such as a pool that has grown.
 """
 
 from __future__ import annotations
@@ -27,7 +31,8 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.broker import notices, poison_check, queues
 from raftdjango.celery.broker.leases import Leases
 from raftdjango.celery.broker.poison_check import PoisonCheck
-from raftdjango.events.poller import POLL_INTERVAL_S
+from raftdjango.celery.models import QueuedTask, WorkerLease
+from raftdjango.events.wakeups import on_table_change
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.transaction import transaction_mode
 
@@ -40,11 +45,16 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.celery")
 
+TABLES = (QueuedTask._meta.db_table, WorkerLease._meta.db_table)
+POLL_INTERVAL_S = 0.02
+"""Polling interval while the holder has messages."""
 POLL_INTERVAL_S_MIN = 0.001
 """Polling interval right after a transaction, when a task may be about to finish.
 
 The interval backs off to `POLL_INTERVAL_S` while there is nothing to write.
 """
+IDLE_SLEEP_S_MAX = 1.0
+"""Maximum sleep of an idle holder. This limits the delay if the system clock is changed."""
 RETRY_DELAY_S = 0.5
 REVOKED_POLL_INTERVAL_S = 10.0
 """Interval between checks for scheduled tasks that are in the worker's set of revoked tasks."""
@@ -189,14 +199,21 @@ class Holder:
         return list(self.held.copy().values())
 
     def _run(self) -> None:
+        with on_table_change(self.using, TABLES, self.notify):
+            self._step_until_closed()
+        self._close_connection()
+
+    def _step_until_closed(self) -> None:
         poll_interval_s = POLL_INTERVAL_S_MIN
+        sleep_s = 0.0
         has_warned = False
         while self._should_keep_running():
-            self._work_available.wait(poll_interval_s)
+            self._work_available.wait(sleep_s)
             self._work_available.clear()
             try:
                 with _fork_lock:
                     has_written = self.step()
+                    idle_s = 0.0 if has_written else self._idle_time_s()
             except Exception as error:
                 if not has_warned:
                     logger.warning(
@@ -206,6 +223,7 @@ class Holder:
                     )
                 has_warned = True
                 self._prepare_retry(error)
+                sleep_s = 0.0
                 continue
             if has_written and has_warned:
                 has_warned = False
@@ -213,7 +231,17 @@ class Holder:
             poll_interval_s = (
                 POLL_INTERVAL_S_MIN if has_written else min(1.5 * poll_interval_s, POLL_INTERVAL_S)
             )
-        self._close_connection()
+            sleep_s = idle_s if idle_s > 0 else poll_interval_s
+
+    def _idle_time_s(self) -> float:
+        """Return how long the thread can sleep unless it is woken. If not positive, it polls."""
+        if self.held or self.notices:
+            return 0.0
+        due_at = self._leases.next_due_at()
+        if self.gate is not None:
+            due_at = min(due_at, self._next_revoked_poll_at)
+        until_task_s = queues.seconds_until_due(self.using, self.queues)
+        return min(due_at - self._clock(), until_task_s, IDLE_SLEEP_S_MAX)
 
     def _should_keep_running(self) -> bool:
         return bool(not self.is_closed or self.held or self.notices or self._is_commit_uncertain)

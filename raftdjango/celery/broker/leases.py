@@ -10,6 +10,7 @@ accepting writes at the time. Clocks on different machines are never compared.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -72,6 +73,13 @@ class Leases:
             self._rows.create(holder=self._holder)
         elif any(lease.holder == self._holder for lease in due_leases):
             self._rows.filter(pk=self._holder).update(renewals=F("renewals") + 1, missed=0)
+
+    def next_due_at(self) -> float:
+        """Return the time at which the first of the known leases needs a write, or infinity."""
+        return min(
+            (since + self._due_after_s(lease) for lease, since in self._unchanged_since.items()),
+            default=math.inf,
+        )
 
     def _has_lease(self) -> bool:
         return any(lease.holder == self._holder for lease in self._unchanged_since)

@@ -12,6 +12,7 @@ depend on the length of the queue.
 from __future__ import annotations
 
 import logging
+import math
 import os
 from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, Any
@@ -123,7 +124,7 @@ def waiting(using: str, queue: str) -> QuerySet[QueuedTask]:
 def has_work(using: str, queue_names: Sequence[str]) -> bool:
     """Return whether any of the queues has a message that is ready or due.
 
-    Idle workers poll this constantly, so it queries the local database without a transaction.
+    Workers call this very often, so it queries the local database without a transaction.
     """
     now = connections[using].ops.adapt_datetimefield_value(timezone.now())
     placeholders = ", ".join("?" * len(queue_names))
@@ -132,6 +133,18 @@ def has_work(using: str, queue_names: Sequence[str]) -> bool:
     with local_database(using) as database:
         cursor = database.execute(sql, (*queue_names, *queue_names, now))
         return bool(cursor.fetchall())
+
+
+def seconds_until_due(using: str, queue_names: Sequence[str]) -> float:
+    """Return the time until the next scheduled message in the queues is due, or infinity."""
+    now = connections[using].ops.adapt_datetimefield_value(timezone.now())
+    sql = (
+        f"SELECT (julianday(min(due_at)) - julianday(?)) * 86400 FROM {TABLE}"  # noqa: S608
+        f" WHERE queue = ? AND state = {State.SCHEDULED}"
+    )
+    with local_database(using) as database:
+        delays_s = [database.execute(sql, (now, name)).fetchall()[0][0] for name in queue_names]
+    return min((delay_s for delay_s in delays_s if delay_s is not None), default=math.inf)
 
 
 def find_scheduled(

@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 import time
 from collections import deque
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cached_property, partial
 from queue import Empty
 from typing import TYPE_CHECKING, Any
@@ -49,16 +50,25 @@ from raftdjango.celery.broker.worker import (
     defer_until_task_ends,
 )
 from raftdjango.celery.event_loops import outside_event_loop
+from raftdjango.celery.models import Notice
 from raftdjango.conf import replicated_aliases
-from raftdjango.events.poller import POLL_INTERVAL_S
+from raftdjango.events.wakeups import on_table_change
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 RESULT_RETENTION_S = 86_400
 """How long an unread `rpc://` result is kept. This matches Celery's default `result_expires`."""
-NOTICE_POLL_INTERVAL_S = 0.05
-"""Interval at which a worker polls for notices."""
+NOTICE_TABLES = (Notice._meta.db_table,)
+NO_ACK_POLL_INTERVAL_S = 0.02
+"""Interval at which `drain_events()` polls the shared queues that have no holder."""
+SLOW_POLL_INTERVAL_S = 1.0
+"""Interval at which `drain_events()` reads notices without a wake-up, in case a read has failed."""
+EVENT_LOOP_POLL_INTERVAL_S = 0.05
+"""Interval at which a worker's event loop polls without a wake-up.
+
+The timer also makes the loop run the callbacks that pool threads have queued, such as rejections.
+"""
 
 
 class Message(virtual.Message):
@@ -99,6 +109,11 @@ class Channel(virtual.Channel):
     def _started_holder(self) -> Holder | None:
         """The holder if it was started in this process, or None."""
         return vars(self).get("holder") if self._pid == os.getpid() else None
+
+    @property
+    def needs_polling(self) -> bool:
+        """Whether the channel consumes a shared queue for which nothing wakes the consumer."""
+        return bool(self._no_ack_queues)
 
     # -- Declaring -----------------------------------------------------------------------------
 
@@ -235,6 +250,7 @@ class Channel(virtual.Channel):
         self._receivers_by_queue[queue] = self.connection._callbacks[queue]
         if not no_ack:
             self.holder.queues = [*self.holder.queues, queue]
+            self.holder.notify()
         elif queue not in self.connection.inboxes:
             self._no_ack_queues.add(queue)
 
@@ -444,11 +460,19 @@ class Transport(virtual.Transport):
     def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
         """Deliver one message, or raise `TimeoutError` if none arrives in time."""
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        while not any(channel.poll() or channel.deliver() for channel in list(self.channels)):
-            remaining_s = deadline - time.monotonic()
-            if remaining_s <= 0:
-                raise TimeoutError
-            self._wait_for_wakeup(min(remaining_s, POLL_INTERVAL_S))
+        with ExitStack() as stack:
+            if self.inboxes:
+                stack.enter_context(on_table_change(self.using, NOTICE_TABLES, self.create_waker()))
+            while not any(channel.poll() or channel.deliver() for channel in list(self.channels)):
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0:
+                    raise TimeoutError
+                self._wait_for_wakeup(min(remaining_s, self._poll_interval_s()))
+
+    def _poll_interval_s(self) -> float:
+        if any(channel.needs_polling for channel in list(self.channels)):
+            return NO_ACK_POLL_INTERVAL_S
+        return SLOW_POLL_INTERVAL_S
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Register callbacks that deliver messages from the worker's event loop."""
@@ -458,6 +482,10 @@ class Transport(virtual.Transport):
             # pool process, and Celery kills that process unless the loop reads its startup message
             # within four seconds.
             self._wait_for_wakeup(0)
+            if has_notices.is_set():
+                has_notices.clear()
+                # Use a timer, because the loop logs a timer's errors instead of ending.
+                loop.call_later(0, poll)
             for channel in list(self.channels):
                 if channel.deliver():
                     wake()
@@ -467,13 +495,21 @@ class Transport(virtual.Transport):
                 while channel.poll():
                     pass
 
+        def on_notices() -> None:
+            has_notices.set()
+            wake()
+
         def unregister() -> None:
             self._unregister = lambda: None
+            listening.close()
             timer.cancel()
             loop.remove(reader)
 
         wake = self.create_waker()
         reader, _ = self._wakeup_sockets()
-        timer = loop.call_repeatedly(NOTICE_POLL_INTERVAL_S, poll)
+        has_notices = threading.Event()
+        listening = ExitStack()
+        listening.enter_context(on_table_change(self.using, NOTICE_TABLES, on_notices))
+        timer = loop.call_repeatedly(EVENT_LOOP_POLL_INTERVAL_S, poll)
         loop.add_reader(reader, deliver)
         self._unregister = unregister

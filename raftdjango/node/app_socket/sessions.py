@@ -97,6 +97,9 @@ class AppSession:
         if request_type == "hello":
             self._handle_hello(request)
             return
+        if request_type == "wait_for_changes" and self._is_greeted:
+            self._state.wakeups.wait(connection, request)
+            return
         handler = self._HANDLERS.get(request_type or "")
         if handler is None or not self._is_greeted:
             connection.reject_malformed(
@@ -118,6 +121,8 @@ class AppSession:
 
     def on_closed(self) -> None:
         """Release the client's locks after its connection has closed."""
+        if self._connection is not None:
+            self._state.wakeups.forget(self._connection)
         self._connection = None
         for proposal_id in self._locking_proposal_ids:
             self._meter.on_end(proposal_id)

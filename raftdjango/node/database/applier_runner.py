@@ -38,7 +38,7 @@ from raftdjango.node.tasks import post_to_loop
 
 if TYPE_CHECKING:
     import asyncio
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
     from raftcore.storage.protocol import LogStore
     from raftcore.types import Entry
@@ -73,6 +73,8 @@ class AppliedBatch:
     """The cluster's format version."""
     hand_over_to: str = ""
     """The target of a leadership transfer requested by an entry in the batch, or "" if none."""
+    changed_tables: Collection[str] = ()
+    """The tables that the batch may have changed. This can include `ALL_TABLES`."""
 
 
 class ApplierOwner(Protocol):
@@ -348,6 +350,7 @@ class ApplierRunner:
             schema_version=state.schema_version,
             format_version=state.format_version,
             hand_over_to=hand_over_to,
+            changed_tables=applier.take_changed_tables(),
         )
 
 

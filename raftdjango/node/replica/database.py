@@ -123,6 +123,7 @@ class ReplicaDatabase(LocalDatabase):
         if batch.members:
             state.record_members(batch.members)
         self._on_entries_applied(entries)
+        state.wakeups.on_changed(batch.changed_tables)
 
     def on_applier_fault(self, error: BaseException) -> None:
         state = self._state

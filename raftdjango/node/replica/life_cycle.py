@@ -29,6 +29,7 @@ from raftdjango.node.status.readiness import Readiness, not_ready_reason
 from raftdjango.node.status.slowness import SlownessMonitor
 from raftdjango.node.status.summary import replica_health
 from raftdjango.node.tasks import Tasks, run_periodically, wait_until
+from raftdjango.system_tables.changes import ALL_TABLES
 from raftdjango.wire.replica_pb2 import SourceInfo
 
 if TYPE_CHECKING:
@@ -106,6 +107,7 @@ class Replica(LifeCycle[ReplicaState]):
             state, self._follower, corruption_monitor, comparer, self.snapshots, database, slowness
         )
         self._components.start()
+        state.wakeups.on_changed({ALL_TABLES})  # A snapshot may have replaced the database.
 
     def _await_snapshot(self, snapshot_needed: SnapshotNeeded) -> None:
         # Start over with a new stream, because the snapshot that was downloaded over the current

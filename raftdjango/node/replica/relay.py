@@ -213,6 +213,8 @@ class RelaySession:
             self.connection.reject_malformed(
                 request.sequence, "Expected a hello message followed by requests."
             )
+        elif kind == "wait_for_changes":
+            self._state.wakeups.wait(self.connection, request)
         elif kind == "get_status" and _asks_for_local_status(request):
             self._send(request, Response(status={"json": json.dumps(self._relay.status())}))
         elif (rejection := self._rejection_for(request, kind)) is not None:
@@ -223,6 +225,7 @@ class RelaySession:
     def on_closed(self) -> None:
         """Discard the pending requests and close the upstream session to release its locks."""
         relay = self._relay
+        self._state.wakeups.forget(self.connection)
         relay.deferring_sessions.discard(self)
         while self.pending:
             _, pending = self.pending.popitem()

@@ -18,13 +18,14 @@ from django.db.transaction import TransactionManagementError
 from django.test import TestCase, TransactionTestCase
 
 from raftdjango.consistency import last_write
-from raftdjango.events import Change, awatch, watch
-from raftdjango.events.poller import poller
+from raftdjango.events import Change, awatch, wakeups, watch
+from raftdjango.events.sources import ChangeSource
 from raftdjango.exceptions import ChangesLost, ClusterUnavailable
 from raftdjango.testing.cluster import InProcessClient
 from raftdjango.transaction import transaction_mode
 from tests.support.backend import watched
 from tests.support.backend.models import Account, Booking, Tag
+from tests.support.node.wakeups import own_dispatcher
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 
@@ -190,6 +191,7 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
 
     def test_change_wakes_all_watchers(self) -> None:
         self.enterContext(patch("raftdjango.events.watching.CHECK_INTERVAL_S", 10 * TIMEOUT_S))
+        self.enterContext(own_dispatcher())
         index, got = watch(Tag).index, []
 
         def wait() -> None:
@@ -198,9 +200,31 @@ class TestAsInProduction(InEveryMode, TransactionTestCase):
 
         for _ in range(3):
             threading.Thread(target=wait, daemon=True).start()
-        wait_until(lambda: len(poller._waiters) == 3, "three watchers")
+        tables = wakeups._registry._tables
+        table = wait_until(lambda: tables.get(("default", Tag._meta.db_table)), "a watcher")
+        wait_until(lambda: len(table.listeners) == 3, "three watchers")
         Tag.objects.create(slug="a")
         wait_until(lambda: got == ["a"] * 3, "the change")
+
+    def test_change_just_after_a_read_wakes_the_watcher(self) -> None:
+        self.enterContext(patch("raftdjango.events.watching.CHECK_INTERVAL_S", 10 * TIMEOUT_S))
+        self.enterContext(own_dispatcher())
+        tags = watch(Tag)
+        read = ChangeSource.read
+        was_reported = threading.Event()
+
+        def read_then_write(*arguments: Any) -> Any:
+            changes = read(*arguments)
+            if not changes and not Tag.objects.exists():
+                was_reported.clear()
+                Tag.objects.create(slug="a")
+                assert was_reported.wait(TIMEOUT_S)
+            return changes
+
+        with wakeups.on_table_change("default", [Tag._meta.db_table], was_reported.set):
+            assert was_reported.wait(TIMEOUT_S)
+            with patch.object(ChangeSource, "read", read_then_write):
+                assert next(tags).pk == "a"
 
     def test_watcher_behind_the_retention_period_gets_changes_lost(self) -> None:
         self.enterContext(patch("raftdjango.applier.state_machine.PRUNE_INTERVAL_ENTRIES", 1))

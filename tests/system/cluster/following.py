@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from django.db import connection, transaction
 
 from raftdjango.consistency import at_least, bounded, last_write, linearizable
-from raftdjango.events import Watch, watch
+from raftdjango.events import Watch, wakeups, watch
 from raftdjango.locks import is_leader, lock
 from raftdjango.transaction import atomic_retry
+from tests.support.node.wakeups import next_changes
 from tests.support.project.models import Item, Tag
 from tests.support.waiting import TIMEOUT_S
 from tests.system.cluster.scripts import *  # noqa: F403
@@ -60,6 +62,15 @@ def next_change(watching_file: str) -> list[Any]:
     Path(watching_file).touch()
     change = next(iter(changes))
     return [change.action, Tag.objects.get(pk=change.pk).name]
+
+
+def pushed_tables() -> list[str]:
+    """Create a tag, and return the tables that this machine's raftnode then reports as changed."""
+    tables = Tag._meta.db_table, Item._meta.db_table
+    with closing(wakeups._connect("default")) as waiting:
+        next_changes(waiting, *tables)
+        Tag.objects.create(name="pushed")
+        return sorted(next_changes(waiting, *tables))
 
 
 _watches: list[Watch] = []

@@ -1,4 +1,4 @@
-"""Writes work under gevent and eventlet. `make test-lowest` installs both and runs this file."""
+"""Writes and wake-ups work under gevent and eventlet, which `make test-lowest` installs."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ import sys, threading, time
 import django
 django.setup()
 from django.db import connection, transaction
+from raftdjango.events import wakeups, watching
 from tests.support.project.models import Item
 
 def serve(number):
@@ -31,7 +32,14 @@ def serve(number):
             Item.objects.create(name=f"{sys.argv[1]} block {count}")
         connection.close()
 
-threads = [threading.Thread(target=serve, args=[number]) for number in range(10)]
+def count_pushed_changes():
+    wakeups.POLL_INTERVAL_S = wakeups.SLOW_POLL_INTERVAL_S = watching.CHECK_INTERVAL_S = 3600
+    for _ in range(60):
+        next(changes)
+
+changes = watching.watch(Item)
+threads = [threading.Thread(target=count_pushed_changes)]
+threads += [threading.Thread(target=serve, args=[number]) for number in range(10)]
 for thread in threads:
     thread.start()
 for thread in threads:

@@ -22,6 +22,7 @@ from django.test import override_settings
 
 from raftdjango.client import starter
 from raftdjango.client.local_database import adoption_instructions
+from raftdjango.client.wakeups import WakeupConnection
 from raftdjango.conf import Settings
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.on_demand_files import claim, is_locked, on_demand_port, read_report
@@ -32,6 +33,7 @@ from raftdjango.node.sole_member import check_logs
 from tests.support.harness import Cluster
 from tests.support.harness.forked import ROOT
 from tests.support.harness.ports import free_ports
+from tests.support.node.wakeups import next_changes
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 SCRIPT = Path(__file__).with_name("lone_project.py")
@@ -165,8 +167,13 @@ def test_node_starts_on_first_write_and_exits_after_the_last_process(
     assert "Applying auth.0001_initial... OK" in output, errors
     wait_until(lambda: not neighbour.is_running(), "the end of the neighbour's node")
     assert users[2].call("write() or count()") == 4
-    users[2].kill()
-    wait_until(lambda: not project.is_running(), "the end of the node")
+    # A connection that only waits for changes must not keep the node running.
+    socket_path = Settings(node_id="n1", data_dir=project.data_dir).socket_path("default")
+    with closing(WakeupConnection(socket_path, "default", project.database)) as waiting:
+        assert next_changes(waiting, "note") == {"note"}
+        waiting.wait_for(frozenset({"note"}))
+        users[2].kill()
+        wait_until(lambda: not project.is_running(), "the end of the node")
     assert project.log().count("started on demand") == 1
     assert project.log().endswith("Stopped raftnode n1.\n")
 

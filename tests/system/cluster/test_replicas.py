@@ -95,6 +95,10 @@ def test_every_kind_of_write_is_visible_on_the_replica_when_it_returns(
     assert snapshot_downloads(shared) == before
 
 
+def test_replica_pushes_the_tables_that_it_has_changed(shared: Cluster) -> None:
+    assert shared.worker("r2").call("pushed_tables") == ["project_tag"]
+
+
 def test_locks_exclude_processes_on_replicas_and_members(shared: Cluster) -> None:
     workers = [shared.worker(name) for name in ("r1", "r2", "n1")]
     workers[0].call("create_item", "locked")

@@ -1,0 +1,108 @@
+"""Tasks and notices reach an idle consumer without polling, and timed events are not missed."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import closing
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+from django.db import connections
+from django.utils import timezone
+from kombu import Consumer, Exchange, Queue
+from kombu.asynchronous import Hub
+
+from raftdjango.celery.broker import holder as holder_module
+from raftdjango.celery.broker import leases, queues, transport
+from raftdjango.celery.broker.holder import Disposition, Holder
+from raftdjango.celery.models import QueuedTask, WorkerLease
+from tests.raftdjango.celery.broker.test_holder import put
+from tests.raftdjango.celery.broker.test_transport import app
+from tests.support.node.wakeups import NEVER_S, own_dispatcher
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+__all__ = ["app"]
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+@pytest.fixture(autouse=True)
+def no_polling(monkeypatch):
+    monkeypatch.setattr(holder_module, "IDLE_SLEEP_S_MAX", NEVER_S)
+    monkeypatch.setattr(transport, "SLOW_POLL_INTERVAL_S", NEVER_S)
+    monkeypatch.setattr(transport, "EVENT_LOOP_POLL_INTERVAL_S", NEVER_S)
+    with own_dispatcher():
+        yield
+
+
+@pytest.fixture
+def holder():
+    """A running holder that has had its first wake-up, and has then gone to sleep."""
+    holder = Holder("default", lambda: None)
+    holder.queues = ["a"]
+    with patch.object(holder, "notify", wraps=holder.notify) as notify:
+        holder.start()
+        wait_until(lambda: notify.called, "the first wake-up")
+    with patch.object(holder._work_available, "wait", wraps=holder._work_available.wait) as wait:
+        holder.notify()
+        wait_until(lambda: ((NEVER_S,),) in wait.call_args_list, "the holder to sleep")
+    yield holder
+    holder.close()
+    for held in holder.messages():
+        holder.settle(held, Disposition.FINISHED)
+    assert holder.join(TIMEOUT_S)
+
+
+def test_a_new_task_wakes_an_idle_holder(holder):
+    put("task")
+    wait_until(lambda: holder.undelivered, "the task")
+
+
+def test_an_idle_holder_wakes_when_a_scheduled_task_is_due(holder):
+    for delay in (timedelta(days=1), timedelta(seconds=0.2)):
+        headers = {"task": "task", "id": str(delay), "eta": (timezone.now() + delay).isoformat()}
+        queues.put("default", "a", {"headers": headers, "properties": {}})
+    wait_until(lambda: holder.undelivered, "the task")
+    assert QueuedTask.objects.get(state=QueuedTask.State.SCHEDULED).task_id == "1 day, 0:00:00"
+
+
+def test_an_idle_holder_takes_over_when_a_lease_expires(holder, monkeypatch):
+    monkeypatch.setattr(leases, "RENEWAL_TIMEOUT_S", 0.05)
+    put("task", queue="elsewhere")
+    QueuedTask.objects.update(queue="a", state=QueuedTask.State.RUNNING, holder="dead")
+    WorkerLease.objects.create(holder="dead")
+    wait_until(lambda: holder.undelivered, "the task")
+
+
+@pytest.mark.parametrize("has_event_loop", [False, True], ids=["drain_events", "event loop"])
+def test_a_notice_wakes_a_waiting_consumer(app, has_event_loop):
+    exchange = Exchange("news", "fanout")
+    queue = Queue("mine", exchange, auto_delete=True)
+    received = []
+
+    def publish() -> None:
+        with app.connection() as connection:
+            for number in range(3):
+                connection.Producer().publish(number, exchange=exchange)
+                wait_until(lambda: len(received) > number, "the notice")  # noqa: B023
+        connections.close_all()
+
+    publisher = threading.Thread(target=publish)
+    with (
+        closing(Hub()) as hub,
+        app.connection() as connection,
+        Consumer(connection, [queue], no_ack=True, callbacks=[lambda b, _: received.append(b)]),
+    ):
+        if has_event_loop:
+            connection.register_with_event_loop(hub)
+        hub.call_repeatedly(0.02, lambda: None)  # Return from `next(loop)` without reading notices.
+        loop = hub.create_loop()
+        publisher.start()
+        while len(received) < 3 and publisher.is_alive():
+            if has_event_loop:
+                next(loop)
+            else:
+                connection.drain_events(timeout=NEVER_S)
+    publisher.join()
+    assert received == [0, 1, 2]

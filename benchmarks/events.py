@@ -47,7 +47,7 @@ threading.Thread(target=follow, daemon=True).start()
 for _ in range({turns}):
     time.sleep(0.083)
     written_at.append(time.perf_counter())
-    Item.objects.create(owner=1, name="item", price=1, weight=1)
+    Item.objects.create(owner=1, name="item", price=1, created="2026-01-01T00:00Z")
 time.sleep(1)
 began = time.process_time()
 time.sleep({idle_s})

@@ -13,9 +13,7 @@ from raftdjango.testing.faults import inject, unavailable
 from tests.support.waiting import TIMEOUT_S
 
 
-@override_settings(
-    CHANNEL_LAYERS=chat_settings.CHANNEL_LAYERS, ROOT_URLCONF=chat_settings.ROOT_URLCONF
-)
+@override_settings(CHANNEL_LAYERS=chat_settings.CHANNEL_LAYERS)
 class ChatTests(TestCase):
     def setUp(self):
         # The communicators of `channels.testing` do the same, but that package imports Daphne.
@@ -45,5 +43,6 @@ class ChatTests(TestCase):
             assert "was not sent" in (await browser.receive_output(TIMEOUT_S))["text"]
         await self.disconnect(browser)
 
+    @override_settings(ROOT_URLCONF=chat_settings.ROOT_URLCONF)
     def test_the_page_is_served(self):
         self.assertContains(self.client.get("/"), "new WebSocket")

@@ -5,7 +5,7 @@ tables. Only the applier creates, upgrades and writes to these tables, and it do
 log entries, so their contents are identical on all nodes at the same applied index. Every
 replicated database has its own system tables. Use `.using(alias)` to select the database.
 
-`NamedLock`, `LockPlace` and `JobRun` are ordinary models that raftdjango writes through the ORM.
+`NamedLock`, `LockPlace`, `JobRun` and `ChannelMessage` are ordinary models that raftdjango writes.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ GROUP = "chat"
 TEXT_LENGTH_MAX = 1000
 
 
-class ChatConsumer(AsyncWebsocketConsumer):
+class ChatConsumer(AsyncWebsocketConsumer):  # type: ignore[misc]
     groups = [GROUP]  # Channels joins and leaves these groups automatically.
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgpack
+import msgpack  # type: ignore[import-untyped]
 from channels.exceptions import MessageTooLarge
 
 MESSAGE_BYTES_MAX = 3 * 1024 * 1024

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class ChannelLayer(BaseChannelLayer):
+class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     """A channel layer that sends messages through a replicated database."""
 
     extensions = ["groups", "flush"]

@@ -16,7 +16,6 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.celery.models import Notice, QueuedTask
 from raftdjango.events import broadcasts
 
-TABLE = Notice._meta.db_table
 RETENTION_S = 300
 """How long a notice remains available to slow listeners, like Celery's `control_queue_ttl`."""
 BATCH_SIZE = broadcasts.BATCH_SIZE

@@ -11,6 +11,7 @@ from django.core.management import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.checks.storages import storage_databases
+from raftdjango.models import ChannelMessage
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
 
@@ -23,7 +24,10 @@ def reject_files_only_database(alias: str, hint: str) -> None:
     """Raise `CommandError` if a non-default database stores uploaded files but no models."""
     introspection: Any = connections[alias].introspection
     is_file_database = alias in file_databases() - {DEFAULT_DB_ALIAS}
-    if is_file_database and not introspection.installed_models(introspection.table_names()):
+    if not is_file_database:
+        return
+    # `migrate` creates the channel layer's table in every replicated database.
+    if introspection.installed_models(introspection.table_names()) <= {ChannelMessage}:
         raise CommandError(
             f"The database {alias!r} contains only uploaded files and has no models. {hint}"
         )

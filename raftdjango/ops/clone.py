@@ -71,7 +71,7 @@ INTERRUPTED_MESSAGE = (
     "that command again."
 )
 PENDING_WORK_TABLES = (LockPlace._meta.db_table, CHANNEL_TABLE, *TASK_TABLES)
-"""Tables that a clone must empty, because their locks and tasks belong to the original site."""
+"""Tables that a clone must empty, because their rows are pending work of the original site."""
 
 
 def find_cloned_database(alias: str) -> Path | None:

@@ -24,6 +24,7 @@ from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.history.terms import CHANNEL_TABLE
 from raftdjango.ops.missing_rows.links import Link, LinkKind, find_links
 from raftdjango.ops.missing_rows.scratch_tables import (
     EXCLUDED,
@@ -154,6 +155,14 @@ class Plan:
 
     def _resolve_tables(self, names: Sequence[str]) -> list[str]:
         tables = list(dict.fromkeys(map(self._resolve_table, names)))
+        if CHANNEL_TABLE in tables:
+            raise OperationAborted(
+                gettext(
+                    "%(name)s belongs to the channel layer, whose messages must not be delivered "
+                    "again. Run the command again without this table."
+                )
+                % {"name": CHANNEL_TABLE}
+            )
         if FILE_TABLE in tables:
             # Chunks are restored along with their file. A chunk that was restored without its file
             # would never be purged.

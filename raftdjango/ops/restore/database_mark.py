@@ -21,6 +21,7 @@ from raftdjango.checks.storages import storage_databases
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, group_of, replicated_aliases
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.history.terms import CHANNEL_TABLE
 from raftdjango.system_tables.schema import project_tables_and_views
 
 if TYPE_CHECKING:
@@ -53,8 +54,8 @@ def check_source_database(alias: str, path: Path) -> None:
         tables = set(project_tables_and_views(backup))
     source_aliases = [name for name in aliases if _group_mark(group_of(name)) == application_id]
     if not source_aliases and len(aliases) > 1:
-        # Any database may contain this table, so it does not identify the source.
-        tables.discard("django_migrations")
+        # Any database may contain these tables, so they do not identify the source.
+        tables -= {"django_migrations", CHANNEL_TABLE}
         source_aliases = [name for name in aliases if tables & _possible_tables(name)]
     if source_aliases and alias not in source_aliases:
         raise OperationAborted(

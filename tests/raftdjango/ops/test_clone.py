@@ -166,9 +166,10 @@ def test_clone_keeps_entries_only_in_the_log_unless_it_is_corrupt(cluster):
 
 
 def test_clone_drops_locks_and_tasks_and_accepts_a_new_database(cluster):
+    tables = ("raft_outbox", "raft_lock_place", "raft_channel_message")
     machine = copy_disk(cluster, "n3", "s1", {"own": "http://s1"}, node_id="own")
     with closing(sqlite3.connect(machine.database)) as copy:
-        for table in ("raft_outbox", "raft_lock_place"):
+        for table in tables:
             copy.executescript(
                 f"CREATE TABLE {table} (id integer PRIMARY KEY); INSERT INTO {table} VALUES (1)"
             )
@@ -179,7 +180,8 @@ def test_clone_drops_locks_and_tasks_and_accepts_a_new_database(cluster):
     run_clone(cluster, "s1")
     await_site(cluster.start("s1"), "s1")
     assert cluster.rows("s1") == [(1, "note 1")]
-    assert not cluster.rows("s1", "SELECT * FROM raft_outbox UNION SELECT * FROM raft_lock_place")
+    for table in tables:
+        assert not cluster.rows("s1", f"SELECT * FROM {table}")
 
 
 @pytest.mark.parametrize("name", ["s1", "s2"], ids=["first", "other"])

@@ -47,6 +47,7 @@ class SessionsApart:
         ("uploads", "auth_user raft_file", ALIASES),
         ("router", "django_session django_migrations", ["other"]),
         ("router", "auth_user", ["default"]),
+        ("router", "django_session raft_channel_message", ["other"]),
         ("router", "unknown django_migrations", ALIASES),
         ("neither", "auth_user", ALIASES),
     ],

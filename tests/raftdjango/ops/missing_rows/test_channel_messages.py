@@ -1,0 +1,18 @@
+"""`restore --missing-rows` never restores the channel layer's messages."""
+
+import pytest
+
+from raftdjango.models import ChannelMessage
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.ops.missing_rows.test_plan import Backup, m, pytestmark  # noqa: F401
+
+
+@pytest.mark.parametrize("name", ["RAFT_channel_message", "raftdjango.ChannelMessage"])
+def test_the_message_table_is_rejected(tmp_path, name):
+    ChannelMessage.objects.create(kind=ChannelMessage.Kind.QUEUED, sent_ms=0, expires_ms=0)
+    backup = Backup(tmp_path)
+    ChannelMessage.objects.all().delete()
+    with pytest.raises(OperationAborted, match="belongs to the channel layer"):
+        backup.restore("store.Order", name)
+    backup.restore("store.Order")
+    assert not ChannelMessage.objects.exists()

@@ -263,6 +263,8 @@ class ChannelMessage(InternalModel):
     """The cluster time at which the message or membership expires."""
     payload = models.BinaryField(default=b"")
     """The message, encoded with MessagePack."""
+    cluster_id = models.BinaryField(default=b"")
+    """For a `QUEUED` row, the id of the only cluster in which the message may be claimed."""
 
     class Meta:
         db_table = "raft_channel_message"

@@ -1,6 +1,7 @@
 """A channel layer for Django Channels that sends its messages through a replicated table.
 
 * `layer.py` implements the Channels API, including calls inside a transaction.
+* `calling_thread.py` finds the thread that may have such a transaction.
 * `encoding.py` converts messages to and from bytes.
 * `endpoint.py` connects one process to the table, using the threads in `batching.py`.
 * `table.py` contains the queries.

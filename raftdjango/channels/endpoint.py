@@ -1,10 +1,12 @@
 """Connects one process to the channel layer's table.
 
-The work is divided among three threads, so that delivery never waits for the write lock:
+The work is divided among four threads, so that reading never waits for the write lock:
 
 * The *writer* commits messages and group changes.
 * The *reader* moves new rows into the inboxes. It only reads the local database.
-* The *claimer* counts and claims the messages of normal channels.
+* The *claimer* claims the messages of normal channels.
+* The *counter* counts those messages for `send()`. The sender may hold the write lock, so it must
+  not wait for the claimer, which needs that lock.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class Endpoint:
         self.writer = BatchThread("raftdjango-channels-writer", self._write)
         self.reader = BatchThread("raftdjango-channels-reader", self._read)
         self.claimer = BatchThread("raftdjango-channels-claimer", self._run_jobs)
+        self.counter = BatchThread("raftdjango-channels-counter", self._run_jobs)
         self.normal_channels: set[str] = set()
         """The normal channels on which this process has called `receive()`."""
         self.has_position = False
@@ -123,7 +126,7 @@ class Endpoint:
         self._is_closed.set()
         if self._subscription is not None:
             self._subscription.close()
-        threads = (self.writer.stop(), self.reader.stop(), self.claimer.stop())
+        threads = (self.writer.stop(), self.reader.stop(), self.claimer.stop(), self.counter.stop())
         return [thread for thread in threads if thread is not None]
 
     # -- Writing --------------------------------------------------------------------------------

@@ -18,20 +18,20 @@ import uuid
 import weakref
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from asgiref.sync import AsyncToSync, sync_to_async
+from asgiref.sync import sync_to_async
 from channels.exceptions import ChannelFull
 from channels.layers import BaseChannelLayer
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from raftdjango.backends.sqlite3 import forking
+from raftdjango.channels.calling_thread import in_calling_thread
 from raftdjango.channels.encoding import decode, encode
 from raftdjango.channels.endpoint import Endpoint, Read
 from raftdjango.channels.table import Kind, MessageTable, Operation
 
 if TYPE_CHECKING:
     import re
-    from collections.abc import Callable
 
     from raftdjango.channels.batching import BatchThread
 
@@ -89,10 +89,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         endpoint = self._endpoint
         channel = f"{prefix}.{endpoint.id}!{uuid.uuid4().hex}"
         self.require_valid_channel_name(channel)
+        if not endpoint.has_position:
+            await self._run(endpoint.reader, Read.LOCAL)  # This reports configuration errors.
         if not await self._is_in_test_case():
             endpoint.listen()
-        if not endpoint.has_position:
-            await self._run(endpoint.reader, Read.LOCAL)
         return channel
 
     async def send(self, channel: str, message: dict[str, Any]) -> None:
@@ -116,7 +116,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         if "!" in channel:
             return 0  # Only the channel's own process knows the number.
         counts: list[int] = []
-        await self._run(endpoint.claimer, lambda: counts.append(self._table.queue_length(channel)))
+        await self._run(endpoint.counter, lambda: counts.append(self._table.queue_length(channel)))
         return counts[0]
 
     async def receive(self, channel: str) -> dict[str, Any]:
@@ -198,7 +198,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     # -- Choosing a thread ----------------------------------------------------------------------
 
     async def _write(self, operation: Operation) -> None:
-        if not await _in_calling_thread(lambda: self._write_in_transaction(operation)):
+        if not await in_calling_thread(lambda: self._write_in_transaction(operation)):
             future = self._endpoint.writer.submit(operation, len(operation.payload))
             await asyncio.wrap_future(future)
 
@@ -232,40 +232,13 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             await asyncio.wrap_future(thread.submit(request))
 
     async def _is_in_test_case(self) -> bool:
-        return await _in_calling_thread(self._has_test_transaction)
+        return await in_calling_thread(self._has_test_transaction)
 
     def _has_test_transaction(self) -> bool:
         return any(getattr(block, "_from_testcase", False) for block in self._atomic_blocks())
 
     def _atomic_blocks(self) -> list[transaction.Atomic]:
         return connections[self.database].atomic_blocks if self.database in connections else []
-
-
-async def _in_calling_thread(function: Callable[[], bool]) -> bool:
-    """Call a function in the thread that is waiting in `async_to_sync()`, or else return False.
-
-    Without such a thread, `sync_to_async()` would use the thread that all synchronous consumers
-    share, and one slow consumer would delay every message.
-    """
-    has_calling_thread = (
-        getattr(AsyncToSync.executors, "current", None) is not None
-        or asyncio.get_running_loop() in AsyncToSync.loop_thread_executors
-    )
-    if not has_calling_thread:
-        return False
-    has_started = False
-
-    def call() -> bool:
-        nonlocal has_started
-        has_started = True
-        return function()
-
-    try:
-        return await sync_to_async(call)()
-    except RuntimeError:
-        if has_started:
-            raise
-        return False  # This task has outlived the `async_to_sync()` call that created it.
 
 
 def _require_type(name: str, value: object, expected: type) -> None:

@@ -3,6 +3,9 @@
 A process-specific channel, whose name contains "!", belongs to one process. Its messages and group
 changes are broadcast, and that process picks them out. A normal channel has no owner, so its
 messages and memberships remain in the table until they are claimed or expire.
+
+A recovery can lose the write that claimed a message. To keep delivery at most once, a message is
+therefore never claimed in a cluster other than the one in which it was sent.
 """
 
 from __future__ import annotations
@@ -120,6 +123,7 @@ class MessageTable:
             sent_ms=now_ms,
             expires_ms=now_ms + int(1000 * lifetime_s),
             payload=operation.payload,
+            cluster_id=self._cluster_id() if operation.kind is Kind.QUEUED else b"",
         )
 
     # -- Normal channels ------------------------------------------------------------------------
@@ -144,7 +148,13 @@ class MessageTable:
         return None
 
     def _queued(self, channel: str, now_ms: int) -> QuerySet[ChannelMessage]:
-        return self._rows().filter(kind=Kind.QUEUED, channel=channel, expires_ms__gt=now_ms)
+        return self._rows().filter(
+            kind=Kind.QUEUED, channel=channel, expires_ms__gt=now_ms, cluster_id=self._cluster_id()
+        )
+
+    def _cluster_id(self) -> bytes:
+        with local_database(self.alias) as database:
+            return broadcasts.cluster_id_of(database)
 
     def _rows(self) -> QuerySet[ChannelMessage]:
         return ChannelMessage.objects.using(self.alias).filter(prefix=self.prefix)

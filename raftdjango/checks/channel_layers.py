@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import asgiref
 from django.conf import settings
 from django.core.checks import Tags, register
 from django.core.exceptions import ImproperlyConfigured
@@ -22,7 +23,7 @@ BACKEND = "raftdjango.channels.ChannelLayer"
 
 @register(Tags.compatibility)
 def check_channel_layers(**kwargs: Any) -> list[CheckMessage]:
-    """Report layers that cannot be created (E076) or cannot use their database (E077)."""
+    """Report layers that cannot run (E076) or cannot use their database (E077)."""
     layers = getattr(settings, "CHANNEL_LAYERS", None)
     if not isinstance(layers, dict):
         return []
@@ -49,6 +50,13 @@ def _check_layer(setting: str, config: Any) -> CheckMessage | None:
             f"The CONFIG of {setting} is invalid: {exception}",
             "The options are database, prefix, expiry, group_expiry, capacity and "
             "channel_capacity. Remove any others, such as the hosts of channels_redis.",
+        )
+    if not import_string("raftdjango.channels.calling_thread.supports_asgiref")():
+        return error(
+            "E076",
+            f"{setting} cannot detect transactions with asgiref {asgiref.__version__}, so it "
+            "would send messages before their transaction commits.",
+            "Upgrade raftdjango, or install an earlier version of asgiref.",
         )
     if database not in replicated_aliases():
         return error(

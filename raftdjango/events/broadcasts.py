@@ -18,6 +18,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.events.sources import local_database
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.sql.quoting import quote
+from raftdjango.system_tables.schema import read_state
 
 if TYPE_CHECKING:
     import sqlite3
@@ -69,6 +70,12 @@ def purge(using: str, models: Iterable[type[Model]]) -> int:
     return now_ms
 
 
+def cluster_id_of(database: sqlite3.Connection) -> bytes:
+    """Return the id of a database's cluster, which changes in a recovery. It may be empty."""
+    state = read_state(database, any_format_version=True)
+    return (state and state.cluster_id) or b""
+
+
 class _RowKey(NamedTuple):
     """Identifies a row. The timestamp distinguishes it from a later row that reuses its id."""
 
@@ -86,6 +93,10 @@ class Reader:
     database reverts to an earlier state, for example when a cluster is recovered from a member that
     was lagging. Each read therefore verifies that the row at the current position still exists. If
     it doesn't, the reader resumes after the last remaining row that it has seen.
+
+    A recovery also moves cluster time back, so new rows can be mistaken for rows that were lost.
+    Lost rows never return in the recovered cluster, so the reader forgets them as soon as it has
+    reached the end of the table. Only rows that were written before then can be skipped.
     """
 
     def __init__(
@@ -101,6 +112,8 @@ class Reader:
         """The keys of the last `REMEMBERED_ROWS` rows, oldest first."""
         self._horizon = _BEFORE_FIRST_ROW
         """The highest id and the latest timestamp among the rows before `_recent_keys`."""
+        self._cluster_id = b""
+        """The cluster to which the remembered rows belong."""
 
     def read(self) -> list[tuple[Any, ...]]:
         """Return the columns of the next batch of rows, or an empty list if there are no more.
@@ -108,8 +121,9 @@ class Reader:
         The first successful call only determines the starting position.
         """
         with local_database(self._using) as database:
+            cluster_id = cluster_id_of(database)
             if self._position is None:
-                self._position = self._skip_existing_rows(database)
+                self._position = self._reset_seen_rows(database, cluster_id)
                 return []
             while rows := self._rows_after(database, self._position):
                 self._position = _RowKey(*rows[-1][:2])
@@ -118,11 +132,20 @@ class Reader:
                     self._remember(_RowKey(*row[:2]))
                 if new_rows:
                     return [row[2:] for row in new_rows]
+            if cluster_id != self._cluster_id:
+                self._reset_seen_rows(database, cluster_id, f"id <= {self._position.id}")
         return []
 
-    def _skip_existing_rows(self, database: sqlite3.Connection) -> _RowKey:
+    def _reset_seen_rows(
+        self, database: sqlite3.Connection, cluster_id: bytes, condition: str = "1"
+    ) -> _RowKey:
+        """Treat only the rows that match `condition` as seen, and return the last row's key."""
+        rows = self._select(database, self._key_columns, f"WHERE {condition} ORDER BY id")
+        self._cluster_id = cluster_id
+        self._recent_keys = {}
+        self._horizon = _BEFORE_FIRST_ROW
         key = _BEFORE_FIRST_ROW
-        for row in self._select(database, self._key_columns, "ORDER BY id"):
+        for row in rows:
             key = _RowKey(*row)
             self._remember(key)
         return key

@@ -23,6 +23,7 @@ class Migration(migrations.Migration):
                 ("sent_ms", models.BigIntegerField()),
                 ("expires_ms", models.BigIntegerField(db_index=True)),
                 ("payload", models.BinaryField(default=b"")),
+                ("cluster_id", models.BinaryField(default=b"")),
             ],
             options={
                 "db_table": "raft_channel_message",

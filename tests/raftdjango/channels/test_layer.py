@@ -7,6 +7,7 @@ import gc
 import multiprocessing
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -213,6 +214,19 @@ async def test_a_task_can_send_after_its_synchronous_caller_has_returned(new_lay
     assert await drain(layer, channel) == [1]
 
 
+@in_event_loop
+async def test_a_send_to_a_normal_channel_does_not_wait_for_a_claim(new_layer):
+    # A claim waits for the write lock, which the sender may be holding.
+    layer = new_layer()
+    has_sent = threading.Event()
+    layer._endpoint.claimer.submit(has_sent.wait)
+    try:
+        await layer.send("jobs", numbered(1))
+    finally:
+        has_sent.set()
+    assert await layer.receive("jobs") == numbered(1)
+
+
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
 def test_a_separate_database_is_independent_of_the_transaction(new_layer):
     layer = new_layer(database="other")
@@ -265,6 +279,24 @@ def test_an_uncertain_claim_delivers_at_most_once(new_layer, applied):
         asyncio.run(layer.send("jobs", numbered(number)))
     with inject(uncertain, applied=applied):
         assert asyncio.run(layer.receive("jobs")) == numbered(2 if applied else 1)
+
+
+def test_a_recovery_that_loses_a_claim_does_not_repeat_the_message(new_layer):
+    def set_cluster_id(cluster_id):
+        cluster = InProcessCluster.of(str(connection.settings_dict["NAME"]))
+        with cluster.connection_lock:
+            cluster.connection.execute("UPDATE raftdjango_state SET cluster_id = ?", [cluster_id])
+
+    layer = new_layer()
+    asyncio.run(layer.send("jobs", numbered(1)))
+    row = ChannelMessage.objects.get()
+    assert asyncio.run(layer.receive("jobs")) == numbered(1)
+    set_cluster_id(b"recovered")
+    try:
+        row.save()
+        assert asyncio.run(drain(layer, "jobs")) == []
+    finally:
+        set_cluster_id(None)
 
 
 def test_without_a_majority_sends_fail_but_clients_can_join(new_layer, caplog):
@@ -330,6 +362,7 @@ def test_a_missing_table_is_reported_until_it_is_created(new_layer):
         for call in (layer.new_channel, lambda: layer.group_send("room", numbered(1))):
             with pytest.raises(ImproperlyConfigured, match="migrate --database default"):
                 asyncio.run(call())
+        assert layer._endpoint._subscription is None  # It would log an error twice a second.
     finally:
         with connection.schema_editor() as editor:
             editor.create_model(ChannelMessage)

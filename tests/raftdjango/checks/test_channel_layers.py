@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import sys
+from types import SimpleNamespace
 
 import pytest
+from asgiref.sync import AsyncToSync
 
+from raftdjango.channels import calling_thread
 from raftdjango.checks.channel_layers import BACKEND, check_channel_layers
 
 
@@ -53,3 +56,20 @@ def test_a_missing_package_is_reported(settings, monkeypatch):
     monkeypatch.setitem(sys.modules, "raftdjango.channels", None)
     (message,) = check(settings, {})
     assert "requires Channels" in message
+
+
+@pytest.mark.parametrize(
+    "changed_class",
+    [
+        SimpleNamespace(),
+        SimpleNamespace(executors=None, loop_thread_executors=AsyncToSync.loop_thread_executors),
+        SimpleNamespace(executors=SimpleNamespace(current=object()), loop_thread_executors={}),
+    ],
+    ids=["removed", "never set", "always set"],
+)
+def test_a_change_in_asgiref_is_reported(settings, monkeypatch, changed_class):
+    assert check(settings, {}) == []
+    monkeypatch.setattr(calling_thread, "AsyncToSync", changed_class)
+    (message,) = check(settings, {})
+    assert "E076" in message
+    assert "cannot detect transactions with asgiref" in message

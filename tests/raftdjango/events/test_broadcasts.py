@@ -52,3 +52,23 @@ def test_old_rows_that_return_are_not_read_again(reader):
 def test_deleting_the_row_at_the_position_repeats_nothing(reader):
     set_rows((1, 10), (2, 20), (5, 50))
     assert read_all(reader) == [50]
+
+
+@pytest.mark.parametrize("survivors", [[], [(1, 10)], [(1, 10), (2, 20)]])
+def test_new_rows_are_read_after_a_recovery_has_moved_time_back(reader, monkeypatch, survivors):
+    monkeypatch.setattr(broadcasts, "cluster_id_of", lambda database: b"recovered")
+    set_rows(*survivors)
+    assert read_all(reader) == []
+    set_rows(*survivors, (3, 21), (4, 22))
+    assert read_all(reader) == [21, 22]
+
+
+def test_a_recovery_that_loses_nothing_skips_and_repeats_nothing(reader, monkeypatch):
+    monkeypatch.setattr(broadcasts, "cluster_id_of", lambda database: b"recovered")
+    rows = [(1, 10), (2, 20), (3, 30), (4, 40), (5, 50)]
+    set_rows(*rows)
+    assert read_all(reader) == [50]
+    set_rows()
+    assert read_all(reader) == []
+    set_rows(*rows)
+    assert read_all(reader) == []

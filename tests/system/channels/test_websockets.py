@@ -76,11 +76,15 @@ class Browser:
         await await_until(lambda: text in self.received, f"the message {text!r}")
 
 
-def test_messages_arrive_once_and_in_order_across_a_failover_and_a_restore(cluster, servers):
+def test_messages_arrive_once_and_in_order_across_a_resync_failover_and_restore(cluster, servers):
     backup = str(cluster.directory / "backup.sqlite3")
 
     async def chat():
         browsers = {name: await Browser().open(server.port) for name, server in servers.items()}
+        follower = cluster.followers()[0]
+        await browsers[follower].say("before the resync")
+        await asyncio.to_thread(cluster.raftctl, follower, "resync", "--yes")
+        await asyncio.to_thread(cluster.await_ready, follower)
         leader = cluster.leader()
         victim = browsers.pop(leader)
         await victim.say("first")
@@ -108,8 +112,9 @@ def test_messages_arrive_once_and_in_order_across_a_failover_and_a_restore(clust
 
     texts, partial_transcript, transcripts = asyncio.run(chat())
     complete = transcripts[0]
-    assert (complete[0], complete[-2:]) == ("first", ["after the backup", "last"])
-    assert len(complete) == 3 + 3 * MESSAGES_PER_CLIENT
+    assert complete[:2] == ["before the resync", "first"]
+    assert complete[-2:] == ["after the backup", "last"]
+    assert len(complete) == 4 + 3 * MESSAGES_PER_CLIENT
     for name, sent in texts.items():
         assert [text for text in complete if text.startswith(name)] == sent
     assert transcripts == [complete] * 3

@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing, contextmanager
 from itertools import product
 from unittest import mock
 
+from asgiref.sync import async_to_sync
 from celery import Celery, chain
 from celery.contrib.django.task import DjangoTask
 from celery.contrib.testing.worker import start_worker
@@ -27,10 +28,12 @@ from django.test import RequestFactory, TestCase, TransactionTestCase, override_
 from raftdjango.celery import on_change, send
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import deliver
+from raftdjango.channels import ChannelLayer
 from raftdjango.middleware import ReadYourWritesMiddleware, read_your_writes
 from raftdjango.shards import NoShardChosen, UnknownShardKey, all_shards, current_shard, shard
 from raftdjango.shards.current import current_shard_or_none
 from raftdjango.shards.models import ShardKey
+from tests.raftdjango.channels.support import drain, numbered
 from tests.raftdjango.shards.site.shop.models import Currency, Line, Order
 from tests.support.waiting import wait_until
 
@@ -295,6 +298,22 @@ class Commands(TransactionTestCase):
             call_command("migrate", database="shard_1", verbosity=0)
         assert Currency.objects.using("shard_1").get().code == "EUR"
         assert not Line.objects.using("shard_1").exists()
+
+
+class Channels(TransactionTestCase):
+    databases = "__all__"
+
+    def test_a_send_is_independent_of_the_shard_and_its_transaction(self) -> None:
+        layer = ChannelLayer()
+        self.addCleanup(async_to_sync(layer.close))
+        with shard("a") as alias, transaction.atomic(using=alias):
+            channel = async_to_sync(layer.new_channel)()
+            async_to_sync(layer.group_add)("room", channel)
+            Order.objects.create(tenant="a")
+            async_to_sync(layer.group_send)("room", numbered(1))
+            transaction.set_rollback(True, using=alias)
+        assert async_to_sync(drain)(layer, channel) == [1]
+        assert "raft_channel_message" not in connections[alias].introspection.table_names()
 
 
 class Tasks(TransactionTestCase):

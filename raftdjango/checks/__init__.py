@@ -17,6 +17,7 @@ topic, with the same ranges for errors and warnings:
 from __future__ import annotations
 
 from raftdjango.checks.archive import check_archive
+from raftdjango.checks.caches import check_caches
 from raftdjango.checks.commands import check_commands
 from raftdjango.checks.databases import check_databases, check_unadopted_files
 from raftdjango.checks.dbbackup import check_dbbackup
@@ -34,6 +35,7 @@ from raftdjango.checks.storages import check_storages
 
 __all__ = [
     "check_archive",
+    "check_caches",
     "check_commands",
     "check_databases",
     "check_dbbackup",

@@ -20,6 +20,8 @@ from raftdjango.system_tables.schema import TABLES
 
 OWN_TABLES = (
     *TABLES,
+    "raft_cache",
+    "raft_cache_usage",
     "raft_file",
     "raft_file_piece",
     "raft_file_unused",

@@ -18,7 +18,7 @@ LAYERS = [
     "patches",
     "shards",
     "middleware",
-    "events locks routers storage testing",
+    "cache events locks routers storage testing",
     "consistency models transaction",
     "backends node",
     "applier archive client write_lock",

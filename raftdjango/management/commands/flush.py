@@ -17,6 +17,7 @@ from django.core.management.commands import flush
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import component_overrides
+from raftdjango.cache.tables import CACHE_TABLES
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.management.uploaded_files import delete_uploaded_files, file_databases
@@ -86,6 +87,7 @@ class Command(OneDatabaseCommand, flush.Command):
             super().handle(**options)
             if alias in component_overrides:  # This is true only for test databases.
                 delete_uploaded_files(alias, self.style)
+                _empty_cache(alias, self.style)
         if is_replicated:
             creation.forget_changes()
 
@@ -105,6 +107,15 @@ class Command(OneDatabaseCommand, flush.Command):
             with linearizable(), using_shard(alias if is_shard(alias) else None):
                 super().handle(**{**options, "database": alias, "interactive": False})
                 delete_uploaded_files(alias, self.style)
+                _empty_cache(alias, self.style)
+
+
+def _empty_cache(alias: str, style: Any) -> None:
+    """Delete the entries of every `ReplicatedCache` in a database."""
+    connection = connections[alias]
+    tables = sorted(set(CACHE_TABLES).intersection(connection.introspection.table_names()))
+    if tables:
+        connection.ops.execute_sql_flush(connection.ops.sql_flush(style, tables))
 
 
 def _shards_have_rows() -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raftdjango.cache.tables import CACHE_TABLES
 from raftdjango.shards.databases import KEYS_TABLE
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
@@ -11,7 +12,7 @@ OUTBOX = "raft_outbox"
 TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
 BOOKKEEPING_TABLES = frozenset(
     {CHUNK_TABLE, UNUSED_TABLE, *TASK_TABLES, "raft_named_lock", "raft_lock_place", "raft_job_run"}
-)
+).union(CACHE_TABLES)
 """Internal tables whose rows are constantly inserted and deleted in normal operation.
 
 Restoring these rows could send a task twice or leave a lock held.

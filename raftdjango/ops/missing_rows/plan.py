@@ -23,6 +23,7 @@ from django.utils.translation import gettext, ngettext
 from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
+from raftdjango.cache.tables import CACHE_TABLES
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.links import Link, LinkKind, find_links
 from raftdjango.ops.missing_rows.scratch_tables import (
@@ -163,6 +164,14 @@ class Plan:
     def _resolve_table(self, name: str) -> str:
         """Return the case-folded table name, or raise `OperationAborted` for an unusable table."""
         table = fold_case(table_name(name))
+        if table in CACHE_TABLES:
+            raise OperationAborted(
+                gettext(
+                    "%(name)s belongs to the cache, whose entries are never restored. Run the "
+                    "command again without this table."
+                )
+                % {"name": name}
+            )
         if table not in self.missing.current_tables:
             raise OperationAborted(
                 gettext(

@@ -1,0 +1,11 @@
+"""A Django cache backend that stores its entries in a replicated database.
+
+* `backend.py` implements Django's cache API, and decides which failures are ignored.
+* `database.py` runs reads and transactions on the cache's database.
+* `tables.py` defines the tables, tracks their size and evicts entries.
+* `options.py` validates `LOCATION` and `OPTIONS`.
+"""
+
+from raftdjango.cache.backend import ReplicatedCache, ValueTooLarge
+
+__all__ = ["ReplicatedCache", "ValueTooLarge"]

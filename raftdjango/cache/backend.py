@@ -1,0 +1,239 @@
+"""Implements Django's cache API on a replicated database.
+
+`set()`, `set_many()` and `get_or_set()` only save work for later, so they store nothing if the
+cluster cannot accept writes. Callers rely on the other writes for locks, limits and invalidation,
+so those methods raise the cluster's errors instead.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+from asgiref.sync import sync_to_async
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+
+from raftdjango.cache import tables
+from raftdjango.cache.database import CacheDatabase
+from raftdjango.cache.options import ENTRIES_MIN, ENTRY_BYTES_MAX, parse_location, parse_options
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from raftdjango.cache.tables import CacheWriter
+
+logger = logging.getLogger("raftdjango.cache")
+
+BATCH_BYTES_MAX = 1024 * 1024
+"""`set_many()` starts a new transaction after it has stored this many bytes."""
+_MISSING = object()
+
+
+class ValueTooLarge(ValueError):
+    """A value exceeds the cache's size limit for a single entry. The cache was not changed."""
+
+
+class ReplicatedCache(BaseCache):
+    """A cache that all machines share. Reads are local, and writes are atomic and replicated."""
+
+    def __init__(self, location: str, params: dict[str, Any]) -> None:
+        # Validate the settings on first use. Django's system checks create every cache, and an
+        # exception here would hide their messages.
+        super().__init__({**params, "OPTIONS": {}})
+        self._location = location
+        self._options = params.get("OPTIONS", {})
+
+    @cached_property
+    def _database(self) -> CacheDatabase:
+        return CacheDatabase(parse_location(self._location), parse_options(self._options))
+
+    # -- Reads ---------------------------------------------------------------------------------
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        """Return the value from this machine's database, or `default` if there is none."""
+        data = self._database.read(self.make_and_validate_key(key, version))
+        return default if data is None else _deserialize(data)
+
+    def has_key(self, key: Any, version: int | None = None) -> bool:
+        """Return whether this machine's database has an unexpired entry for the key."""
+        return self._database.read(self.make_and_validate_key(key, version)) is not None
+
+    # -- Writes that are skipped during an outage ----------------------------------------------
+
+    def set(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
+        """Store a value, unless the cluster cannot accept writes."""
+        full_key = self.make_and_validate_key(key, version)
+        self._try_store({full_key: self._serialize(full_key, value)}, timeout)
+
+    def set_many(
+        self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        """Store several values, and return the keys that may not have been stored."""
+        pending = {self.make_and_validate_key(key, version): key for key in data}
+        values = {name: self._serialize(name, data[key]) for name, key in pending.items()}
+        for batch in _batches(values):
+            if not self._try_store(batch, timeout):
+                break
+            for full_key in batch:
+                del pending[full_key]
+        return list(pending.values())
+
+    def get_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """Return the cached value, or else `default`, which is stored if possible."""
+        value = self.get(key, _MISSING, version)
+        if value is not _MISSING:
+            return value
+        if callable(default):
+            default = default()
+        self._database.try_write(partial(self.add, key, default, timeout, version))
+        return self.get(key, default, version)  # Another process may have added its value first.
+
+    def _try_store(self, values: dict[str, bytes], timeout: Any) -> bool:
+        def store(writer: CacheWriter) -> None:
+            for key, data in values.items():
+                writer.put(key, data, self._expiry(timeout))
+
+        database = self._database
+        if database.try_write(partial(database.write, store)):
+            return True
+        if any(database.read(key) not in (None, data) for key, data in values.items()):
+            # Don't log the key, because it may contain a session key.
+            logger.warning(
+                "A cache entry could not be replaced because the database %r is not accepting "
+                "writes. The cache may return the previous value until that value expires.",
+                database.alias,
+            )
+        return False
+
+    # -- Writes that raise during an outage ----------------------------------------------------
+
+    def add(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        """Atomically store a value if the key has none. Return whether the value was stored."""
+        full_key = self.make_and_validate_key(key, version)
+        data = self._serialize(full_key, value)
+
+        def add_if_missing(writer: CacheWriter) -> bool:
+            if writer.find(full_key) is not None:
+                return False
+            writer.put(full_key, data, self._expiry(timeout))
+            return True
+
+        return self._database.write(add_if_missing)
+
+    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        """Atomically add `delta` to a value and return the result. The expiry time is unchanged."""
+        full_key = self.make_and_validate_key(key, version)
+
+        def increment(writer: CacheWriter) -> Any:
+            entry = writer.find(full_key)
+            if entry is None:
+                return _MISSING  # Don't raise yet, because only the commit confirms this result.
+            value = _deserialize(entry.value) + delta
+            writer.put(full_key, self._serialize(full_key, value), entry.expires)
+            return value
+
+        result = self._database.write(increment)
+        if result is _MISSING:
+            raise ValueError(f"The key {key!r} is not in the cache. Create it with add() first.")
+        return result
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        """Give an entry a new timeout. Return whether the entry exists."""
+        full_key = self.make_and_validate_key(key, version)
+        return self._database.write(lambda writer: writer.touch(full_key, self._expiry(timeout)))
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        """Delete an entry. Return whether the entry existed."""
+        full_key = self.make_and_validate_key(key, version)
+        return self._database.write(lambda writer: writer.remove(full_key))
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Delete several entries in one transaction."""
+        full_keys = [self.make_and_validate_key(key, version) for key in keys]
+        if full_keys:
+            self._database.write(lambda writer: [writer.remove(key) for key in full_keys])
+
+    def clear(self) -> None:
+        """Delete all entries in this cache's namespace, regardless of their key prefix."""
+        self._database.write(tables.CacheWriter.remove_all)
+
+    # -- Asynchronous methods ------------------------------------------------------------------
+
+    # Django 5.2 builds these methods from `aget()`, `aset()` and `aadd()`. Its `aincr()` is not
+    # atomic, its `aget_or_set()` raises during an outage, and the others commit once for each key.
+
+    async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        """See `incr()`."""
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aget_or_set(
+        self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> Any:
+        """See `get_or_set()`."""
+        return await sync_to_async(self.get_or_set)(key, default, timeout, version)
+
+    async def aset_many(
+        self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        """See `set_many()`."""
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """See `delete_many()`."""
+        await sync_to_async(self.delete_many)(keys, version)
+
+    # -- Helpers -------------------------------------------------------------------------------
+
+    def _expiry(self, timeout: Any) -> float | None:
+        """Convert a timeout to a Unix time.
+
+        Call this while holding the write lock, so that waiting for it doesn't shorten the timeout.
+        """
+        if timeout is DEFAULT_TIMEOUT:
+            timeout = self.default_timeout
+        if timeout is None:
+            return None
+        return tables.now() + float(timeout) if timeout > 0 else 0.0
+
+    def _serialize(self, key: str, value: Any) -> bytes:
+        # Use a fixed protocol, because the machines may run different versions of Python.
+        data = pickle.dumps(value, protocol=5)
+        size = tables.entry_size(key, data)
+        limit = self._database.options.entry_bytes_max
+        if size <= limit:
+            return data
+        if size <= ENTRY_BYTES_MAX:
+            advice = f"Store a smaller value, or set OPTIONS['MAX_BYTES'] to {size * ENTRIES_MIN}."
+        else:
+            advice = "Store a smaller value, or save the data as a file."
+        raise ValueTooLarge(
+            f"The value was not cached because it needs {size:,} bytes, and this cache's limit "
+            f"for one entry is {limit:,} bytes. {advice}"
+        )
+
+
+def _deserialize(data: bytes) -> Any:
+    return pickle.loads(data)  # noqa: S301 - only the project writes to its cache
+
+
+def _batches(values: dict[str, bytes]) -> Iterator[dict[str, bytes]]:
+    """Split entries into batches that are small enough for one transaction each."""
+    batch: dict[str, bytes] = {}
+    size = 0
+    for key, data in values.items():
+        batch[key] = data
+        size += tables.entry_size(key, data)
+        if size >= BATCH_BYTES_MAX:
+            yield batch
+            batch = {}
+            size = 0
+    if batch:
+        yield batch

@@ -1,0 +1,34 @@
+import pytest
+from django.core.cache import caches
+
+from raftdjango.cache import tables
+
+BACKEND = "raftdjango.cache.ReplicatedCache"
+
+
+@pytest.fixture
+def cache(settings):
+    """The default cache, in the database "other". The cache "small" shares that database."""
+    settings.CACHES = {
+        "default": {"BACKEND": BACKEND, "LOCATION": "other"},
+        "small": {
+            "BACKEND": BACKEND,
+            "LOCATION": "other",
+            "OPTIONS": {"NAMESPACE": "small", "MAX_BYTES": 65536},
+        },
+    }
+    return caches["default"]
+
+
+class Clock:
+    seconds = 1_000_000.0
+
+    def time(self):
+        return self.seconds
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(tables, "time", clock)
+    return clock

@@ -1,0 +1,20 @@
+import re
+import subprocess
+
+from tests.system.django_suite.__main__ import command, environment, fetch
+
+
+def test_djangos_own_cache_tests_pass():
+    # The first label makes Django install the application that has the tests' model.
+    labels = ["cache.tests.CacheHandlerTest", "tests.raftdjango.cache.djangos_tests"]
+    done = subprocess.run(
+        command(labels, ["--parallel=1"]),
+        cwd=fetch(),
+        # Projects run their tests without verification, and the other cache tests run with it.
+        env=environment() | {"UNVERIFIED": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert int(re.search(r"^Ran (\d+) tests", done.stderr, re.MULTILINE)[1]) > 100

@@ -1,0 +1,102 @@
+"""The cache's size limit and the order of eviction."""
+
+import pytest
+from django.core.cache import caches
+from django.db import connections
+from django.test.utils import CaptureQueriesContext
+
+from raftdjango.cache import ReplicatedCache
+
+pytestmark = pytest.mark.django_db(databases=["other"])
+
+PAGE = bytes(6000)
+
+
+@pytest.fixture
+def small(cache):
+    return caches["small"]
+
+
+def query(sql):
+    with connections["other"].cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchall()
+
+
+def used_bytes():
+    ((actual,),) = query("SELECT sum(size) FROM raft_cache")
+    assert query("SELECT sum(small_bytes + large_bytes) FROM raft_cache_usage") == [(actual,)]
+    return actual
+
+
+def store_pages(cache, count, clock, timeout=None):
+    for number in range(count):
+        clock.seconds += 1
+        cache.set(f"page{number}", PAGE, timeout)
+
+
+def test_a_few_hundred_keys_evict_nothing(cache):
+    values = {f"key{number}": number for number in range(600)}
+    cache.set_many(values)
+    assert cache.get_many(values) == values
+
+
+def test_the_oldest_pages_are_evicted_and_an_older_lock_is_kept(small, clock):
+    small.add("lock", 1, 3600)
+    store_pages(small, 25, clock)
+    assert used_bytes() <= 65536
+    assert [number for number in range(25) if f"page{number}" in small] == list(range(15, 25))
+    assert "lock" in small
+
+
+def test_small_entries_leave_room_for_pages(small, clock):
+    small.set_many({f"key{number}": bytes(500) for number in range(150)}, None)
+    store_pages(small, 4, clock)
+    assert used_bytes() <= 65536
+    assert all(f"page{number}" in small for number in range(4))
+
+
+def test_expired_entries_are_evicted_before_older_live_entries(small, clock):
+    store_pages(small, 8, clock)
+    small.set_many({f"brief{number}": bytes(400) for number in range(28)}, 5)
+    clock.seconds += 5
+    small.set("new", PAGE)
+    assert all(f"page{number}" in small for number in range(8))
+    assert used_bytes() <= 65536
+
+
+def test_writes_remove_expired_entries_before_the_cache_is_full(cache, clock):
+    cache.set_many({"a": 1, "b": 2}, 5)
+    clock.seconds += 5
+    cache.set("c", 3)
+    assert query("SELECT name FROM raft_cache") == [(":1:c",)]
+
+
+def test_a_cache_shrinks_gradually_to_a_lowered_limit(small, clock):
+    store_pages(ReplicatedCache("other", {"OPTIONS": {"NAMESPACE": "small"}}), 30, clock)
+    small.set("key", 0)
+    assert used_bytes() > 2 * 65536
+    for number in range(10):
+        small.set("key", number)
+    assert used_bytes() <= 65536
+
+
+def test_the_cache_recovers_after_its_rows_are_deleted_with_raw_sql(small, clock):
+    store_pages(small, 10, clock)
+    query("DELETE FROM raft_cache")
+    store_pages(small, 3, clock)
+    assert 3 * len(PAGE) < used_bytes() < 4 * len(PAGE)
+
+
+def test_an_evicting_write_neither_scans_nor_sorts_the_entries(small, clock):
+    store_pages(small, 10, clock)
+    with CaptureQueriesContext(connections["other"]) as captured:
+        small.add("new", PAGE)
+    statements = [item["sql"] for item in captured if "FROM raft_cache " in item["sql"]]
+    steps = [row[3] for sql in statements for row in query(f"EXPLAIN QUERY PLAN {sql}")]
+    assert any("raft_cache_written" in step for step in steps)
+    assert all(searches_index(step) for step in steps), steps
+
+
+def searches_index(step):
+    return step.startswith("SEARCH") and "(namespace=? AND " in step

@@ -1,0 +1,19 @@
+"""`restore --missing-rows` never restores cache entries."""
+
+import pytest
+
+from raftdjango.cache import ReplicatedCache
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.ops.missing_rows.test_plan import Backup, m, pytestmark, sql  # noqa: F401
+
+
+def test_the_cache_table_is_rejected(m, tmp_path):  # noqa: F811
+    cache = ReplicatedCache("default", {})
+    try:
+        cache.add("lock", 1)
+        backup = Backup(tmp_path)
+        cache.delete("lock")
+        with pytest.raises(OperationAborted, match="belongs to the cache"):
+            backup.restore("raft_cache")
+    finally:
+        sql("DROP TABLE raft_cache", "DROP TABLE raft_cache_usage")

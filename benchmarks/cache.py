@@ -31,7 +31,7 @@ def measure(
 
     from raftdjango.cache import ReplicatedCache
 
-    caches = ReplicatedCache("default", {}), RedisCache(f"redis://127.0.0.1:{redis_port}", {})
+    caches = [ReplicatedCache("default", {}), RedisCache(f"redis://127.0.0.1:{redis_port}", {})]
     value = bytes(value_bytes)
     for cache in caches:
         cache.set_many({f"key{number}": value for number in range(1000)} | {"counter": 0}, None)

@@ -4,6 +4,7 @@ import asyncio
 import random
 import re
 from contextlib import suppress
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -205,6 +206,14 @@ def test_concurrent_async_increments_are_all_counted(cache):
         return await cache.aget_many(["key", "other"])
 
     assert async_to_sync(count)() == {"key": 9}
+
+
+def test_the_cache_never_consults_a_router(cache, settings):
+    router = mock.Mock()
+    settings.DATABASE_ROUTERS = [router]
+    cache.set("key", 1)
+    assert cache.incr("key") == cache.get("key") == 2
+    assert router.method_calls == []
 
 
 def test_namespaces_are_cleared_separately(cache):

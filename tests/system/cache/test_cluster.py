@@ -42,7 +42,8 @@ def test_the_cache_through_a_failover_a_restore_and_an_outage(cluster, tmp_path)
     on_replica = cluster.worker("r1")
     assert on_replica.call("until_available", "incr", "counter") == 181
     assert on_replica.call("call", "get", "counter") == 181
-    cluster.assert_equal()
+    cluster.settle()
+    cluster.assert_equal(*cluster.machines)
 
     # A restore brings back neither the locks nor the counter.
     backup = str(tmp_path / "backup.sqlite3")
@@ -52,7 +53,8 @@ def test_the_cache_through_a_failover_a_restore_and_an_outage(cluster, tmp_path)
     assert observer.call("until_available", "add", "counter", 6)
     observer.call("until_available", "clear")
     assert observer.call("until_available", "add", "counter", 7)
-    cluster.assert_equal()
+    cluster.settle()
+    cluster.assert_equal(*cluster.machines)
     cluster.assert_quiet_logs()
 
     # Restart one node alone, with a timeout that makes it detect the outage soon.

@@ -145,6 +145,28 @@ class ReplicatedCache(BaseCache):
             raise ValueError(f"The key {key!r} is not in the cache. Create it with add() first.")
         return result
 
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """Atomically move a value to another version of its key, and return that version.
+
+        As in Django's other backends, the entry gets the default timeout. The inherited method
+        would lose the value if its `set()` were skipped and its `delete()` succeeded.
+        """
+        old_version = self.version if version is None else version
+        old_key = self.make_and_validate_key(key, old_version)
+        new_key = self.make_and_validate_key(key, old_version + delta)
+
+        def move(writer: CacheWriter) -> bool:
+            entry = writer.find(old_key)
+            if entry is None:
+                return False
+            writer.remove(old_key)
+            writer.put(new_key, entry.value, self._expiry(DEFAULT_TIMEOUT))
+            return True
+
+        if not self._database.write(move):
+            raise ValueError(f"The key {key!r} is not in the cache. Create it with add() first.")
+        return old_version + delta
+
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Give an entry a new timeout. Return whether the entry exists."""
         full_key = self.make_and_validate_key(key, version)
@@ -167,12 +189,17 @@ class ReplicatedCache(BaseCache):
 
     # -- Asynchronous methods ------------------------------------------------------------------
 
-    # Django 5.2 builds these methods from `aget()`, `aset()` and `aadd()`. Its `aincr()` is not
-    # atomic, its `aget_or_set()` raises during an outage, and the others commit once for each key.
+    # Django 5.2 builds these methods from `aget()`, `aset()` and `aadd()`. Its `aincr()` and
+    # `aincr_version()` are not atomic, its `aget_or_set()` raises during an outage, and the others
+    # commit once for each key.
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """See `incr()`."""
         return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """See `incr_version()`."""
+        return await sync_to_async(self.incr_version)(key, delta, version)
 
     async def aget_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None

@@ -17,7 +17,7 @@ from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.cache import tables
 from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.client.own_writes import record_write, unrecorded
-from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.transaction import atomic_retry
 
 if TYPE_CHECKING:
@@ -54,8 +54,7 @@ class CacheDatabase:
             try:
                 rows = replication.capture.connection.rows(_SELECT_VALUE_DIRECTLY, params)
             except sqlite3.OperationalError as error:
-                if not tables.is_missing_table(error):
-                    raise
+                tables.raise_unless_missing_table(error)
                 return None
         return rows[0][0] if rows else None
 
@@ -64,8 +63,7 @@ class CacheDatabase:
             try:
                 cursor.execute(tables.SELECT_VALUE, [self.options.namespace, key, tables.now()])
             except OperationalError as error:
-                if not tables.is_missing_table(error):
-                    raise
+                tables.raise_unless_missing_table(error)
                 return None
             rows = cursor.fetchall()
         return rows[0][0] if rows else None
@@ -104,7 +102,7 @@ class CacheDatabase:
         try:
             with self._as_repeatable_write():
                 write()
-        except (ClusterUnavailable, CommitUncertain):
+        except (ClusterUnavailable, CommitUncertain, TransactionConflict):
             return False
         return True
 

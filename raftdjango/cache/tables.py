@@ -16,6 +16,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
     from raftdjango.cache.options import Options
 
-CACHE_TABLES = ("raft_cache", "raft_cache_usage")
+# `system_tables/cache.py` recognizes these tables by their columns.
 SCHEMA = (
     # `value` is the last column, so that SQLite can read the others without loading a large value.
     """CREATE TABLE IF NOT EXISTS raft_cache (
@@ -73,9 +74,17 @@ def entry_size(key: str, value: bytes) -> int:
     return 2 * len(key.encode()) + len(value) + ROW_OVERHEAD_BYTES  # The index repeats the key.
 
 
-def is_missing_table(error: Exception) -> bool:
-    """Return whether a statement failed because the cache's tables do not exist."""
-    return str(error).startswith(("no such table: raft_cache", "no such table: main.raft_cache"))
+def raise_unless_missing_table(error: Exception) -> None:
+    """Raise a statement's error, unless it only means that the cache's tables do not exist yet."""
+    message = str(error)
+    if message.startswith("no such column: "):
+        raise ImproperlyConfigured(
+            "The cache cannot use its database, which already has an unrelated table named "
+            "raft_cache or raft_cache_usage. Rename that table, or set the cache's LOCATION to "
+            "another database."
+        ) from error
+    if not message.startswith(("no such table: raft_cache", "no such table: main.raft_cache")):
+        raise error
 
 
 def now() -> float:
@@ -103,14 +112,14 @@ class CacheWriter:
 
     def begin(self) -> None:
         """Acquire the write lock, and create the tables if they do not exist."""
-        # This statement changes no rows, but it makes this a writing transaction. The backend then
-        # guarantees that all reads are current, even if the operation ends up changing nothing.
+        # These statements change no rows, but they make this a writing transaction. The backend
+        # then guarantees that all reads are current, even if the operation changes nothing.
         # Otherwise `add()` could return False because of a key that has already been deleted.
         try:
+            self._cursor.execute("UPDATE raft_cache SET is_large = 0 WHERE 0")
             self._cursor.execute("UPDATE raft_cache_usage SET small_bytes = 0 WHERE 0")
         except OperationalError as error:
-            if not is_missing_table(error):
-                raise
+            raise_unless_missing_table(error)
             for sql in SCHEMA:
                 self._cursor.execute(sql)
         rows = self._query(

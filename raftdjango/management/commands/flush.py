@@ -17,13 +17,13 @@ from django.core.management.commands import flush
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import component_overrides
-from raftdjango.cache.tables import CACHE_TABLES
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.management.uploaded_files import delete_uploaded_files, file_databases
 from raftdjango.shards.commands import OneDatabaseCommand
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards, is_sharded
+from raftdjango.system_tables.cache import CACHE_TABLES, existing_cache_tables
 
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser
@@ -113,8 +113,10 @@ class Command(OneDatabaseCommand, flush.Command):
 def _empty_cache(alias: str, style: Any) -> None:
     """Delete the entries of every `ReplicatedCache` in a database."""
     connection = connections[alias]
-    tables = sorted(set(CACHE_TABLES).intersection(connection.introspection.table_names()))
-    if tables:
+    # `table_names()` waits for the active consistency level, whereas the raw connection does not.
+    if set(CACHE_TABLES).isdisjoint(connection.introspection.table_names()):
+        return
+    if tables := existing_cache_tables(connection.connection):
         connection.ops.execute_sql_flush(connection.ops.sql_flush(style, tables))
 
 

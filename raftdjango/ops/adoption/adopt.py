@@ -19,7 +19,6 @@ from raftdjango.applier import copy_database, open_for_editing, remove_database
 from raftdjango.applier.restoring import match_page_size
 from raftdjango.backends.sqlite3.capture.project_triggers import make_replicable
 from raftdjango.backends.sqlite3.capture.table_specs import read_spec
-from raftdjango.cache.tables import CACHE_TABLES
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
@@ -38,8 +37,9 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.database_mark import check_source_database, unmark
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote
-from raftdjango.sql.schema import has_table, objects
+from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import DETERMINISTIC_MODULES, shadow_tables, virtual_tables
+from raftdjango.system_tables.cache import existing_cache_tables
 from raftdjango.system_tables.schema import PREFIX, STATE, reserved_names_in_use
 
 if TYPE_CHECKING:
@@ -178,9 +178,8 @@ def _reindex_advice(corruption: str) -> str | None:
 
 def _empty_cache(copy: sqlite3.Connection) -> None:
     """Delete all cache entries, so that released locks and ended sessions do not come back."""
-    for name in CACHE_TABLES:
-        if has_table(copy, name):
-            copy.execute(f"DELETE FROM main.{name}")
+    for name in existing_cache_tables(copy):
+        copy.execute(f"DELETE FROM main.{name}")
 
 
 def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftdjango.cache.tables import CACHE_TABLES
 from raftdjango.shards.databases import KEYS_TABLE
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
+from raftdjango.system_tables.cache import CACHE_TABLES
 
 OUTBOX = "raft_outbox"
 TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")

@@ -23,7 +23,6 @@ from django.utils.translation import gettext, ngettext
 from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
-from raftdjango.cache.tables import CACHE_TABLES
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.links import Link, LinkKind, find_links
 from raftdjango.ops.missing_rows.scratch_tables import (
@@ -38,6 +37,7 @@ from raftdjango.ops.missing_rows.scratch_tables import (
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, objects
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
+from raftdjango.system_tables.cache import is_cache_table
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -164,7 +164,7 @@ class Plan:
     def _resolve_table(self, name: str) -> str:
         """Return the case-folded table name, or raise `OperationAborted` for an unusable table."""
         table = fold_case(table_name(name))
-        if table in CACHE_TABLES:
+        if is_cache_table(self.missing.current_tables.get(table)):
             raise OperationAborted(
                 gettext(
                     "%(name)s belongs to the cache, whose entries are never restored. Run the "

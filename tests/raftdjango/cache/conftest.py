@@ -1,7 +1,9 @@
 import pytest
 from django.core.cache import caches
+from django.db import connections
 
 from raftdjango.cache import tables
+from raftdjango.system_tables.cache import CACHE_TABLES
 
 BACKEND = "raftdjango.cache.ReplicatedCache"
 
@@ -18,6 +20,14 @@ def cache(settings):
         },
     }
     return caches["default"]
+
+
+@pytest.fixture
+def leave_no_tables(transactional_db):
+    yield
+    with connections["other"].cursor() as cursor:
+        for table in CACHE_TABLES:
+            cursor.execute(f"DROP TABLE IF EXISTS {table}")
 
 
 class Clock:

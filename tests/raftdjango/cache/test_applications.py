@@ -10,6 +10,7 @@ from django_ratelimit.decorators import ratelimit
 from django_ratelimit.exceptions import Ratelimited
 
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.middleware import ReadYourWritesMiddleware
 from raftdjango.testing.faults import inject, unavailable
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])
@@ -41,6 +42,18 @@ def test_cache_page_runs_the_view_during_an_outage_and_caches_it_afterwards(cach
     with inject(unavailable, times=None, using="other"):
         assert view(rf.get("/")).content == b"1"
     assert [view(rf.get("/")).content for _ in range(2)] == [b"2", b"2"]
+
+
+@pytest.mark.django_db(transaction=True, databases=["default", "other"])
+@pytest.mark.usefixtures("leave_no_tables")
+def test_only_the_response_that_fills_the_page_cache_has_a_position_cookie(cache, rf):
+    bodies = iter(["first", "second"])
+    view = ReadYourWritesMiddleware(cache_page(3600)(lambda request: HttpResponse(next(bodies))))
+    miss = view(rf.get("/"))
+    hit = view(rf.get("/"))
+    assert list(miss.cookies) == ["raft_position"]
+    assert (hit.content, list(hit.cookies)) == (b"first", [])
+    assert not {"Vary", "Raft-Position"} & set(hit.headers)
 
 
 def test_django_ratelimit_blocks_the_fourth_request(cache, rf, monkeypatch):

@@ -10,18 +10,23 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.cache import caches
 from django.core.cache.backends import base, locmem
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connections, transaction
 
 from raftdjango.cache import ReplicatedCache, ValueTooLarge
 from raftdjango.cache.database import CacheDatabase
-from raftdjango.cache.tables import CACHE_TABLES, CacheWriter
+from raftdjango.cache.tables import CacheWriter
 from raftdjango.client.own_writes import recording
 from raftdjango.consistency import at_least
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.testing.faults import conflict, inject, unavailable, uncertain
+from raftdjango.transaction import atomic_retry, retry
 
-pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    pytest.mark.usefixtures("leave_no_tables"),
+]
 
 STRICT_WRITES = {
     "add": lambda cache: cache.add("new", 1),
@@ -30,20 +35,10 @@ STRICT_WRITES = {
     "touch": lambda cache: cache.touch("key", 5),
     "delete": lambda cache: cache.delete("key"),
     "delete_many": lambda cache: cache.delete_many(["key"]),
+    "incr_version": lambda cache: cache.incr_version("key"),
+    "adecr_version": lambda cache: async_to_sync(cache.adecr_version)("key"),
     "clear": lambda cache: cache.clear(),
 }
-
-
-def drop_tables():
-    with connections["other"].cursor() as cursor:
-        for table in CACHE_TABLES:
-            cursor.execute(f"DROP TABLE IF EXISTS {table}")
-
-
-@pytest.fixture(autouse=True)
-def leave_no_tables():
-    yield
-    drop_tables()
 
 
 def outcome(cache, method, arguments):
@@ -72,6 +67,8 @@ def test_random_operations_give_the_same_results_as_locmem(cache, clock, monkeyp
                 ("incr", key, random.choice([1, 2**64])),
                 ("decr", key),
                 ("touch", key, timeout),
+                ("incr_version", key),
+                ("decr_version", key, 1, 2),
                 ("delete", key),
                 ("delete_many", random.sample(keys, 2)) if random.random() < 0.7 else ("clear",),
             ]
@@ -79,7 +76,8 @@ def test_random_operations_give_the_same_results_as_locmem(cache, clock, monkeyp
         assert outcome(cache, method, arguments) == outcome(oracle, method, arguments)
         clock.seconds += random.choice([0, 1])
         # This also removes the oracle's expired keys, for which its `delete()` would return True.
-        assert repr(cache.get_many(keys)) == repr(oracle.get_many(keys))
+        for version in (1, 2):
+            assert repr(cache.get_many(keys, version)) == repr(oracle.get_many(keys, version))
 
 
 def test_reads_write_nothing_even_for_an_expired_entry(cache, clock):
@@ -148,6 +146,26 @@ def test_an_increment_is_repeated_after_a_conflict(cache):
         assert cache.incr("key") == 12
 
 
+def test_an_increment_counts_once_when_its_transaction_is_replayed_or_retried(cache):
+    @atomic_retry("other")
+    def increment():
+        value = cache.incr("key")
+        connections["other"].replication.transaction.yield_lock()
+        return value
+
+    cache.set("key", 1)
+    with inject(conflict, using="other"):
+        assert increment() == 2
+    assert cache.get("key") == 2
+
+
+def test_incr_version_moves_the_latest_value(cache):
+    cache.set("key", 1)
+    with inject(conflict, using="other", before=lambda: caches["default"].incr("key", 10)):
+        assert cache.incr_version("key") == 2
+    assert (cache.get("key"), cache.get("key", version=2)) == (None, 11)
+
+
 def test_add_returns_false_only_after_the_cluster_confirms_the_read(cache, monkeypatch):
     def refresh(timeout_s):
         raise ClusterUnavailable("There is no majority.")
@@ -180,6 +198,25 @@ def test_set_raises_an_error_that_aborts_the_callers_transaction(cache, monkeypa
     monkeypatch.setattr(CacheWriter, "begin", begin)
     with pytest.raises(ClusterUnavailable), transaction.atomic("other"):
         cache.set("key", 1)
+
+
+def test_a_failed_commit_discards_the_entries_of_the_callers_transaction(cache):
+    cache.set("key", 1)
+    with (
+        inject(unavailable, using="other"),
+        pytest.raises(ClusterUnavailable),
+        transaction.atomic("other"),
+    ):
+        cache.set("key", 2)
+    assert cache.get("key") == 1
+
+
+def test_set_is_skipped_if_every_attempt_conflicts(cache, monkeypatch):
+    monkeypatch.setattr(retry, "BACKOFF_S_MAX", 0)
+    with inject(conflict, times=None, using="other"):
+        assert cache.set_many({"key": 1}) == ["key"]
+        assert cache.get_or_set("key", 2) == 2
+    assert cache.get("key") is None
 
 
 def test_set_in_a_transaction_is_skipped_while_the_node_is_read_only(cache, monkeypatch):
@@ -250,3 +287,29 @@ def test_the_flush_after_a_transaction_test_case_empties_the_cache(cache):
     cache.set("key", 1)
     call_command("flush", database="other", reset_sequences=False, interactive=False)
     assert cache.get("key") is None
+
+
+@pytest.fixture
+def project_cursor():
+    """A cursor on a database in which the project has its own table named `raft_cache`."""
+    with connections["other"].cursor() as cursor:
+        cursor.execute("CREATE TABLE raft_cache (id integer PRIMARY KEY)")
+        cursor.execute("INSERT INTO raft_cache VALUES (1)")
+        yield cursor
+
+
+def test_flush_all_keeps_a_project_table_named_raft_cache(project_cursor):
+    call_command("flush", all_databases=True, interactive=False)
+    assert project_cursor.execute("SELECT id FROM raft_cache").fetchall() == [(1,)]
+
+
+def test_the_advice_for_a_project_table_named_raft_cache_works(cache, project_cursor):
+    for use in (lambda: cache.get("key"), lambda: cache.set("key", 1), cache.clear):
+        with pytest.raises(ImproperlyConfigured, match="Rename that table"):
+            use()
+    assert project_cursor.execute("SELECT id FROM raft_cache").fetchall() == [(1,)]
+    project_cursor.execute("ALTER TABLE raft_cache RENAME TO renamed")
+    try:
+        assert cache.add("key", 1)
+    finally:
+        project_cursor.execute("DROP TABLE renamed")

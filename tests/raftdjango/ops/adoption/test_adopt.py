@@ -20,6 +20,7 @@ import pytest
 from django.db import connections
 
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
+from raftdjango.cache.tables import SCHEMA as CACHE_SCHEMA
 from raftdjango.ops.adoption.adopt import copy_file, prepare_file
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.databases import (
@@ -272,3 +273,25 @@ def test_each_prepared_file_is_unique(tmp_path: Path) -> None:
         prepare_file(source, tmp_path / "new", "default", quiet)
         contents.add((tmp_path / "new").read_bytes())
     assert len(contents) == 2
+
+
+@pytest.mark.parametrize("table", ["raft_cache", "raft_cache_usage"])
+def test_a_project_table_with_the_name_of_a_cache_table_keeps_its_rows(tmp_path, table):
+    with closing(sqlite3.connect(tmp_path / "source")) as source:
+        source.executescript(
+            f"CREATE TABLE {table} (id integer PRIMARY KEY); INSERT INTO {table} VALUES (1)"
+        )
+    prepare_file(tmp_path / "source", tmp_path / "new", "default", quiet)
+    with closing(sqlite3.connect(tmp_path / "new")) as new:
+        assert new.execute(f"SELECT id FROM {table}").fetchall() == [(1,)]
+
+
+def test_the_cache_is_emptied(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "source", isolation_level=None)) as source:
+        source.executescript(";".join(CACHE_SCHEMA))
+        source.execute("INSERT INTO raft_cache VALUES ('', 'lock', 100, 0, 0, NULL, x'00')")
+        source.execute("INSERT INTO raft_cache_usage VALUES ('', 100, 0)")
+    prepare_file(tmp_path / "source", tmp_path / "new", "default", quiet)
+    with closing(sqlite3.connect(tmp_path / "new")) as new:
+        assert new.execute("SELECT * FROM raft_cache").fetchall() == []
+        assert new.execute("SELECT * FROM raft_cache_usage").fetchall() == []

@@ -1,6 +1,7 @@
 """`restore --missing-rows` never restores cache entries."""
 
 import pytest
+from django.db import connection
 
 from raftdjango.cache import ReplicatedCache
 from raftdjango.ops.errors import OperationAborted
@@ -17,3 +18,15 @@ def test_the_cache_table_is_rejected(m, tmp_path):  # noqa: F811
             backup.restore("raft_cache")
     finally:
         sql("DROP TABLE raft_cache", "DROP TABLE raft_cache_usage")
+
+
+def test_a_project_table_named_raft_cache_is_restored(m, tmp_path):  # noqa: F811
+    sql("CREATE TABLE raft_cache (id integer PRIMARY KEY)", "INSERT INTO raft_cache VALUES (1)")
+    try:
+        backup = Backup(tmp_path)
+        sql("DELETE FROM raft_cache")
+        backup.restore("raft_cache")
+        with connection.cursor() as cursor:
+            assert cursor.execute("SELECT id FROM raft_cache").fetchall() == [(1,)]
+    finally:
+        sql("DROP TABLE raft_cache")

@@ -172,8 +172,8 @@ def format_history(window: Window, summary: Summary, problems: Sequence[str]) ->
         lines += ["", _format_history_table(summary, rows), ""]
     if summary.bookkeeping_transactions:
         lines.append(
-            "Transactions that only updated raftdjango's internal records of uploads, tasks or "
-            f"locks: {summary.bookkeeping_transactions:,}."
+            "Transactions that only updated raftdjango's internal records of uploads, tasks, "
+            f"locks or the cache: {summary.bookkeeping_transactions:,}."
         )
     if omitted_count:
         lines.append(

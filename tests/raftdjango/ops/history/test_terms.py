@@ -37,7 +37,7 @@ def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) 
         *["file a\\x1b (bucket private) 1", "file cv.pdf 1"],
         *[f"file {n:02} 1" for n in range(10)],
         *["more files 2", "file cv.pdf 1"],
-        "Transactions that only updated raftdjango's internal records of uploads, tasks or locks: 2.",
+        "Transactions that only updated raftdjango's internal records of uploads, tasks, locks or the cache: 2.",
         f"The change at index {deletion} deleted or overwrote the most rows.",
         "To restore the deleted rows and keep all later writes, run:",
         f"manage.py raftctl restore --as-of {deletion - 1} --missing-rows raft_file",
@@ -67,6 +67,6 @@ def test_history_does_not_suggest_restoring_sent_tasks_or_locks(shop: Shop) -> N
 
     assert lines("--limit", "2")[1:] == [
         *["shard key acme in shard_1 1", "task shop.mail 2"],
-        "Transactions that only updated raftdjango's internal records of uploads, tasks or locks: 3.",
+        "Transactions that only updated raftdjango's internal records of uploads, tasks, locks or the cache: 3.",
     ]
     assert lines("--table", "raft_outbox")[1:3] == ["raft_outbox 2", "raft_outbox 2"]

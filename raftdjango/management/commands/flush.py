@@ -23,6 +23,7 @@ from raftdjango.management.uploaded_files import delete_uploaded_files, file_dat
 from raftdjango.shards.commands import OneDatabaseCommand
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import KEYS_ALIAS, all_shards, is_sharded
+from raftdjango.system_tables.cache import CACHE_TABLES, existing_cache_tables
 
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser
@@ -86,6 +87,7 @@ class Command(OneDatabaseCommand, flush.Command):
             super().handle(**options)
             if alias in component_overrides:  # This is true only for test databases.
                 delete_uploaded_files(alias, self.style)
+                _empty_cache(alias, self.style)
         if is_replicated:
             creation.forget_changes()
 
@@ -105,6 +107,17 @@ class Command(OneDatabaseCommand, flush.Command):
             with linearizable(), using_shard(alias if is_shard(alias) else None):
                 super().handle(**{**options, "database": alias, "interactive": False})
                 delete_uploaded_files(alias, self.style)
+                _empty_cache(alias, self.style)
+
+
+def _empty_cache(alias: str, style: Any) -> None:
+    """Delete the entries of every `ReplicatedCache` in a database."""
+    connection = connections[alias]
+    # `table_names()` waits for the active consistency level, whereas the raw connection does not.
+    if set(CACHE_TABLES).isdisjoint(connection.introspection.table_names()):
+        return
+    if tables := existing_cache_tables(connection.connection):
+        connection.ops.execute_sql_flush(connection.ops.sql_flush(style, tables))
 
 
 def _shards_have_rows() -> bool:

@@ -39,6 +39,7 @@ from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import DETERMINISTIC_MODULES, shadow_tables, virtual_tables
+from raftdjango.system_tables.cache import existing_cache_tables
 from raftdjango.system_tables.schema import PREFIX, STATE, reserved_names_in_use
 
 if TYPE_CHECKING:
@@ -75,6 +76,7 @@ def prepare_file(
         check_source_database(alias, path)
         with open_for_editing(path) as copy:
             unmark(copy)
+            _empty_cache(copy)
             _make_replicable(source, copy, alias)
 
 
@@ -172,6 +174,12 @@ def _reindex_advice(corruption: str) -> str | None:
         "because one of them may be corrupt.\n"
         "    %(command)s"
     ) % {"command": command}
+
+
+def _empty_cache(copy: sqlite3.Connection) -> None:
+    """Delete all cache entries, so that released locks and ended sessions do not come back."""
+    for name in existing_cache_tables(copy):
+        copy.execute(f"DELETE FROM main.{name}")
 
 
 def _make_replicable(source: Path, copy: sqlite3.Connection, alias: str) -> None:

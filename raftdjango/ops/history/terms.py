@@ -6,12 +6,14 @@ from typing import NamedTuple
 
 from raftdjango.shards.databases import KEYS_TABLE
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
+from raftdjango.system_tables.cache import CACHE_TABLES
 
 OUTBOX = "raft_outbox"
 TASK_TABLES = (OUTBOX, "raft_queued_task", "raft_worker_lease", "raft_notice")
 CHANNEL_TABLE = "raft_channel_message"
 BOOKKEEPING_TABLES = frozenset(
     {
+        *CACHE_TABLES,
         CHANNEL_TABLE,
         CHUNK_TABLE,
         UNUSED_TABLE,

@@ -38,6 +38,7 @@ from raftdjango.ops.missing_rows.scratch_tables import (
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, objects
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
+from raftdjango.system_tables.cache import is_cache_table
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -172,6 +173,14 @@ class Plan:
     def _resolve_table(self, name: str) -> str:
         """Return the case-folded table name, or raise `OperationAborted` for an unusable table."""
         table = fold_case(table_name(name))
+        if is_cache_table(self.missing.current_tables.get(table)):
+            raise OperationAborted(
+                gettext(
+                    "%(name)s belongs to the cache, whose entries are never restored. Run the "
+                    "command again without this table."
+                )
+                % {"name": name}
+            )
         if table not in self.missing.current_tables:
             raise OperationAborted(
                 gettext(

@@ -1,0 +1,44 @@
+import pytest
+from django.core.cache import caches
+from django.db import connections
+
+from raftdjango.cache import tables
+from raftdjango.system_tables.cache import CACHE_TABLES
+
+BACKEND = "raftdjango.cache.ReplicatedCache"
+
+
+@pytest.fixture
+def cache(settings):
+    """The default cache, in the database "other". The cache "small" shares that database."""
+    settings.CACHES = {
+        "default": {"BACKEND": BACKEND, "LOCATION": "other"},
+        "small": {
+            "BACKEND": BACKEND,
+            "LOCATION": "other",
+            "OPTIONS": {"NAMESPACE": "small", "MAX_BYTES": 65536},
+        },
+    }
+    return caches["default"]
+
+
+@pytest.fixture
+def leave_no_tables(transactional_db):
+    yield
+    with connections["other"].cursor() as cursor:
+        for table in CACHE_TABLES:
+            cursor.execute(f"DROP TABLE IF EXISTS {table}")
+
+
+class Clock:
+    seconds = 1_000_000.0
+
+    def time(self):
+        return self.seconds
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(tables, "time", clock)
+    return clock

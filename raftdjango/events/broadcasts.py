@@ -9,7 +9,7 @@ Readers rely on the ids being in commit order. `append()` describes how to keep 
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import connections
@@ -33,6 +33,8 @@ Purging in batches means that most messages don't incur a second write.
 """
 BATCH_SIZE = 200
 """Maximum number of rows read or appended in one batch."""
+READ_BYTES_MAX = 4 * 1024 * 1024
+"""A batch that is being read ends early once its rows have reached this size."""
 REMEMBERED_ROWS = 1000
 """Number of recent rows that a reader can identify individually if the database reverts."""
 
@@ -154,17 +156,28 @@ class Reader:
         """Return the rows after `position`, first moving back if that row no longer exists."""
         while True:
             # A single query verifies the position and reads the rows, so both use one snapshot.
-            rows = self._select(
-                database,
-                f"{self._key_columns}, {self._columns}",
-                f"WHERE id >= {position.id} ORDER BY id LIMIT {BATCH_SIZE}",
-            )
+            rows = self._select_batch(database, position.id)
             if position == _BEFORE_FIRST_ROW:
                 return rows
             if rows and rows[0][:2] == position:
                 return rows[1:]
             position = self._last_seen_row_before(database, position)
             self._position = position
+
+    def _select_batch(self, database: sqlite3.Connection, first_id: int) -> list[Any]:
+        """Return a batch of rows from `first_id` on. That row doesn't count towards the size."""
+        sql = (
+            f"SELECT {self._key_columns}, {self._columns} FROM {self._table} "  # noqa: S608
+            f"WHERE id >= {first_id} ORDER BY id LIMIT {BATCH_SIZE}"
+        )
+        rows = []
+        size = 0
+        with closing(database.execute(sql)) as cursor:
+            while size < READ_BYTES_MAX and (row := cursor.fetchone()):
+                rows.append(row)
+                if row[0] != first_id:
+                    size += sum(len(value) for value in row if isinstance(value, str | bytes))
+        return rows
 
     def _last_seen_row_before(self, database: sqlite3.Connection, position: _RowKey) -> _RowKey:
         before_id = position.id

@@ -72,3 +72,17 @@ def test_a_recovery_that_loses_nothing_skips_and_repeats_nothing(reader, monkeyp
     assert read_all(reader) == []
     set_rows(*rows)
     assert read_all(reader) == []
+
+
+@pytest.mark.parametrize(("payload_bytes", "batch_sizes"), [(40, [3, 2]), (500, [1, 1, 1, 1, 1])])
+def test_a_backlog_of_large_rows_is_read_in_small_batches(monkeypatch, payload_bytes, batch_sizes):
+    monkeypatch.setattr(broadcasts, "READ_BYTES_MAX", 100)
+    reader = broadcasts.Reader("default", ChannelMessage, ["payload"], time_column="sent_ms")
+    assert read_all(reader) == []
+    payloads = [bytes([n]) * payload_bytes for n in range(5)]
+    ChannelMessage.objects.bulk_create(
+        ChannelMessage(kind=1, sent_ms=1, expires_ms=0, payload=payload) for payload in payloads
+    )
+    batches = list(iter(reader.read, []))
+    assert [len(batch) for batch in batches] == batch_sizes
+    assert [payload for batch in batches for (payload,) in batch] == payloads

@@ -45,6 +45,7 @@ class Applier:
         self.state = AppliedState()
         self.members_changed = False
         self.hand_over_to = ""
+        self.take_changed_tables = set
         self.gate = threading.Event()
         self.faults: list[EnvironmentFault] = []
         self.locked = False

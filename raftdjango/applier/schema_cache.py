@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from raftdjango.entries.commands import EXACT_FORMAT_VERSION
 from raftdjango.sql import schema
 from raftdjango.sql.quoting import quote
-from raftdjango.sql.trigger_targets import trigger_targets
 
 if TYPE_CHECKING:
     import sqlite3
@@ -58,7 +57,6 @@ class SchemaCache:
         self._definitions_by_name: dict[str, TableDefinition | None] = {}
         self._has_sequences: bool | None = None
         self._tables_with_triggers: frozenset[str] | None = None
-        self._trigger_targets: frozenset[str] | None = None
 
     def set_format_version(self, format_version: int) -> None:
         """Switch to the rules of the given format version."""
@@ -90,7 +88,6 @@ class SchemaCache:
         self._definitions_by_name.clear()
         self._has_sequences = None
         self._tables_with_triggers = None
-        self._trigger_targets = None
 
     def table(self, name: str) -> TableDefinition | None:
         """Return the definition of a table, or None if there is no such table."""
@@ -112,12 +109,6 @@ class SchemaCache:
             triggers = schema.objects(self.connection, "trigger")
             self._tables_with_triggers = frozenset(self.fold(trigger.table) for trigger in triggers)
         return self.fold(name) in self._tables_with_triggers
-
-    def trigger_targets(self) -> frozenset[str]:
-        """Return the names of the tables that any trigger may change."""
-        if self._trigger_targets is None:
-            self._trigger_targets = trigger_targets(self.connection)
-        return self._trigger_targets
 
     def has_regexp(self, name: str) -> bool:
         """Return whether a constraint or index of the table may use a regular expression."""

@@ -99,7 +99,11 @@ class StateMachine:
         self._after_command = after_command
         self._foreign_keys_on = False
         self.changed_tables: set[str] = set()
-        """The tables whose waiters must be woken. Apply results never depend on this set."""
+        """The tables whose waiters must be woken. Apply results never depend on this set.
+
+        Triggers need no special handling. A trigger that writes to ordinary tables fires only in
+        the application process, so its changes are operations of the write-set.
+        """
         self.state = AppliedState()
         """The applied state within the open transaction. Only `store()` advances its index."""
 
@@ -234,7 +238,7 @@ class StateMachine:
                 # The write itself may have succeeded, with the error occurring only when its result
                 # was read. The row then remains in the table, so the change must still be recorded.
                 self.recorder.finish()
-                self._collect_changed_tables()
+                self.changed_tables |= self._executor.changed_tables
                 raise
         self.recorder.finish()
         if self._after_write_set is not None:
@@ -243,14 +247,8 @@ class StateMachine:
             self._record_schema_change(entry)
         else:
             self._table_changes.record(self._executor.changed_tables, entry.index)
-            self._collect_changed_tables()
+            self.changed_tables |= self._executor.changed_tables
         return result
-
-    def _collect_changed_tables(self) -> None:
-        tables = self._executor.changed_tables
-        self.changed_tables |= tables
-        if any(map(self.schema.has_triggers, tables)):
-            self.changed_tables |= self.schema.trigger_targets()
 
     def _has_schema_conflict(self, write_set: WriteSet, *, has_statements: bool) -> bool:
         """Return whether the write-set depends on a schema version that is no longer current."""

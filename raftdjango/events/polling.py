@@ -6,8 +6,6 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.replication import test_case_write_counts
 from raftdjango.events.sources import local_database
-from raftdjango.sql.schema import objects
-from raftdjango.sql.trigger_targets import trigger_targets
 from raftdjango.system_tables.changes import TableChanges
 from raftdjango.system_tables.schema import read_state
 
@@ -22,8 +20,6 @@ class TablePoller:
         self._alias = alias
         self._data_version: object = None
         self._schema_version: object = None
-        self._tables_with_triggers: set[str] = set()
-        self._trigger_targets: frozenset[str] = frozenset()
         self._index_by_table: dict[str, int] = {}
 
     def poll(self, tables: frozenset[str]) -> set[str]:
@@ -61,8 +57,6 @@ class TablePoller:
         if schema_version != self._schema_version:
             self._schema_version = schema_version
             self._index_by_table = {}
-            self._tables_with_triggers = {trigger.table for trigger in objects(database, "trigger")}
-            self._trigger_targets = trigger_targets(database)
 
     def _read_indexes(self, database: sqlite3.Connection, tables: frozenset[str]) -> dict[str, int]:
         """Return the index of the last entry that may have changed each table."""
@@ -70,8 +64,5 @@ class TablePoller:
         cursor.row_factory = None
         changes = TableChanges(cursor)
         index_by_table = {table: changes.last(table) for table in tables}
-        # A change that a trigger makes is recorded only for the table that has the trigger.
-        for table in tables & self._trigger_targets:
-            index_by_table[table] = max(map(changes.last, {table, *self._tables_with_triggers}))
         cursor.close()
         return index_by_table

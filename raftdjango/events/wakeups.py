@@ -56,7 +56,8 @@ def on_table_change(
 
     No change that is committed after the block was entered is missed, so enter the block first and
     read the tables afterward. Spurious calls are possible, even just after the block has been left.
-    The callback must be quick. Entering and leaving the block never wait for I/O.
+    The callback must be quick. Entering and leaving the block never wait for I/O. The tables must
+    be ordinary tables, not views or virtual tables.
 
     A forked child can enter new blocks, but gets no calls for the blocks of its parent.
     """

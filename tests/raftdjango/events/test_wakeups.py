@@ -143,6 +143,7 @@ def test_a_raftnode_of_release_0_4_gets_no_request_and_the_database_is_polled(
 def test_a_poll_reports_changed_tables_schema_changes_and_the_targets_of_triggers():
     poller = TablePoller("default")
     tables = frozenset({TAGS, ACCOUNTS, "unrelated"})
+    Account.objects.create()
 
     def poll() -> set[str]:
         return pool.submit(poller.poll, tables).result()  # The thread has its own connection.
@@ -160,6 +161,24 @@ def test_a_poll_reports_changed_tables_schema_changes_and_the_targets_of_trigger
         assert poll() == tables
         create_tag()
         assert poll() == {TAGS, ACCOUNTS}
+
+
+def test_a_poll_reports_the_targets_of_a_trigger_that_ignores_its_row():
+    poller = TablePoller("default")
+    tables = frozenset({ACCOUNTS, "unrelated"})
+    create_tag()
+    Account.objects.create()
+    with ThreadPoolExecutor(1) as pool, ExitStack() as stack, connection.cursor() as cursor:
+        stack.callback(pool.submit, connections.close_all)
+        cursor.execute(
+            f"CREATE TRIGGER keep BEFORE DELETE ON {TAGS}"
+            f" BEGIN UPDATE {ACCOUNTS} SET balance = 7; SELECT RAISE(IGNORE); END"
+        )
+        stack.callback(connection.cursor().execute, "DROP TRIGGER keep")
+        assert pool.submit(poller.poll, tables).result() == tables
+        cursor.execute(f"DELETE FROM {TAGS}")
+        assert Account.objects.get().balance == 7
+        assert pool.submit(poller.poll, tables).result() == {ACCOUNTS}
 
 
 @pytest.mark.django_db

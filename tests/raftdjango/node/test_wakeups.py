@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import hashlib
+import sqlite3
 from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
+from raftdjango import __version__
+from raftdjango.client.socket import PROTOCOL_VERSION
 from raftdjango.client.stream import ConnectionLost
 from raftdjango.client.wakeups import WakeupConnection
-from raftdjango.entries import Insert, WriteSet
+from raftdjango.entries import BlindDelete, Restore, WriteSet
 from raftdjango.node.limits import WAIT_NAMES_LENGTH_MAX, WAIT_TABLES_MAX
+from raftdjango.node.link.calls import Upload
 from raftdjango.node.wakeups import Wakeups
-from raftdjango.wire.application_pb2 import Request
-from tests.support.node.nodes import GROUP, NOTES, command, insert, make_table, run_sql
+from raftdjango.wire.application_pb2 import Hello, Request
+from tests.raftdjango.node.members.test_healing import resync
+from tests.support.node.members import ask, change
+from tests.support.node.nodes import GROUP, NOTES, command, insert, make_table, run_sql, write
+from tests.support.node.replicas import add_chain
 from tests.support.node.wakeups import next_changes
+from tests.support.simulated_nodes.app_socket import SimulatedStream
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 
@@ -80,13 +89,23 @@ def test_a_write_wakes_only_the_waiters_of_its_table_once_it_is_visible(node, si
     assert node.rows() == [(1, "a")]
 
 
-def test_schema_changes_and_triggers_are_reported(node, site):
-    trigger = "CREATE TRIGGER copy AFTER INSERT ON note BEGIN INSERT INTO Log VALUES ('a'); END"
-    version = run_sql(site.client, trigger)
+def test_a_schema_change_wakes_all_waiters(site):
+    run_sql(site.client, "CREATE INDEX by_text ON note (text)")
     assert site.changes() == {"note", "log", "other"}
-    site.write(WriteSet(version, (Insert(NOTES, (1, "a")),)))
+
+
+def test_the_rows_that_a_foreign_key_action_deletes_are_reported(node, site):
+    version = run_sql(
+        site.client,
+        "DROP TABLE log",
+        "CREATE TABLE log (id INTEGER PRIMARY KEY, note_id REFERENCES note ON DELETE CASCADE)",
+        "INSERT INTO note VALUES (1, 'a')",
+        "INSERT INTO log VALUES (1, 1)",
+    )
+    assert site.changes() == {"note", "log", "other"}
+    site.write(WriteSet(version, (BlindDelete(NOTES, ((1,),)),)))
     assert site.changes() == {"note", "log"}
-    assert node.rows("SELECT * FROM log") == [("a",)]
+    assert node.rows("SELECT * FROM log") == []
 
 
 @pytest.mark.parametrize(
@@ -104,3 +123,55 @@ def test_a_closed_connection_is_forgotten(node, site):
     assert len(wakeups) == 1
     site.connection.close()
     wait_until(lambda: not len(wakeups), "the raftnode to forget the connection")
+
+
+class SimulatedWaiter:
+    """A connection to a simulated node that waits for a table that no entry writes to."""
+
+    def __init__(self, cluster, name: str) -> None:
+        self._cluster = cluster
+        self.stream = SimulatedStream(cluster.settings(name).socket_path(GROUP), TIMEOUT_S)
+        database = str(cluster.database(name))
+        hello = Hello(version=PROTOCOL_VERSION, group=GROUP, database=database, release=__version__)
+        self._round_trip(Request(hello=hello))
+        assert self.changes() == ["unwritten"]
+
+    def _round_trip(self, request: Request):
+        return self.stream.round_trip(request, self._cluster.now + TIMEOUT_S)
+
+    def changes(self) -> list[str]:
+        response = self._round_trip(Request(wait_for_changes={"tables": ["unwritten"]}))
+        return list(response.tables_changed.tables)
+
+
+def test_a_restore_wakes_all_waiters_on_members_and_replicas(cluster, tmp_path):
+    add_chain(cluster, "n1", "r1")
+    waiters = [SimulatedWaiter(cluster, name) for name in ("n1", "r1")]
+    with closing(sqlite3.connect(tmp_path / "new")) as new:
+        new.execute("CREATE TABLE restored AS SELECT 1")
+    data = (tmp_path / "new").read_bytes()
+    digest = hashlib.sha256(data).digest()
+    upload = Upload(until_ms=2**62, name=b"", digest=digest, size=len(data), offset=0, data=data)
+    for name in cluster.names:
+        ask(cluster, name, upload, through="n2" if name == "n1" else "n1")
+    change(cluster, "n1", Restore(digest))
+    for name, waiter in zip(("n1", "r1"), waiters, strict=True):
+        assert waiter.changes() == ["unwritten"]
+        assert cluster.rows(name, "SELECT * FROM restored") == [(1,)]
+
+
+def test_a_replica_wakes_all_waiters_after_a_resync(cluster):
+    add_chain(cluster, "n1", "r1")
+    write(cluster, cluster.client("r1"), 1)
+    waiter = SimulatedWaiter(cluster, "r1")
+    with closing(sqlite3.connect(cluster.database("r1"))) as shell, shell:
+        shell.execute("UPDATE note SET text = 'tampered'")
+    write(cluster, cluster.client("n1"), 2)
+    assert waiter.changes() == ["unwritten"]
+    assert cluster.rows("r1") == cluster.rows("n1")
+
+
+def test_a_member_disconnects_its_waiters_for_a_resync(cluster):
+    waiter = SimulatedWaiter(cluster, "n2")
+    resync(cluster)
+    wait_until(lambda: not waiter.stream.is_open, "the connection to close")

@@ -21,6 +21,7 @@ import socket
 import threading
 import time
 from collections import defaultdict, deque
+from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING
@@ -153,10 +154,13 @@ class Holder:
         """Round-robin counter that determines which queue is read first."""
         self._is_commit_uncertain = False
         self._work_available = threading.Event()
+        self._listening = ExitStack()
         self._thread = threading.Thread(target=self._run, name="raftdjango-broker", daemon=True)
 
     def start(self) -> None:
         """Start the background thread."""
+        # Listen here, because an error in the thread would leave a worker that consumes nothing.
+        self._listening.enter_context(on_table_change(self.using, TABLES, self.notify))
         self._thread.start()
 
     def notify(self) -> None:
@@ -199,7 +203,7 @@ class Holder:
         return list(self.held.copy().values())
 
     def _run(self) -> None:
-        with on_table_change(self.using, TABLES, self.notify):
+        with self._listening:
             self._step_until_closed()
         self._close_connection()
 
@@ -231,7 +235,19 @@ class Holder:
             poll_interval_s = (
                 POLL_INTERVAL_S_MIN if has_written else min(1.5 * poll_interval_s, POLL_INTERVAL_S)
             )
-            sleep_s = idle_s if idle_s > 0 else poll_interval_s
+            sleep_s = self._pause_if_idle(idle_s, poll_interval_s)
+
+    def _pause_if_idle(self, idle_s: float, poll_interval_s: float) -> float:
+        """Ignore wake-ups briefly if the holder is idle. Return how long to wait for a wake-up.
+
+        All queues share one table. Without the pause, an idle holder would query the database after
+        every commit to another worker's queue.
+        """
+        if idle_s <= 0:
+            return poll_interval_s
+        pause_s = min(idle_s, poll_interval_s)
+        time.sleep(pause_s)
+        return idle_s - pause_s
 
     def _idle_time_s(self) -> float:
         """Return how long the thread can sleep unless it is woken. If not positive, it polls."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import threading
 from contextlib import closing
 from datetime import timedelta
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -46,7 +48,8 @@ def holder():
         wait_until(lambda: notify.called, "the first wake-up")
     with patch.object(holder._work_available, "wait", wraps=holder._work_available.wait) as wait:
         holder.notify()
-        wait_until(lambda: ((NEVER_S,),) in wait.call_args_list, "the holder to sleep")
+        calls = wait.call_args_list
+        wait_until(lambda: any(call.args[0] > TIMEOUT_S for call in calls), "the holder to sleep")
     yield holder
     holder.close()
     for held in holder.messages():
@@ -57,6 +60,30 @@ def holder():
 def test_a_new_task_wakes_an_idle_holder(holder):
     put("task")
     wait_until(lambda: holder.undelivered, "the task")
+
+
+def test_wakeups_that_find_no_work_are_combined(holder, monkeypatch):
+    is_pausing, may_continue = threading.Event(), threading.Event()
+
+    def pause(seconds: float) -> None:
+        is_pausing.set()
+        may_continue.wait(TIMEOUT_S)
+
+    monkeypatch.setattr(holder_module, "time", SimpleNamespace(sleep=pause))
+    put("task", queue="elsewhere")
+    assert is_pausing.wait(TIMEOUT_S)
+    with patch.object(holder, "step", wraps=holder.step) as step:
+        put("task", queue="elsewhere")
+        put("task")
+        step.assert_not_called()
+    may_continue.set()
+    wait_until(lambda: holder.undelivered, "the task")
+
+
+def test_starting_a_holder_fails_if_it_cannot_listen_for_changes():
+    error = OSError(errno.EMFILE, "Too many open files")
+    with patch("socket.socketpair", side_effect=error), pytest.raises(OSError, match="open files"):
+        Holder("default", lambda: None).start()
 
 
 def test_an_idle_holder_wakes_when_a_scheduled_task_is_due(holder):

@@ -281,12 +281,16 @@ class Holder:
         self._release_unconsumed()
         if not self._is_write_due():
             return False
-        self._is_commit_uncertain = True
         with transaction_mode("IMMEDIATE", self.using), transaction.atomic(self.using):
             replication_of(connections[self.using]).transaction.acquire_write_lock()
             if self.gate is not None:
                 # More tasks may have finished while this thread was waiting for the lock.
                 self.gate.select_tasks()
+            if not self._is_write_due():
+                # Idle workers are woken together, and another worker has taken the task. That
+                # worker needs the write lock again to start the task, so release the lock now.
+                return False
+            self._is_commit_uncertain = True
             settled = self._write_dispositions()
             passed, to_decode = self._write_poison_checks()
             row_states, new_messages = self._write_held_messages(settled)

@@ -361,3 +361,15 @@ def test_task_dropped_by_an_exiting_worker_is_requeued(
     worker.holder.close()
     worker.step()
     assert list(QueuedTask.objects.values_list("state", "deaths")) == [(State.READY, deaths)]
+
+
+def test_worker_that_loses_the_race_for_a_task_releases_the_lock_without_writing():
+    loser = Holder("default", lambda: None, lambda: 0.0)
+    loser.queues = ["a"]
+    # Another worker takes the task while this one is waiting for the write lock.
+    with (
+        patch.object(queues, "has_work", side_effect=[True, False]),
+        patch.object(loser, "_prefetch") as prefetch,
+    ):
+        assert loser.step() is False
+    prefetch.assert_not_called()

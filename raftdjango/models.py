@@ -5,7 +5,7 @@ tables. Only the applier creates, upgrades and writes to these tables, and it do
 log entries, so their contents are identical on all nodes at the same applied index. Every
 replicated database has its own system tables. Use `.using(alias)` to select the database.
 
-`NamedLock`, `LockPlace` and `JobRun` are ordinary models that raftdjango writes through the ORM.
+`NamedLock`, `LockPlace`, `JobRun` and `ChannelMessage` are ordinary models that raftdjango writes.
 """
 
 from __future__ import annotations
@@ -178,6 +178,7 @@ class NamedLock(InternalModel, ReplicatedModel):
 
     name = models.CharField(_("name"), max_length=200, primary_key=True)
     last_token = models.PositiveBigIntegerField(_("last token"), default=0)
+    lockplace_set: models.Manager[LockPlace]
 
     class Meta:
         db_table = "raft_named_lock"  # The prefix "raftdjango_" is reserved for system tables.
@@ -231,6 +232,47 @@ class JobRun(InternalModel, ReplicatedModel):
 
     def __str__(self) -> str:
         return f"{self.job} on {self.machine}"
+
+
+class ChannelMessage(InternalModel):
+    """A message or a change to a group, written by `raftdjango.channels.ChannelLayer`."""
+
+    class Kind(models.IntegerChoices):
+        """The meaning of a row. These values are stored and must not change."""
+
+        SEND = 1
+        """A message for a process-specific channel."""
+        GROUP_SEND = 2
+        GROUP_ADD = 3
+        """Tells the process that owns a process-specific channel to add it to a group."""
+        GROUP_DISCARD = 4
+        FLUSH = 5
+        QUEUED = 6
+        """A message for a normal channel. A receiver claims it by deleting the row."""
+        MEMBERSHIP = 7
+        """A normal channel's membership in a group, which lasts as long as the row."""
+
+    prefix = models.TextField()
+    """The layer's `prefix` option, which separates layers that share a database."""
+    kind = models.SmallIntegerField()
+    channel = models.TextField()
+    group_name = models.TextField()
+    sent_ms = models.BigIntegerField()
+    """The cluster time at which the row was written."""
+    expires_ms = models.BigIntegerField(db_index=True)
+    """The cluster time at which the message or membership expires."""
+    payload = models.BinaryField(default=b"")
+    """The message, encoded with MessagePack."""
+    cluster_id = models.BinaryField(default=b"")
+    """For a `QUEUED` row, the id of the only cluster in which the message may be claimed."""
+
+    class Meta:
+        db_table = "raft_channel_message"
+        default_permissions = ()
+        indexes: ClassVar = [models.Index(fields=["kind", "channel"], name="raft_channel_kind")]
+
+    def __str__(self) -> str:
+        return self.channel or self.group_name
 
 
 class Cluster(models.Model):

@@ -40,7 +40,7 @@ from raftdjango.entries import (
     WriteSet,
 )
 from raftdjango.entries.packed import has_operation
-from raftdjango.system_tables.changes import TableChanges
+from raftdjango.system_tables.changes import ALL_TABLES, TableChanges
 from raftdjango.system_tables.errors import EnvironmentFault
 from raftdjango.system_tables.schema import (
     AppliedState,
@@ -98,6 +98,12 @@ class StateMachine:
         self._after_write_set = after_write_set
         self._after_command = after_command
         self._foreign_keys_on = False
+        self.changed_tables: set[str] = set()
+        """The tables whose waiters must be woken. Apply results never depend on this set.
+
+        Triggers need no special handling. A trigger that writes to ordinary tables fires only in
+        the application process, so its changes are operations of the write-set.
+        """
         self.state = AppliedState()
         """The applied state within the open transaction. Only `store()` advances its index."""
 
@@ -197,6 +203,7 @@ class StateMachine:
                 self.state.schema_version, *map(self._table_changes.last, tables)
             )
             self.recorder.subscribe(entry, body, last_change_index)
+            self.changed_tables.add(body.table)  # The recorder may have recorded a reset.
             return ApplyResult(ApplyResultKind.APPLIED)
         result = commands.execute(self._cursor, self.schema, body, entry.time_ms)
         if isinstance(body, FormCluster):
@@ -231,6 +238,7 @@ class StateMachine:
                 # The write itself may have succeeded, with the error occurring only when its result
                 # was read. The row then remains in the table, so the change must still be recorded.
                 self.recorder.finish()
+                self.changed_tables |= self._executor.changed_tables
                 raise
         self.recorder.finish()
         if self._after_write_set is not None:
@@ -239,6 +247,7 @@ class StateMachine:
             self._record_schema_change(entry)
         else:
             self._table_changes.record(self._executor.changed_tables, entry.index)
+            self.changed_tables |= self._executor.changed_tables
         return result
 
     def _has_schema_conflict(self, write_set: WriteSet, *, has_statements: bool) -> bool:
@@ -303,4 +312,5 @@ class StateMachine:
 
     def _record_schema_change(self, entry: LogEntry) -> None:
         self._table_changes.schema_changed()
+        self.changed_tables.add(ALL_TABLES)
         self.state = replace(self.state, schema_version=entry.index)

@@ -12,13 +12,13 @@ from tests import ROOT
 # From the top down, as in docs/architecture.md.  A part may import the parts of later rows.
 LAYERS = [
     "__main__ apps",
-    "admin api celery management",
+    "admin api celery channels management",
     "ops",
     "checks",
     "patches",
     "shards",
     "middleware",
-    "events locks routers storage testing",
+    "cache events locks routers storage testing",
     "consistency models transaction",
     "backends node",
     "applier archive client write_lock",
@@ -43,6 +43,7 @@ NODE_LAYERS = [
     "database",
     "link",
     "context",
+    "wakeups",
     "duration_average errors limits problems resources tasks",
 ]
 layered = pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.history.terms import CHANNEL_TABLE
 from raftdjango.ops.missing_rows.links import Link, LinkKind, find_links
 from raftdjango.ops.missing_rows.scratch_tables import (
     EXCLUDED,
@@ -37,6 +38,7 @@ from raftdjango.ops.missing_rows.scratch_tables import (
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, objects
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
+from raftdjango.system_tables.cache import is_cache_table
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -154,6 +156,14 @@ class Plan:
 
     def _resolve_tables(self, names: Sequence[str]) -> list[str]:
         tables = list(dict.fromkeys(map(self._resolve_table, names)))
+        if CHANNEL_TABLE in tables:
+            raise OperationAborted(
+                gettext(
+                    "%(name)s belongs to the channel layer, whose messages must not be delivered "
+                    "again. Run the command again without this table."
+                )
+                % {"name": CHANNEL_TABLE}
+            )
         if FILE_TABLE in tables:
             # Chunks are restored along with their file. A chunk that was restored without its file
             # would never be purged.
@@ -163,6 +173,14 @@ class Plan:
     def _resolve_table(self, name: str) -> str:
         """Return the case-folded table name, or raise `OperationAborted` for an unusable table."""
         table = fold_case(table_name(name))
+        if is_cache_table(self.missing.current_tables.get(table)):
+            raise OperationAborted(
+                gettext(
+                    "%(name)s belongs to the cache, whose entries are never restored. Run the "
+                    "command again without this table."
+                )
+                % {"name": name}
+            )
         if table not in self.missing.current_tables:
             raise OperationAborted(
                 gettext(

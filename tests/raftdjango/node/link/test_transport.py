@@ -391,10 +391,11 @@ def test_clone_gets_no_stream_if_original_answers_during_handshake() -> None:
                 finish_handshake(*arguments)
             assert not any(lane.incoming for lane in lanes)
         finally:
-            for *_, writer in handshakes:
-                writer.transport.abort()
             for node in (n1, n2, copy):
                 await node.stop()
+            # Close these last, because a handshake can still complete while the nodes stop.
+            for *_, writer in handshakes:
+                writer.transport.abort()
 
     asyncio.run(main())
 

@@ -274,7 +274,7 @@ class Holder:
             connections[self.using].close()
 
     def step(self) -> bool:
-        """Commit the pending changes if a write is due. Return whether a transaction was run."""
+        """Commit the pending changes if a write is due. Return whether a write was due."""
         if self.gate is not None:
             self.gate.select_tasks()
             self._find_revoked(self.gate)

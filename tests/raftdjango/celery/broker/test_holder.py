@@ -373,3 +373,20 @@ def test_worker_that_loses_the_race_for_a_task_releases_the_lock_without_writing
     ):
         assert loser.step() is False
     prefetch.assert_not_called()
+
+
+def test_task_prefetched_by_an_uncertain_commit_starts_without_waiting_for_another_write(world):
+    worker = world.add(size=2)
+    put("first")
+    worker.step()
+    worker.step()
+    assert world.runs == ["first"]
+
+    put("second")
+    world.fault = "committed"
+    worker.step()
+    world.fault = ""
+    # The clock does not advance, so no lease renewal can reveal that the commit succeeded.
+    worker.step()
+    worker.step()
+    assert world.runs == ["first", "second"]

@@ -1,16 +1,28 @@
-"""Helpers for writing files durably, so that they survive a power failure."""
+"""File operations whose effects survive a power failure as soon as the function returns.
+
+Use them for everything that is reported as done or relied on after a restart. Consecutive calls
+reach the disk in order. They wait for the disk, so keep them off the write path. For files that may
+be lost, see `unsynced.py`.
+
+A function that finds its work already done still syncs, because the process that did the work may
+have been killed before its own sync.
+"""
 
 from __future__ import annotations
 
+import errno
 import os
+import shutil
+import sys
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.modes import private_opener
+from raftdjango.fileio import unsynced
+from raftdjango.fileio.modes import PRIVATE_MODE, private_opener
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
 SYNC_BYTES = 16 * 1024 * 1024
 
@@ -69,18 +81,109 @@ def write_atomically(path: Path, content: str | bytes, *, sync: bool = True) -> 
         file.write(content.encode() if isinstance(content, str) else content)
 
 
+def create_file(path: Path, content: bytes, permissions: int = PRIVATE_MODE) -> None:
+    """Atomically create a small file. Raise `FileExistsError` instead of replacing a file."""
+    temporary_path = path.with_name(f".{path.name}.new")
+    unsynced.remove(temporary_path)
+    try:
+        with unsynced.open_file(temporary_path, "xb", permissions) as file:
+            file.write(content)
+        sync_file(temporary_path)
+        rename_exclusively(temporary_path, path)
+    finally:
+        unsynced.remove(temporary_path)
+
+
+def create_marker(path: Path) -> None:
+    """Create an empty file unless the file exists."""
+    path.touch()
+    sync_directory(path.parent)
+
+
+def make_directory(directory: Path, mode: int = 0o700, *, parents: bool = False) -> None:
+    """Create a directory unless it exists. As with `mkdir -p`, parents get the default mode."""
+    if parents and not directory.parent.is_dir():
+        make_directory(directory.parent, 0o777, parents=True)
+    directory.mkdir(mode, exist_ok=True)
+    # If the parent is unreadable, another user most likely created the directory.
+    with suppress(PermissionError):
+        sync_directory(directory.parent)
+
+
+def link(path: Path, destination: Path) -> None:
+    """Create a hard link to a file whose contents are already synced."""
+    os.link(path, destination)
+    sync_directory(destination.parent)
+
+
+def rename(path: Path, destination: Path) -> None:
+    """Rename a file or directory, replacing any file at `destination`. Contents are not synced."""
+    path.replace(destination)
+    sync_directory(destination.parent)
+    if path.parent != destination.parent:
+        sync_directory(path.parent)
+
+
+def rename_exclusively(path: Path, destination: Path) -> None:
+    """Rename a synced file within its directory. Raise `FileExistsError` if the name is taken."""
+    try:
+        # Unlike a rename, creating a hard link never overwrites an existing file.
+        destination.hardlink_to(path)
+    except OSError:
+        if os.path.lexists(destination):
+            raise FileExistsError(
+                errno.EEXIST, os.strerror(errno.EEXIST), str(destination)
+            ) from None
+        path.rename(destination)  # The file system does not support hard links.
+    remove(path)
+
+
+def move_into(path: Path, directory: Path) -> None:
+    """Move a file or directory into `directory`, which may be on another file system."""
+    shutil.move(path, directory, copy_function=_copy_file)
+    sync_directory(directory)
+    sync_directory(path.parent)
+
+
+def _copy_file(source: str, destination: str) -> None:
+    # The copy must be durable before `shutil.move()` deletes the original.
+    path = Path(shutil.copy2(source, destination))
+    sync_file(path)
+    sync_directory(path.parent)
+
+
+def remove(path: Path) -> None:
+    """Delete a file if it exists."""
+    path.unlink(missing_ok=True)
+    with suppress(FileNotFoundError):
+        sync_directory(path.parent)
+
+
+def remove_tree(directory: Path) -> None:
+    """Delete a directory and its contents. An interruption can leave some of the contents."""
+    shutil.rmtree(directory)
+    sync_directory(directory.parent)
+
+
 def sync_file(path: Path) -> None:
     """Flush a file's contents to disk.
 
     The file must not be open in any SQLite connection of this process, because closing the
     descriptor would release SQLite's locks.
     """
-    _sync(path, os.O_RDONLY)
+    _sync(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
 
 
 def sync_directory(directory: Path) -> None:
-    """Flush a directory to disk, so that newly created and renamed files in it are durable."""
-    _sync(directory, os.O_RDONLY | os.O_DIRECTORY)
+    """Flush a directory to disk, so that creations, renames and deletions in it are durable."""
+    if sys.platform == "win32":  # Windows cannot open a directory.
+        return
+    try:
+        _sync(directory, os.O_RDONLY | os.O_DIRECTORY)
+    except OSError as error:
+        # Some network and read-only file systems do not support syncing a directory.
+        if error.errno not in {errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EROFS}:
+            raise
 
 
 def sync_database(path: Path) -> None:

@@ -25,6 +25,7 @@ DEBIAN_PACKAGES = {
     "haproxy": "haproxy",
     "initdb": "postgresql",
     "ip": "iproute2",
+    "mkfs.ext4": "e2fsprogs",
     "nginx": "nginx-light",
     "promtool": "prometheus",
     "rabbitmq-server": "rabbitmq-server",

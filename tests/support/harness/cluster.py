@@ -96,7 +96,7 @@ class Cluster:
         self._processes: list[Process] = []
         self._clients: dict[tuple[str, str], SocketClient] = {}
         for name in self.names:
-            (directory / name).mkdir(parents=True)
+            self._create_machine(name)
 
     def __enter__(self) -> Self:
         return self
@@ -114,6 +114,13 @@ class Cluster:
         for process in self._processes:
             process.wait()
 
+    def _create_machine(self, name: str) -> None:
+        (self.directory / name).mkdir(parents=True)
+
+    def _process_setup(self, name: str) -> Callable[[], object] | None:
+        """Return a function that each new process of a node calls before it runs its program."""
+        return None
+
     # Files and settings of a node
 
     def database(self, name: str) -> Path:
@@ -122,9 +129,12 @@ class Cluster:
     def data_dir(self, name: str) -> Path:
         return self.directory / name / "raft"
 
+    def log_path(self, name: str, log: str) -> Path:
+        return self.directory / name / log
+
     def log_of(self, name: str) -> str:
         """Return all that a node's raftnode has printed, before and after restarts."""
-        return (self.directory / name / "raftnode.log").read_text()
+        return self.log_path(name, "raftnode.log").read_text()
 
     def environment(self, name: str) -> dict[str, str]:
         """Return the environment variables for any process of a node."""
@@ -182,7 +192,7 @@ class Cluster:
 
     def add_replica(self, name: str, follow: str, *, start: bool = True) -> None:
         """Add a machine that follows a member or a replica, and start it without waiting."""
-        (self.directory / name).mkdir()
+        self._create_machine(name)
         self.replicas[name] = url = f"http://127.0.0.1:{free_ports(1)[0]}"
         self.nodes_setting[name], self.roots[name] = self.urls, ROOT
         self.replica_options[name] = ["--follow", (self.urls | self.replicas)[follow], "--url", url]
@@ -252,8 +262,9 @@ class Cluster:
 
     def worker(self, name: str, **variables: str) -> Worker:
         """Start an application process on a node, with these extra environment variables."""
-        log = self.directory / name / "worker.log"
-        worker = Worker(self.environment(name) | variables, log, self.roots[name])
+        log = self.log_path(name, "worker.log")
+        environment = self.environment(name) | variables
+        worker = Worker(environment, log, self.roots[name], self._process_setup(name))
         self.workers.append(worker)
         return worker
 
@@ -272,7 +283,7 @@ class Cluster:
         preexec_fn: Callable[[], object] | None = None,
     ) -> Process:
         """Start `python -m command` on a node; its output goes to `log` in the node's directory."""
-        with (self.directory / name / log).open("ab") as file:
+        with self.log_path(name, log).open("ab") as file:
             process = self._run(name, command, stdout=file, stderr=file, preexec_fn=preexec_fn)
         self._processes = [*(each for each in self._processes if each.poll() is None), process]
         return process
@@ -301,6 +312,9 @@ class Cluster:
 
     def _run(self, name: str, command: Sequence[str], **options: Any) -> Process:
         options |= {"env": self.environment(name), "stdin": subprocess.DEVNULL}
+        if setup := self._process_setup(name):
+            assert not options.get("preexec_fn"), "A process can have only one setup function."
+            options["preexec_fn"] = setup
         return run_module(command, self.roots[name], may_fork=self._forks, **options)
 
     # The state of the nodes

@@ -10,7 +10,7 @@ import json
 import os
 import queue
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -32,14 +32,26 @@ class WorkerError(Exception):
 class Worker:
     """A process that runs one script at a time. It is ready when the constructor returns."""
 
-    def __init__(self, environment: Mapping[str, str], log: Path, root: Path = ROOT) -> None:
+    def __init__(
+        self,
+        environment: Mapping[str, str],
+        log: Path,
+        root: Path = ROOT,
+        preexec_fn: Callable[[], object] | None = None,
+    ) -> None:
         self._log = log
         stdin, to_stdin = os.pipe()
         from_stdout, stdout = os.pipe()
         self._stdin, self._stdout = os.fdopen(to_stdin, "w"), os.fdopen(from_stdout)
         with log.open("a") as stderr:
             self.process = run_module(
-                [MAIN], root, env=environment, stdin=stdin, stdout=stdout, stderr=stderr
+                [MAIN],
+                root,
+                env=environment,
+                stdin=stdin,
+                stdout=stdout,
+                stderr=stderr,
+                preexec_fn=preexec_fn,
             )
         os.close(stdin)
         os.close(stdout)

@@ -1,0 +1,12 @@
+"""Tests that cut the power of machines, so that they lose everything that was not synced.
+
+    with PowerCluster(directory) as cluster:
+        cluster.start_and_migrate()
+        cluster.cut("n1", "n2")  # The machines boot again, but nothing runs on them yet.
+        cluster.start("n1", "n2")
+
+* `disk.py` provides an ext4 file system that can lose its unsynced data. It also works on its own.
+* `boot.py` groups the processes of a machine, and gives them a boot id.
+* `cluster.py` gives each machine of the harness's `Cluster` a disk and a boot id.
+* `linux.py` wraps the system calls that Python does not provide.
+"""

@@ -1,3 +1,3 @@
 """A Django database backend that replicates SQLite with Raft."""
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"

@@ -14,7 +14,6 @@ import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import OperationalError
@@ -50,7 +49,7 @@ from raftdjango.exceptions import (
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
 from raftdjango.wire import application_pb2
 from raftdjango.wire.commit_token import CommitToken
-from raftdjango.wire.releases import LAST_UNANNOUNCED, describe_old_release, is_supported
+from raftdjango.wire.releases import describe_old_release, is_supported
 from raftdjango.wire.wording import sentence
 
 if TYPE_CHECKING:
@@ -464,34 +463,16 @@ class SocketClient:
         request.hello.database = str(self._database)
         request.hello.cluster_id = _cluster_id(state)
         request.hello.release = __version__
-        send = partial(self._handshake_request, stream, deadline, maybe_accepted=maybe_accepted)
-        welcome = send(request).welcome
-        self.transaction_bytes_max = welcome.transaction_bytes_max
-        release = welcome.release
-        if not release:
-            # Releases up to 0.4 don't report their version. Release 0.4 can be recognized by the
-            # "copied_bytes" key in its status.
-            status = send(application_pb2.Request(get_status=application_pb2.GetStatus())).status
-            release = LAST_UNANNOUNCED if "copied_bytes" in json.loads(status.json) else ""
-        if not is_supported(release):
-            message = describe_old_release("This machine's raftnode", release)
-            raise _failure(message, has_remedy=True, maybe_accepted=maybe_accepted)
-
-    def _handshake_request(
-        self,
-        stream: Stream,
-        deadline: float,
-        request: application_pb2.Request,
-        *,
-        maybe_accepted: bool,
-    ) -> application_pb2.Response:
-        """Send a handshake request. Raise `ConnectionLost` if it is temporarily rejected."""
         deadline = max(deadline, time.monotonic() + RESPONSE_GRACE_S)
         response = self._round_trip(stream, request, deadline)
         if response.WhichOneof("body") == "error":
             reason = self._handle_rejection(response.error, maybe_accepted=maybe_accepted)
             raise ConnectionLost(reason)
-        return response
+        welcome = response.welcome
+        self.transaction_bytes_max = welcome.transaction_bytes_max
+        if not is_supported(welcome.release):
+            message = describe_old_release("This machine's raftnode", welcome.release)
+            raise _failure(message, has_remedy=True, maybe_accepted=maybe_accepted)
 
     def _round_trip(
         self, stream: Stream, request: application_pb2.Request, deadline: float

@@ -15,16 +15,14 @@ import re
 
 from raftdjango import __version__
 
-OLDEST_SUPPORTED = "0.4"
+OLDEST_SUPPORTED = "0.5"
 """The oldest release that can run alongside this release.
 
 This limit does not apply to stored data, which remains readable regardless of the release that
 wrote it.
 """
-LAST_UNANNOUNCED = "0.4"
-"""The last release whose nodes do not announce their release when they connect."""
-UNNUMBERED = "0.3 or older"
-"""The name used in messages for releases that report their version as 0.1.0 or not at all."""
+UNANNOUNCED = "0.4 or older"
+"""The name used in messages for the release of a process that does not announce it."""
 
 
 def _major_minor(release: str) -> tuple[int, int]:
@@ -43,7 +41,7 @@ def describe_old_release(subject: str, release: str = "") -> str:
 
     The message names both releases, so that it makes sense in the logs of either side.
     """
-    name = release if _major_minor(release) > (0, 1) else UNNUMBERED
+    name = release or UNANNOUNCED
     return (
         f"{subject} runs raftdjango {name}, but raftdjango {__version__} works only with "
         f"{OLDEST_SUPPORTED} or later. Upgrade the cluster one release at a time, or stop all "

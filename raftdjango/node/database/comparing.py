@@ -30,7 +30,6 @@ from raftdjango.node.link.calls import Declined, GetDigests
 from raftdjango.node.problems import Blocks, ProblemKind, with_reason
 from raftdjango.node.tasks import backoff_delays, offload, post_to_loop, run_periodically
 from raftdjango.wire.peer_pb2 import CallEnvelope
-from raftdjango.wire.releases import describe_old_release
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -347,13 +346,11 @@ class DigestDeadline:
     def read_response(self, response: CallEnvelope) -> Digests | None:
         """Return the digests in a response, or None if the caller should poll again.
 
-        Raise `OSError` if the deadline has passed or the node runs an unsupported release.
+        Raise `OSError` if the deadline has passed.
         """
         if response.meta:
             digests: Digests = json.loads(response.meta)
             return digests
-        if response.data:
-            raise OSError(describe_old_release("That node"))
         if response.offset != self._last_progress:
             self._last_progress = response.offset
             self._last_progress_at = time.monotonic()

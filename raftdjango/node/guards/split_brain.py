@@ -175,13 +175,7 @@ class SplitBrainGuard(Component):
         transport = self._state.transport
         other_info = None
         with suppress(OSError), transport.caller().at(name, [url], RESPONSE_TIMEOUT_S) as node:
-            other_info = await node.exchange_cluster_info(own_info)
-            if other_info is None:
-                transport.old_peers.reject(name, url)
-            elif other_info.id:
-                # Clear any error about an unsupported release. A machine in another cluster is
-                # never accepted as a peer, so the error would otherwise remain after an upgrade.
-                transport.old_peers.forget_fault(name)
+            other_info = await node.call(CompareClusters(own_info))
         if other_info is not None:
             await self._count_rows_if_other_cluster(other_info)
             own_info.rows = self._row_count
@@ -240,8 +234,7 @@ class SplitBrainGuard(Component):
 
     def _compare(self, own_info: ClusterInfo, other_info: ClusterInfo) -> None:
         """Record a conflict if `other_info` describes another cluster or relays a conflict."""
-        # A node that omits `rows` runs an old release, which uses different precedence rules.
-        if not own_info.id or not other_info.id or not other_info.HasField("rows"):
+        if not own_info.id or not other_info.id:
             return
         if other_info.id == own_info.id:
             if other_info.HasField("yields_to"):

@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 from raftdjango.data_dir.identity import open_identity
 from raftdjango.data_dir.known_addresses import abandoned_addresses, clone_reason
 from raftdjango.data_dir.on_demand_files import on_demand_port, read_report
-from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import (
     UNKNOWN_ADDRESS,
     UNREACHABLE,
@@ -24,7 +23,7 @@ from raftdjango.node.link.client import (
     PostClient,
     describe_failure,
 )
-from raftdjango.node.link.roster import NOT_MEMBER_CODES, configured_identity
+from raftdjango.node.link.roster import configured_identity
 from raftdjango.node.link.signing import InvalidSignature, Signer
 from raftdjango.node.tasks import offload
 
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
     from raftdjango.data_dir.identity import Identity
     from raftdjango.node.link.calls import Call, Result
     from raftdjango.node.link.signing import PeerIdentity
-    from raftdjango.wire.peer_pb2 import Batch, ClusterInfo
+    from raftdjango.wire.peer_pb2 import Batch
 
 TIMEOUT_S = 30.0
 """Default request timeout, long enough for a node to flush an upload to disk."""
@@ -46,7 +45,7 @@ RETRY_TIMEOUT_S = 15.0
 RETRY_DELAY_S = 0.5
 """The delay between retries of a call."""
 NO_ANSWER = "no_answer"
-"""The error code for a response without a result. Older releases may send such responses."""
+"""The error code for a response without a result."""
 LOOPBACK_FOR_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}  # noqa: S104
 
 
@@ -185,21 +184,6 @@ class Remote:
                     break
                 time.sleep(RETRY_DELAY_S)
         raise _combine_failures(failures)
-
-    async def exchange_cluster_info(self, local_info: ClusterInfo) -> ClusterInfo | None:
-        """Exchange cluster information with the node. Return None if its release is too old."""
-        try:
-            remote_info = await self.call(CompareClusters(local_info))
-        except CallFailed as failure:
-            # Releases 0.1 and 0.2 treat this call as an empty batch, so they either reject the
-            # caller or return no result. Later releases respond to any caller.
-            if failure.code in {NO_ANSWER, "wrong_cluster", "different_nodes", *NOT_MEMBER_CODES}:
-                return None
-            raise
-        # Release 0.3 does not include `rows` in the description of its cluster.
-        if remote_info.id and not remote_info.HasField("rows"):
-            return None
-        return remote_info
 
 
 def _combine_failures(failures: list[CallFailed]) -> CallFailed:

@@ -20,8 +20,8 @@ request that was captured after the restart is detected by a sliding window of c
 sender and boot id.
 
 A boot id ends with the sender's release, so the release is covered by the MAC of every request and
-response. There is no separate field for it because release 0.4 rejects additional fields but
-accepts any boot id.
+response. A sender therefore learns the receiver's release together with its boot id, before the
+receiver has acted on any request.
 
 If no secret is set, the MAC is `-` and the HTTP server listens only on the loopback interface.
 
@@ -40,7 +40,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
 from raftdjango import __version__
-from raftdjango.wire.releases import LAST_UNANNOUNCED, describe_old_release, is_supported
+from raftdjango.wire.releases import describe_old_release, is_supported
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -213,11 +213,10 @@ def _new_boot(run: bytes = b"") -> bytes:
 
 
 def _check_release(peer: PeerIdentity) -> None:
-    """Raise `InvalidSignature` if the peer's release is too old. See also `old_peers.py`."""
-    release = peer.release or f"{LAST_UNANNOUNCED} or older"
-    if not is_supported(release):
+    """Raise `InvalidSignature` if the peer's release is too old."""
+    if not is_supported(peer.release):
         raise InvalidSignature(
-            "old_release", describe_old_release(f"Node {peer.node_id!r}", release)
+            "old_release", describe_old_release(f"Node {peer.node_id!r}", peer.release)
         )
 
 

@@ -30,13 +30,12 @@ from raftdjango.node.link.batches import (
 from raftdjango.node.link.calls import decode_call, handle_call
 from raftdjango.node.link.client import CallFailed, Peer
 from raftdjango.node.link.lanes import ConnectionLimits, PeerLink
-from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.link.roster import NOT_MEMBER_CODES, PeerRejected, is_expected_rejection
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import CLONE_ADVICE
 from raftdjango.system_tables.members import MemberRow
-from raftdjango.wire.peer_pb2 import Batch, Fragment, MemberReport
+from raftdjango.wire.peer_pb2 import Batch, Fragment
 
 if TYPE_CHECKING:
     from asyncio import StreamWriter
@@ -82,7 +81,6 @@ class Transport:
     ) -> None:
         """Create the links to the peers. All groups in a raftnode share `connection_limits`."""
         group = roster.group
-        self.old_peers = OldPeers(group)
         if connection_limits is None:
             connection_limits = ConnectionLimits()
         self._connection_limits = connection_limits
@@ -136,13 +134,8 @@ class Transport:
 
     def faults(self) -> dict[str, str]:
         """Return the connection errors by peer name, omitting peers that are merely down."""
-        faults = {
+        return {
             name: reason for name, link in self._link_by_name.items() if (reason := link.fault())
-        }
-        return faults | {
-            name: reason
-            for name, reason in self.old_peers.faults.items()
-            if name in self._link_by_name and not self.is_admitted(name)
         }
 
     def may_be_running(self, name: str) -> bool:
@@ -177,7 +170,7 @@ class Transport:
     def is_admitted(self, name: str) -> bool:
         """Return whether the machine that most recently used this name belongs to this cluster."""
         link = self._link_by_name.get(name)
-        return bool(link and link.admitted) and not self.old_peers.may_be_old(name)
+        return bool(link and link.admitted)
 
     def caller(self) -> Caller:
         """Return a `Caller` that makes calls with this node's current identity."""
@@ -198,8 +191,6 @@ class Transport:
         link = self._link_by_name.get(name)
         if link is None or self.roster.members[name].node_id != to:
             return  # The member has been removed or replaced by another machine.
-        if self.old_peers.may_be_old(name) and type(item) is not MemberReport:
-            return
         if type(item) not in _SENDER_FIELDS or (
             self.roster.may_send(item) and not self._is_premature(item)
         ):
@@ -310,12 +301,7 @@ class Transport:
         Raise `PeerRejected` if the peer is not admitted.
         """
         self.admit(sender)
-        name = sender.node_id
-        if self.old_peers.may_be_old(name):
-            self._check_release(sender, items)
-            if self.old_peers.may_be_old(name):
-                return
-        member = self._member_id(name)
+        member = self._member_id(sender.node_id)
         allowed = []
         item: Any
         for item in items:
@@ -331,12 +317,6 @@ class Transport:
         if allowed:
             self._receiver.on_batch(member, allowed)
 
-    def _check_release(self, sender: PeerIdentity, items: Sequence[PeerItem]) -> None:
-        """Use any reports among the items to determine whether the sender's release is too old."""
-        for item in items:
-            if isinstance(item, MemberReport):
-                self.old_peers.on_report(sender, self._link_by_name[sender.node_id].peer.url, item)
-
     def admit(self, sender: PeerIdentity, nodes: Nodes = ()) -> None:
         """Raise `PeerRejected` unless `sender` may participate in the group.
 
@@ -344,7 +324,6 @@ class Transport:
         """
         link = self._link_by_name.get(sender.node_id)
         if link is not None and link.admitted == (sender, self.roster.revision):
-            self.old_peers.on_contact(sender)
             return
         try:
             self.roster.admit(sender, lambda: nodes)
@@ -358,7 +337,6 @@ class Transport:
             raise
         self._rejection_code_by_machine.pop((sender.node_id, sender.incarnation), None)
         link.admitted = sender, self.roster.revision
-        self.old_peers.on_contact(sender)
 
     def _record_rejection(
         self, sender: PeerIdentity, link: PeerLink | None, error: PeerRejected

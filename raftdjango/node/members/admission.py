@@ -23,7 +23,7 @@ On the joining machine, before the request is sent:
   running, or if the clone has new addresses for all members while a member still responds at its
   old address. The result is stored, so it still applies after the original has stopped
   (`guards/cloned_disks.py`).
-* No request is sent to a member that runs an unsupported release (`members/fetching.py`).
+* A member that runs an unsupported release is rejected before it can act (`link/signing.py`).
 
 On the member, before `decide` is called:
 
@@ -42,8 +42,7 @@ initial members and members that restart):
   members table, or has a member's name but a different incarnation. Unless both nodes have the
   cluster id, it also rejects a peer whose `NODES` setting differs from the setting that forms the
   cluster. If the rejected machine has no data, it then sends a join request, and `RULES` apply.
-* A peer whose release is older than `OLDEST_SUPPORTED` is rejected (`link/signing.py`,
-  `link/old_peers.py`).
+* A peer whose release is older than `OLDEST_SUPPORTED` is rejected (`link/signing.py`).
 * A clone is rejected by every node that is connected to the original (`Transport.admit_stream`).
 * Two clusters are never merged. One of them goes out of service (`guards/split_brain.py`).
 * Members that have committed conflicting entries ignore each other (`guards/lost_writes.py`).
@@ -61,7 +60,6 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, MemberRole, member_id, member_name
 from raftdjango.node.link.roster import REJOIN_ADVICE
 from raftdjango.node.problems import CLONE_ADVICE
-from raftdjango.wire.releases import describe_old_release, is_supported
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -76,7 +74,6 @@ class Applicant:
     name: str
     incarnation: bytes
     url: str
-    release: str
     format_version: int
     """The highest format version that the machine supports."""
     wants_to_observe: bool
@@ -196,11 +193,6 @@ class AdmissionCase:
         """Whether the joining machine is unexpected and is not rejoining after losing its log."""
         return not self.cluster.is_expected and not self.applicant.is_rejoining
 
-    @property
-    def release_error(self) -> str:
-        """The error message for a joining machine that runs an unsupported release."""
-        return describe_old_release("The joining machine", self.applicant.release)
-
 
 class AdmissionOutcome(Enum):
     """The action that a member takes in response to a join request."""
@@ -249,12 +241,6 @@ _NOT_AT_ADDRESS = (
 )
 
 RULES = (
-    Rule(
-        "release_too_old",
-        lambda case: not is_supported(case.applicant.release),
-        AdmissionOutcome.REJECT,
-        "{case.release_error}",
-    ),
     # An initial member that starts late is already a member. It needs no membership change, and its
     # vote counts even before it has the data. One of the next five rules always applies.
     Rule(

@@ -33,8 +33,7 @@ from raftdjango.node.link.roster import NOT_MEMBER_CODES, removed
 from raftdjango.node.members.versions import version_warnings, versions
 from raftdjango.node.problems import join_sentences, with_reason
 from raftdjango.node.tasks import offload, wait_until
-from raftdjango.wire.peer_pb2 import ClusterInfo, Join
-from raftdjango.wire.releases import describe_old_release
+from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -199,10 +198,6 @@ class Fetcher:
 
         Raise `CallFailed` if the request is rejected.
         """
-        # Check the member's release first. Otherwise, a cluster that runs an unsupported release
-        # would add this machine but be unable to communicate with it.
-        if await member.exchange_cluster_info(ClusterInfo()) is None:
-            raise CallFailed("old_release", describe_old_release("That node"))
         try:
             response = await member.call(JoinCluster(request))
         except CallFailed as error:

@@ -22,7 +22,7 @@ from raftdjango.node.members.admission import (
     role_for,
 )
 from raftdjango.node.members.changes import contact_timeout_ms
-from raftdjango.node.members.versions import PACKAGE, version_warnings, versions
+from raftdjango.node.members.versions import version_warnings, versions
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.raft.leader_info import current_leader_info
 from raftdjango.node.raft.loop import monotonic_ms
@@ -172,7 +172,6 @@ def _build_applicant(machine: PeerIdentity, request: Join) -> Applicant:
         name=machine.node_id,
         incarnation=machine.incarnation,
         url=request.url,
-        release=request.versions.get(PACKAGE, ""),
         format_version=request.format_version,
         wants_to_observe=request.observer,
         is_self_joining=request.is_empty,

@@ -233,7 +233,7 @@ class MemberReports(Component):
             yield problems.record(ProblemKind.PEER_FAULT, detail)
         for peer in status["unreached"]:
             if peer not in faults:
-                # Begin with the sorted names, which `summary.py` uses to detect duplicates.
+                # Both machines must report the same text, so that `summary.py` shows it only once.
                 first, second = sorted([status["node"], peer])
                 detail = (
                     f"{first} and {second} cannot reach each other, although the leader can reach "

@@ -206,10 +206,8 @@ class _Cluster:
         cause than a problem that affects only one machine.
         """
         problems = [problem for member in self._members for problem in self._reported_by(member)]
-        report_counts = Counter(map(_deduplication_key, problems))
-        return max(
-            problems, key=lambda problem: report_counts[_deduplication_key(problem)], default=None
-        )
+        report_counts = Counter(problem.text for problem in problems)
+        return max(problems, key=lambda problem: report_counts[problem.text], default=None)
 
     # -- Problems of individual members ---------------------------------------------------------
 
@@ -324,25 +322,10 @@ def _member_rank(member: MemberStatus) -> tuple[Severity, tuple[int, int], str]:
 
 def _deduplicate(problems: Iterable[Problem]) -> list[Problem]:
     """Return the problems without duplicates, keeping the first occurrence of each."""
-    problem_by_key: dict[str, Problem] = {}
+    problem_by_text: dict[str, Problem] = {}
     for problem in problems:
-        problem_by_key.setdefault(_deduplication_key(problem), problem)
-    return list(problem_by_key.values())
-
-
-def _deduplication_key(problem: Problem) -> str:
-    """Return a key that identifies a problem regardless of which member reported it.
-
-    The key is normally the text. Two kinds of problem have a different text in release 0.4, so
-    their keys use only the prefix that is the same in all releases.
-    """
-    if problem.kind is ProblemKind.UNREACHED:  # The text begins with "<machine> and <machine>".
-        return " ".join([problem.code, *problem.text.split()[:3]])
-    if (
-        problem.kind is ProblemKind.STUCK_ENTRY
-    ):  # The text begins with "No member has applied entry N".
-        return problem.text.partition(" yet")[0]
-    return problem.text
+        problem_by_text.setdefault(problem.text, problem)
+    return list(problem_by_text.values())
 
 
 def _overload_advice(names: Sequence[str]) -> str:

@@ -39,7 +39,7 @@ def member_state(
         rejections=SimpleNamespace(rejected={}),
     )
     state = GroupState(process, opened)
-    state.transport = mock.Mock(Transport, old_peers=mock.Mock())
+    state.transport = mock.Mock(Transport)
     return state
 
 
@@ -49,7 +49,7 @@ def answer_calls(state, answer) -> None:
     def at(name, urls, timeout_s):
         node = mock.MagicMock()
         node.__enter__.return_value = node
-        node.call = node.exchange_cluster_info = lambda call: answer(name, call)
+        node.call = lambda call: answer(name, call)
         return node
 
     state.transport.caller.return_value.at = at

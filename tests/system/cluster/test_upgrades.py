@@ -22,15 +22,14 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.needs("git")
 
 OLD_NODE = describe_old_release("This machine's raftnode")
-OLD_PEER = describe_old_release("That node")
-OLD_WORKER = describe_old_app_release("")
+OLD_PEER = describe_old_release("Node 'n1'")
 
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The sources of the previous release, with today's scripts for the load."""
     root = releases.unpack(OLDEST_SUPPORTED, tmp_path_factory.mktemp("previous"))
-    shutil.copy(Path(__file__).with_name("upgrading.py"), root / "tests/cluster")
+    shutil.copy(Path(__file__).with_name("upgrading.py"), root / "tests/system/cluster")
     return root
 
 
@@ -145,8 +144,7 @@ def test_both_releases_send_and_receive_files_of_many_chunks(
     cluster.settle()
     for name, other in (("n1", "n[23]"), ("n2", "n1")):
         cluster.raftctl("n3", "resync", name, "--yes")
-        downloaded = "(Took a copy of the database|Downloaded a snapshot)"  # Release 0.4, or later.
-        assert re.search(f"{downloaded} from {other}", cluster.log_of(name))
+        assert re.search(f"Downloaded a snapshot from {other}", cluster.log_of(name))
         cluster.settle()
     cluster.assert_equal()
     cluster.assert_quiet_logs()
@@ -188,7 +186,7 @@ def rejection_message(worker: Worker, *script: object) -> str:
 
 
 @pytest.mark.parametrize(
-    ("release", "advice"), [("0.1", stop_all), ("0.3", go_through_the_previous_release)]
+    ("release", "advice"), [("0.1", stop_all), ("0.4", go_through_the_previous_release)]
 )
 def test_older_releases_are_rejected_and_the_advice_works(
     bare_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, previous: Path, release, advice
@@ -228,12 +226,13 @@ def test_older_releases_are_rejected_and_the_advice_works(
 
     # A majority of upgraded nodes continues without the old node, and rejects old application
     # processes.
+    old_worker = describe_old_app_release("" if release in releases.UNNUMBERED else f"{release}.0")
     upgrade("n2")
     cluster.await_ready("n2")
-    assert OLD_WORKER in rejection_message(at_n2, "create_item", "refused")
-    assert OLD_WORKER in rejection_message(at_n2, "four_tables", "refused")
-    assert OLD_WORKER in cluster.log_of("n2")
-    assert OLD_WORKER in cluster.raftctl("n2", "status")
+    assert old_worker in rejection_message(at_n2, "create_item", "refused")
+    assert old_worker in rejection_message(at_n2, "four_tables", "refused")
+    assert old_worker in cluster.log_of("n2")
+    assert old_worker in cluster.raftctl("n2", "status")
     cluster.worker("n2").call("create_item", "kept 3")
 
     cluster.dismiss_workers()
@@ -241,8 +240,8 @@ def test_older_releases_are_rejected_and_the_advice_works(
     for name in cluster.names:
         cluster.await_level(name)
     cluster.settle()
-    if release == "0.3":  # No machine could join a cluster of 0.1.
-        ask_to_join(cluster, "n5", old, describe_old_release("The joining machine"))
+    if release == "0.4":  # No machine could join a cluster of 0.1.
+        ask_to_join(cluster, "n5", old, describe_old_release("Node 'n5'"))
     worker = cluster.worker("n1")
     worker.call("create_item", "kept 4")
     assert sorted(worker.call("items", "kept")) == [f"kept {n}" for n in (1, 2, 3, 4)]

@@ -15,7 +15,6 @@ from raftdjango.node.guards.split_brain import (
     SplitBrainGuard,
 )
 from raftdjango.node.link.calls import CompareClusters
-from raftdjango.node.link.old_peers import OldPeers
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.replica.clusters import Lineage
 from raftdjango.system_tables.schema import AppliedState
@@ -107,8 +106,8 @@ class Node:
         self._others = SplitBrainGuard(state, wants_to_join=False)
         state.tasks.start(self._others.run())
 
-    async def _on_call(self, peer: str, told: ClusterInfo) -> ClusterInfo | None:
-        self.asked[peer] = told, asyncio.Future()
+    async def _on_call(self, peer: str, call: CompareClusters) -> ClusterInfo:
+        self.asked[peer] = call.cluster, asyncio.Future()
         return await self.asked[peer][1]
 
     def answer(self, theirs: ClusterInfo) -> ClusterInfo:
@@ -162,7 +161,7 @@ def test_precedence_is_reversed_immediately_only_if_node_was_behind(loop, had_le
 def test_a_cluster_of_one_waits_for_the_first_answers_but_not_for_long(loop) -> None:
     node = Node(members="a")
     sleep(0)
-    node.asked["b"][1].set_result(None)
+    node.asked["b"][1].set_exception(OSError("The machine is down."))
     sleep(0)
     assert "contacting c to check" in node.problems[ProblemKind.ASKS_FOR_OTHER_CLUSTERS]
     sleep(FIRST_RESPONSES_TIMEOUT_S + 1)
@@ -179,19 +178,3 @@ def test_replica_may_switch_only_to_a_later_recovery(tmp_path) -> None:
         if mine != theirs and not Lineage(tmp_path).rejection_reason(mine, theirs)
     }
     assert allowed == {(X, once), (X, other), (X, twice), (once, twice), (other, twice)}
-
-
-def test_a_cluster_that_is_too_old_to_count_its_rows_is_not_judged(loop) -> None:
-    node = Node()
-    node.answer(cluster_info(Y, 3, applied_index=900, rows=None))
-    assert not node.problems[ProblemKind.YIELDS]
-
-
-def test_a_machine_that_answers_with_a_supported_release_is_no_longer_called_old(loop) -> None:
-    node = Node()
-    old_peers = node.state.transport.old_peers = OldPeers("default")
-    old_peers.reject("c", "http://c")
-    sleep(1.5)
-    node.asked["c"][1].set_result(cluster_info(Y))
-    sleep(0.1)
-    assert old_peers.faults == {}

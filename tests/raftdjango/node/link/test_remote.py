@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
@@ -144,25 +143,6 @@ class TestRetries:
         with caller().member("n2", MOVED) as n2:
             failure = failure_of(n2, Resync())
         assert (failure.code, str(failure), len(network.urls)) == (code, "no", 1)
-
-
-class TestOldReleases:
-    def facts(self):
-        with caller().member("n2") as n2:
-            return asyncio.run(n2.exchange_cluster_info(ClusterInfo()))
-
-    @pytest.mark.parametrize(
-        "code", ["", "wrong_cluster", "different_nodes", "not_a_member", "other_incarnation"]
-    )
-    def test_cluster_info_is_none_for_old_release(self, network, code):
-        network.outcomes = [CallFailed(code, "no", N2) if code else Reply(N2, Batch())]
-        assert self.facts() is None
-
-    def test_a_node_without_a_cluster_or_a_silent_one_is_not_old(self, network):
-        network.outcomes = [Reply(N2, Batch(cluster=ClusterInfo())), DOWN]
-        assert self.facts() == ClusterInfo()
-        with pytest.raises(CallFailed):
-            self.facts()
 
 
 class TestWithARealServer:

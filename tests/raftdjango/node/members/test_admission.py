@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from raftdjango import __version__
 from raftdjango.entries import FORMAT_VERSION, MEMBERS_FORMAT_VERSION, MemberRole
 from raftdjango.node.members.admission import (
     RULES,
@@ -24,7 +23,6 @@ APPLICANT = Applicant(
     name="n3",
     incarnation=b"new!",
     url="http://new",
-    release=__version__,
     format_version=FORMAT_VERSION,
     wants_to_observe=False,
     is_self_joining=False,
@@ -57,7 +55,6 @@ FAILED = Probe(MEMBER, failure="Connection refused.")
 
 REJOINING = replace(APPLICANT, former_incarnation=b"old!")
 SELF_JOINING = replace(APPLICANT, is_self_joining=True)
-OLD_RELEASE = replace(APPLICANT, release="0.3")
 LOW_FORMAT_VERSION = replace(APPLICANT, format_version=FORMAT_VERSION - 1)
 
 
@@ -93,8 +90,6 @@ ADMITTED = {
 
 # Each row has the facts, the rule that must decide, and a part of its message.
 REJECTED = [
-    (case(OLD_RELEASE), "release_too_old", "runs raftdjango 0.3"),
-    (first_member(OLD_RELEASE), "release_too_old", "runs raftdjango 0.3"),
     (
         first_member(LOW_FORMAT_VERSION, snapshot_index=9),
         "first_member_format_version_too_low",

@@ -148,29 +148,3 @@ def test_a_stuck_entry_can_be_rejected_unless_a_member_may_have_applied_it():
     for progress in ("applied", "silent"):
         stuck = ENTRY | {"members": {"n1": "applying", "n2": progress}}
         assert "reject" not in actions(cluster(n1={"stuck_entry": stuck}))
-
-
-@pytest.mark.parametrize(
-    ("code", "texts"),
-    [
-        (
-            "unreached",
-            [
-                "n2 and n3 do not hear each other, although the leader hears both.",
-                "n2 and n3 cannot reach each other, although the leader can reach both.",
-            ],
-        ),
-        (
-            "stuck_entry",
-            [
-                "No member has applied entry 7 yet, and later writes wait for it.",
-                "No member has applied entry 7 yet, and later writes are waiting for it.",
-            ],
-        ),
-    ],
-)
-def test_a_problem_that_two_releases_word_differently_is_listed_once(code, texts):
-    status = cluster()
-    for member, text in zip(status["members"][1:], texts, strict=True):
-        member["problems"] = [{"code": code, "text": text, "next_step": ""}]
-    assert [problem["text"] for problem in summarize(status)["problems"]] == texts[:1]

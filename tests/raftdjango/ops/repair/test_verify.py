@@ -13,7 +13,6 @@ from raftdjango.wire.peer_pb2 import CallEnvelope
 
 NEW = encode_digests({"t": "exact"})
 OTHER = encode_digests({"t": "other"})
-OF_0_3 = CallEnvelope(data=b'{"t": "old"}')
 
 
 def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
@@ -50,12 +49,6 @@ def test_verify_reports_divergence_or_error_for_each_member(
     answers: list[Any], results: list[Any]
 ) -> None:
     assert compare(*([CallEnvelope(), each] for each in answers)) == results
-
-
-def test_member_on_0_3_is_not_reported_as_diverged() -> None:
-    new, old = compare([NEW], [OF_0_3])
-    assert new == ""
-    assert "runs raftdjango 0.3 or older" in old
 
 
 def test_verify_reports_progress() -> None:

@@ -51,7 +51,7 @@ class SegmentFolder:
             self._lock.close()
             raise LogLocked(self.path)
         for unfinished in self.path.glob("*.unfinished"):
-            unfinished.unlink()
+            self._disk.remove(unfinished)
 
     def segment(self, sequence: int) -> Path:
         return self.path / f"{sequence:016d}{_SUFFIX}"

@@ -58,8 +58,9 @@ def with_system_tables(
     after the restore. This step is idempotent, so it can be repeated after a crash.
     """
     with open_for_editing(path) as restored:
-        # The file must survive a power failure, because it may be the only remaining copy.
-        restored.execute("PRAGMA synchronous = FULL")
+        # The file must survive a power failure, because it may be the only remaining copy. Its
+        # transactions commit by deleting the journal, and only EXTRA syncs that deletion.
+        restored.execute("PRAGMA synchronous = EXTRA")
         match_page_size(live, restored)
         restored.execute("BEGIN IMMEDIATE")
         _copy_system_tables(live, restored)

@@ -19,7 +19,8 @@ from typing import IO, TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import files
 from raftdjango.archive.errors import ArchiveError, ArchiveFileCorrupt, ArchiveFileMissing
-from raftdjango.fileio.locations import CHUNK_BYTES, PRIVATE_MODE
+from raftdjango.fileio import unsynced
+from raftdjango.fileio.locations import CHUNK_BYTES
 from raftdjango.fileio.progress import no_progress
 
 if TYPE_CHECKING:
@@ -388,8 +389,10 @@ class Timeline:
 def _decompress(compressed: IO[bytes], path: Path, progress: ProgressCallback) -> None:
     size = compressed.tell()
     compressed.seek(0)
-    path.touch(PRIVATE_MODE)
-    with gzip.GzipFile(fileobj=compressed, mode="rb") as source, path.open("wb") as target:
+    with (
+        gzip.GzipFile(fileobj=compressed, mode="rb") as source,
+        unsynced.open_file(path, "wb") as target,
+    ):
         while chunk := source.read(CHUNK_BYTES):
             target.write(chunk)
             progress(compressed.tell(), size)

@@ -43,6 +43,7 @@ from raftdjango.data_dir.on_demand_files import (
     write_report,
 )
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.permissions import current_user_name, owner_of
 from raftdjango.fileio.unix import IS_UNIX
 
@@ -176,7 +177,7 @@ class Starter:
         """
         databases = self._checked_databases()
         python = _find_python()
-        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        durable.make_directory(self._directory, parents=True)
         lock = FileLock.try_acquire(self._directory / layout.ON_DEMAND)
         if lock is None:
             return False
@@ -192,7 +193,7 @@ class Starter:
                 "PYTHONPATH": os.pathsep.join(str(Path(entry).absolute()) for entry in sys.path),
                 CONFIG_VARIABLE: json.dumps(config, default=str),
             }
-            with self.log.open("ab") as log:
+            with unsynced.open_file(self.log, "ab") as log:
                 if log.tell() > LOG_BYTES_MAX:
                     log.truncate(0)
                 # The child forks and exits, so there is no process to reap later. The new session

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
+from raftdjango.fileio import durable, unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 def report_corruption(group_dir: Path) -> None:
     """Report that the database may be corrupt. Do nothing if the file cannot be written."""
     with suppress(OSError):
-        (group_dir / layout.CORRUPTION_REPORT).touch()
+        durable.create_marker(group_dir / layout.CORRUPTION_REPORT)
 
 
 def is_corruption_reported(group_dir: Path) -> bool:
@@ -30,4 +31,5 @@ def is_corruption_reported(group_dir: Path) -> bool:
 def remove_corruption_report(group_dir: Path) -> None:
     """Remove the corruption report if it exists."""
     with suppress(OSError):
-        (group_dir / layout.CORRUPTION_REPORT).unlink()
+        # A report that reappears after a power failure only causes another check.
+        unsynced.remove(group_dir / layout.CORRUPTION_REPORT)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.on_demand_files import POLL_INTERVAL_S, FileLock, is_locked
+from raftdjango.fileio import unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -52,7 +53,7 @@ class DatabaseLock:
         """Release the lock."""
         with suppress(OSError):
             if self._holds_current_file():
-                self._path.unlink()
+                unsynced.remove(self._path)
         self._lock.release()
 
     def _try_acquire(self) -> bool:

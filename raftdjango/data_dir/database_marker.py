@@ -10,12 +10,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftdjango.data_dir import layout
+from raftdjango.fileio import durable
 
 
 def record_database(group_dir: Path, database: Path) -> None:
-    """Record that this database file holds the group's data."""
+    """Durably record that this database file holds the group's data."""
     with suppress(OSError):
-        (group_dir / layout.DATABASE_MARKER).write_bytes(os.fsencode(database.resolve()))
+        path = database.resolve()
+        if recorded_database(group_dir) != path:
+            durable.write_atomically(group_dir / layout.DATABASE_MARKER, os.fsencode(path))
 
 
 def recorded_database(group_dir: Path) -> Path | None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import LogLost, StartupError
 from raftdjango.data_dir.replica_marker import check_not_replica
-from raftdjango.fileio.durable import sync_directory, write_atomically
+from raftdjango.fileio.durable import make_directory, sync_directory, write_atomically
 
 FORMAT = 1
 INCARNATION_BYTES = 16
@@ -46,7 +46,7 @@ def open_identity(group_dir: Path, *, group: str, node_id: str) -> Identity:
         if any((group_dir / layout.LOG_DIR).glob("*")):
             raise LogLost(f"A Raft log exists, but the identity file {path} is missing.", group_dir)
         identity = Identity(group, node_id, os.urandom(INCARNATION_BYTES))
-        group_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(group_dir, parents=True)
         write_identity(group_dir, identity)
         return identity
     identity = _read_identity(path)

@@ -15,6 +15,7 @@ from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_lock import DatabaseLock
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.on_demand_files import FileLock, claim
+from raftdjango.fileio import durable, unsynced
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -44,8 +45,8 @@ class DataDirLock:
         # Import locally, because the admin imports this module on Windows, which has no fcntl.
         import fcntl
 
-        self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        durable.make_directory(self._path.parent, parents=True)
+        descriptor = unsynced.open_descriptor(self._path)
         try:
             self._claim_lock = claim(self._path.parent) if self._takes_over else None
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -63,7 +64,7 @@ class DataDirLock:
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
         self._descriptor = descriptor
-        (self._path.parent / layout.EXIT_REASON).unlink(missing_ok=True)
+        durable.remove(self._path.parent / layout.EXIT_REASON)
 
     def add_databases(self, node_id: str, databases: Iterable[Path]) -> None:
         """Lock the given database files, or raise `DatabaseInUse`. Call `acquire()` first."""
@@ -82,7 +83,8 @@ class DataDirLock:
         if self._descriptor >= 0:
             if reason:
                 with suppress(OSError):  # Most likely the disk is full.
-                    (self._path.parent / layout.EXIT_REASON).write_text(reason, encoding="utf-8")
+                    # A sync would hang if the raftnode is exiting because its disk has stalled.
+                    unsynced.write(self._path.parent / layout.EXIT_REASON, reason.encode())
             # Application processes use the modification time to determine when the raftnode
             # exited. The update can fail if the disk is faulty.
             with suppress(OSError):
@@ -97,6 +99,8 @@ class DataDirLock:
 def last_exit_reason(data_dir: Path) -> str | None:
     """Return why the last raftnode in this directory failed, or None if no failure was recorded."""
     try:
-        return (data_dir / layout.EXIT_REASON).read_text(encoding="utf-8")
+        content = (data_dir / layout.EXIT_REASON).read_bytes()
     except OSError:
         return None
+    # A power failure can replace some or all of the text with zeros.
+    return content.replace(b"\0", b"").decode(errors="replace") or None

@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
+from raftdjango.fileio import unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -59,7 +60,7 @@ class FileLock:
         """
         import fcntl  # Imported locally because fcntl is not available on Windows.
 
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        descriptor = unsynced.open_descriptor(path)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:

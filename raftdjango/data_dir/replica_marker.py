@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import StartupError
+from raftdjango.fileio import durable
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,7 +24,7 @@ def is_replica(data_dir: Path) -> bool:
 def mark_as_replica(data_dir: Path) -> None:
     """Record that the data directory belongs to a replica."""
     if not is_replica(data_dir):
-        (data_dir / layout.REPLICA_MARKER).write_text(MARKER_TEXT, encoding="ascii")
+        durable.write_atomically(data_dir / layout.REPLICA_MARKER, MARKER_TEXT)
 
 
 def check_not_replica(data_dir: Path) -> None:

@@ -11,20 +11,23 @@ have been killed before its own sync.
 from __future__ import annotations
 
 import errno
+import io
 import os
 import shutil
+import stat
 import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 from raftdjango.fileio import unsynced
-from raftdjango.fileio.modes import PRIVATE_MODE, private_opener
+from raftdjango.fileio.modes import PRIVATE_MODE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
 SYNC_BYTES = 16 * 1024 * 1024
+_UNSUPPORTED_ERRNOS = {errno.EINVAL, errno.EBADF, errno.ENOTSUP, errno.ENOSYS, errno.EROFS}
 
 
 class IncrementalFlusher:
@@ -53,30 +56,27 @@ class IncrementalFlusher:
 
 
 @contextmanager
-def replacing(path: Path, temporary_path: Path, *, sync: bool = True) -> Iterator[Path]:
+def replacing(path: Path, temporary_path: Path) -> Iterator[Path]:
     """Yield `temporary_path` for writing, and atomically rename it to `path` after the block.
 
     The temporary file is deleted on failure. Readers see either the complete old file or the
-    complete new file, even if this process is killed. If `sync` is false, a power failure may lose
-    both versions.
+    complete new file, even if this process is killed.
     """
     try:
         yield temporary_path
-        if sync:
-            sync_file(temporary_path)
+        sync_file(temporary_path)
         temporary_path.replace(path)
     except BaseException:
         temporary_path.unlink(missing_ok=True)
         raise
-    if sync:
-        sync_directory(path.parent)
+    sync_directory(path.parent)
 
 
-def write_atomically(path: Path, content: str | bytes, *, sync: bool = True) -> None:
+def write_atomically(path: Path, content: str | bytes) -> None:
     """Atomically replace a small file. The new file is accessible only to its owner."""
     with (
-        replacing(path, path.with_suffix(".new"), sync=sync) as temporary_path,
-        open(temporary_path, "wb", opener=private_opener) as file,
+        replacing(path, path.with_suffix(".new")) as temporary_path,
+        unsynced.open_file(temporary_path, "wb") as file,
     ):
         file.write(content.encode() if isinstance(content, str) else content)
 
@@ -174,6 +174,24 @@ def sync_file(path: Path) -> None:
     _sync(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
 
 
+def sync_stream(stream: IO[bytes]) -> None:
+    """Flush an open stream, and sync it if it is a file rather than a pipe or a terminal."""
+    stream.flush()
+    with suppress(io.UnsupportedOperation):  # An in-memory stream has no descriptor.
+        if stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+            os.fsync(stream.fileno())
+
+
+def sync_with_parents(path: Path) -> None:
+    """Make a file that another library wrote durable, with any directories created for it."""
+    sync_file(path)
+    for directory in path.resolve().parents:
+        with suppress(PermissionError):
+            sync_directory(directory)
+        if os.path.ismount(directory):
+            break
+
+
 def sync_directory(directory: Path) -> None:
     """Flush a directory to disk, so that creations, renames and deletions in it are durable."""
     if sys.platform == "win32":  # Windows cannot open a directory.
@@ -182,7 +200,7 @@ def sync_directory(directory: Path) -> None:
         _sync(directory, os.O_RDONLY | os.O_DIRECTORY)
     except OSError as error:
         # Some network and read-only file systems do not support syncing a directory.
-        if error.errno not in {errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EROFS}:
+        if error.errno not in _UNSUPPORTED_ERRNOS:
             raise
 
 

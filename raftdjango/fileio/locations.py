@@ -8,10 +8,8 @@ from __future__ import annotations
 import hashlib
 import os
 import posixpath
-import time
 from abc import ABC, abstractmethod
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 from uuid import uuid4
@@ -20,7 +18,7 @@ from django.conf import settings
 from django.core.files import File
 from django.core.files.storage import FileSystemStorage, storages
 
-from raftdjango.fileio.durable import replacing, sync_directory, sync_file
+from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import no_progress
 
 if TYPE_CHECKING:
@@ -34,8 +32,6 @@ Names = list[str]
 
 CHUNK_BYTES = 1024 * 1024
 PRIVATE_MODE = 0o600
-ABANDONED_AGE_S = 24 * 3600
-"""A partial file is considered abandoned if it has not been modified for this many seconds."""
 _NOT_ATOMIC_MESSAGE = (
     "{backend} exposes partially written files and lets concurrent writers corrupt them."
 )
@@ -164,10 +160,7 @@ class DirectoryLocation(Location):
 
     def remove_abandoned(self, directory: str) -> None:
         """Delete partial files left behind by processes that were killed while writing."""
-        for path in (self.root / directory).glob("*/*.part"):
-            with suppress(OSError):
-                if time.time() - path.stat().st_mtime > ABANDONED_AGE_S:  # noqa: TID251
-                    path.unlink()
+        unsynced.remove_abandoned(self.root / directory, "*/*.part")
 
     def _list(self, directory: str) -> tuple[Names, Names]:
         try:
@@ -183,17 +176,15 @@ class DirectoryLocation(Location):
     def _save(self, name: str, file: _Upload) -> str:
         path = self.root / name
         self._create_directory(path.parent)
+        flusher = durable.IncrementalFlusher()
         with (
-            replacing(path, path.with_name(f"{uuid4().hex}.part"), sync=False) as temporary_path,
-            open(temporary_path, "xb", opener=partial(os.open, mode=self._mode)) as target,
+            durable.replacing(path, path.with_name(f"{uuid4().hex}.part")) as temporary_path,
+            unsynced.open_file(temporary_path, "xb", self._mode) as target,
         ):
             while data := file.read(16 * CHUNK_BYTES):
                 target.write(data)
                 target.flush()
-                # Sync after each chunk. Syncing a large file all at once would delay the Raft log's
-                # fsync calls on the same disk.
-                os.fsync(target.fileno())
-        self._sync(path.parent)
+                flusher.flush(target.fileno())
         return name
 
     def _create_directory(self, directory: Path) -> None:
@@ -203,12 +194,7 @@ class DirectoryLocation(Location):
             self._create_directory(directory.parent)
             # Grant execute permission on the directory to everyone who may read the files.
             execute_bits = (self._mode & 0o444) >> 2
-            directory.mkdir(self._mode | execute_bits, exist_ok=True)
-            self._sync(directory.parent)
-
-    def _sync(self, directory: Path) -> None:
-        with suppress(OSError):  # Some network file systems cannot sync a directory.
-            sync_directory(directory)
+            durable.make_directory(directory, self._mode | execute_bits)
 
     def _check_root(self) -> None:
         if not self.root.is_dir():
@@ -222,7 +208,7 @@ class DirectoryLocation(Location):
         return (self.root / name).exists()
 
     def _delete(self, name: str) -> None:
-        (self.root / name).unlink()
+        durable.remove(self.root / name)
 
 
 class StorageLocation(Location):
@@ -295,21 +281,15 @@ class LocalStorageLocation(StorageLocation):
     @contextmanager
     def temporary_name(self, name: str) -> Iterator[str]:
         """Yield a temporary file name, and rename that file to `name` when the block exits."""
-        temporary_name = f"{name}.{uuid4().hex[:8]}.part"
+        temporary_name = f"{name}.{uuid4().hex[:8]}{unsynced.PARTIAL_SUFFIX}"
         path = Path(self._storage.path(name))
         temporary_path = Path(self._storage.path(temporary_name))
+        unsynced.remove_abandoned(path.parent)
         try:
             yield temporary_name
-            try:
-                # Unlike a rename, creating a hard link never overwrites an existing file.
-                path.hardlink_to(temporary_path)
-            except OSError:
-                if os.path.lexists(path):
-                    raise FileExistsError(name) from None
-                temporary_path.rename(path)  # The file system does not support hard links.
+            durable.rename_exclusively(temporary_path, path)
         finally:
-            temporary_path.unlink(missing_ok=True)
-        sync_directory(path.parent)
+            unsynced.remove(temporary_path)
 
     def _save(self, name: str, file: _Upload) -> str:
         self._storage.file_permissions_mode = self._mode
@@ -321,7 +301,7 @@ class LocalStorageLocation(StorageLocation):
             name = super()._save(name, file)
         finally:
             os.umask(umask)
-        sync_file(Path(self._storage.path(name)))
+        durable.sync_with_parents(Path(self._storage.path(name)))
         return name
 
 

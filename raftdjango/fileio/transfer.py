@@ -6,8 +6,8 @@ import hashlib
 import os
 from typing import TYPE_CHECKING
 
-from raftdjango.fileio.durable import SYNC_BYTES, IncrementalFlusher
-from raftdjango.fileio.modes import private_opener
+from raftdjango.fileio import durable, unsynced
+from raftdjango.fileio.durable import SYNC_BYTES
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,9 +44,9 @@ class IncomingFile:
         self.size = size
         self.digest = digest
         self._hash = hashlib.sha256()
-        self._flusher = IncrementalFlusher()
+        self._flusher = durable.IncrementalFlusher()
         self._pending_chunks: dict[int, bytes] = {}
-        with open(path, "r+b" if resume else "w+b", opener=private_opener) as file:
+        with unsynced.open_file(path, "r+b" if resume else "w+b") as file:
             existing_bytes = min(size, os.fstat(file.fileno()).st_size)
             self.received = max(0, existing_bytes - UNSYNCED_BYTES)
             file.truncate(self.received)
@@ -70,12 +70,12 @@ class IncomingFile:
         """Append the next chunk, and verify the file's digest if this is the last chunk."""
         received = self.received + len(data)
         is_last = received >= self.size
-        with self.path.open("r+b") as file:
+        with unsynced.open_file(self.path, "r+b") as file:
             file.seek(self.received)
             file.write(data)
             file.flush()
             if is_last:
-                os.fsync(file.fileno())
+                durable.sync_stream(file)
             else:
                 self._flusher.flush(file.fileno())
         self._hash.update(data)

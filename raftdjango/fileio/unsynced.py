@@ -18,9 +18,10 @@ from typing import IO, TYPE_CHECKING, Literal
 from raftdjango.fileio.modes import PRIVATE_MODE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
     from pathlib import Path
 
+PARTIAL_SUFFIX = ".raftdjango.part"
+"""Identifies our incomplete files in a directory that other programs may write to as well."""
 ABANDONED_AGE_S = 24 * 3600
 """A temporary file is considered abandoned if it has not been modified for this many seconds."""
 
@@ -35,6 +36,22 @@ def open_file(
 def open_descriptor(path: Path) -> int:
     """Open or create a private file in order to lock it or to update it in place."""
     return os.open(path, os.O_RDWR | os.O_CREAT, PRIVATE_MODE)
+
+
+def touch(path: Path) -> None:
+    """Create an empty private file unless the file exists."""
+    path.touch(PRIVATE_MODE)
+
+
+def write(path: Path, content: bytes) -> None:
+    """Replace a small private file. Running processes never see a partially written file."""
+    temporary_path = path.with_suffix(".new")
+    try:
+        with open_file(temporary_path, "wb") as file:
+            file.write(content)
+        rename(temporary_path, path)
+    finally:
+        remove(temporary_path)
 
 
 def make_empty_directory(directory: Path) -> None:
@@ -58,9 +75,9 @@ def remove_tree(directory: Path) -> None:
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def remove_abandoned(paths: Iterable[Path]) -> None:
-    """Delete the given temporary files, except those that another process may still be writing."""
-    for path in paths:
+def remove_abandoned(directory: Path, pattern: str = f"*{PARTIAL_SUFFIX}*") -> None:
+    """Delete matching temporary files, except those that another process may still be writing."""
+    for path in directory.glob(pattern):
         with suppress(OSError):
             if time.time() - path.stat().st_mtime > ABANDONED_AGE_S:  # noqa: TID251
                 path.unlink()

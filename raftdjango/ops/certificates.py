@@ -10,7 +10,6 @@ This module requires the optional `cryptography` package.
 from __future__ import annotations
 
 import ipaddress
-import os
 import secrets
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,7 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftdjango.fileio.durable import write_atomically
+from raftdjango.fileio import durable
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -67,11 +66,11 @@ def make_certificates(
     authority = _read_authority(directory)
     for name in hosts:
         _check_issuer(directory / f"{name}.crt", authority)
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    durable.make_directory(directory, parents=True)
     for name in (CA_NAME, *hosts):
         key_path = directory / f"{name}.key"
         if not key_path.exists():
-            _write_new_key(key_path)
+            durable.create_file(key_path, _key_to_pem(_generate_key()))
             yield WrittenFile(key_path, "new private key")
     if authority is None:
         authority = _create_authority(_read_key(directory / f"{CA_NAME}.key"))
@@ -251,14 +250,8 @@ def _key_to_pem(key: PrivateKey) -> bytes:
     )
 
 
-def _write_new_key(path: Path) -> None:
-    pem = _key_to_pem(_generate_key())
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(pem)
-
-
 def _write_certificate(path: Path, certificate: x509.Certificate, description: str) -> WrittenFile:
     """Write a certificate atomically, because a running node may read the file at any time."""
-    write_atomically(path, certificate.public_bytes(serialization.Encoding.PEM), sync=False)
+    durable.write_atomically(path, certificate.public_bytes(serialization.Encoding.PEM))
     expires_at = certificate.not_valid_after_utc
     return WrittenFile(path, f"{description}, valid until {expires_at:%Y-%m-%d}")

@@ -15,7 +15,6 @@ from __future__ import annotations
 import glob
 import json
 import os
-import shutil
 import sqlite3
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
@@ -37,7 +36,7 @@ from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, 
 from raftdjango.data_dir import known_addresses, layout
 from raftdjango.data_dir.database_marker import recorded_database
 from raftdjango.data_dir.identity import Identity, open_identity
-from raftdjango.fileio.durable import sync_directory, write_atomically
+from raftdjango.fileio import durable, unsynced
 from raftdjango.models import LockPlace
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stored_state import read_stored_state
@@ -174,8 +173,7 @@ def work_directory() -> Iterator[Path]:
     """
     directory = get_settings().data_dir / layout.CLONE_WORK_DIR
     try:
-        shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(mode=0o700)
+        unsynced.make_empty_directory(directory)
         yield directory
     except (sqlite3.Error, Error, EnvironmentFault, StorageError, OSError) as error:
         raise OperationAborted(
@@ -183,7 +181,7 @@ def work_directory() -> Iterator[Path]:
             "problem and run the command again."
         ) from error
     finally:
-        shutil.rmtree(directory, ignore_errors=True)
+        unsynced.remove_tree(directory)
 
 
 def copy_cloned_database(
@@ -262,8 +260,7 @@ def replace_files(new_databases: Mapping[str, Path]) -> list[Path]:
     for alias in aliases:
         old_database = _replace_database(database_path(alias), new_databases.get(alias), label)
         quarantined_paths.append(old_database)
-    (data_dir / layout.CLONE_MARKER).unlink()
-    sync_directory(data_dir)
+    durable.remove(data_dir / layout.CLONE_MARKER)
     return [path for path in quarantined_paths if path is not None]
 
 
@@ -289,11 +286,9 @@ def _quarantine_paths(paths: set[Path], timestamp: str) -> Path | None:
         return None
     data_dir = get_settings().data_dir
     directory = data_dir / layout.BEFORE_CLONE_DIR.format(timestamp)
-    directory.mkdir(mode=0o700)
+    durable.make_directory(directory)
     for path in existing_paths:
-        shutil.move(path, directory)
-    sync_directory(directory)
-    sync_directory(data_dir)
+        durable.move_into(path, directory)
     return directory
 
 
@@ -306,7 +301,9 @@ def _prepare_to_join(group: str) -> None:
     settings = get_settings()
     directory = settings.group_dir(group)
     open_identity(directory, group=group, node_id=settings.node_id)
-    write_atomically(directory / layout.PEERS, json.dumps({"seen": {}, "told": bytes(16).hex()}))
+    durable.write_atomically(
+        directory / layout.PEERS, json.dumps({"seen": {}, "told": bytes(16).hex()})
+    )
 
 
 def _replace_database(database: Path, new_database: Path | None, label: str) -> Path | None:

@@ -12,7 +12,7 @@ from django.core.exceptions import SuspiciousFileOperation
 from django.core.files import File
 
 from raftdjango.consistency import linearizable
-from raftdjango.fileio.durable import replacing
+from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import no_progress
 from raftdjango.fileio.transfer import digest_of
 from raftdjango.storage.bucket import normalize_name
@@ -92,9 +92,10 @@ def _export_file(path: Path, name: str, bucket: Bucket, *, overwrite: bool) -> O
                 "A different file with this name already exists in the directory. Use --overwrite "
                 "to replace it."
             )
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with replacing(path, path.with_name(f".{file.content}.part"), sync=False) as temporary_path:
-        with temporary_path.open("wb") as target:
+    if not path.parent.is_dir():
+        durable.make_directory(path.parent, 0o777, parents=True)
+    with durable.replacing(path, path.with_name(f".{file.content}.part")) as temporary_path:
+        with unsynced.open_file(temporary_path, "wb", 0o666) as target:
             shutil.copyfileobj(bucket.read(file), target)
         os.utime(temporary_path, (file.modified, file.modified))
     return Outcome.COPIED

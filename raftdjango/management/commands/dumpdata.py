@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from django.core.management.commands import dumpdata
 from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.conf import replicated_aliases
+from raftdjango.fileio import durable
 from raftdjango.management.uploaded_files import file_databases, reject_files_only_database
 from raftdjango.routers import ReplicatedRouter
 from raftdjango.shards.commands import OneDatabaseCommand
@@ -26,6 +28,7 @@ class Command(OneDatabaseCommand, dumpdata.Command):
     * The command warns if the dump omits uploaded files or shards.
     * A full dump excludes the `raftdjango` app. Its tables hold cluster state rather than project
       data and cannot be loaded into another database, and its `Cluster` model has no table.
+    * The file that `--output` names is synced to disk.
     * If a backup file has its own alias in `DATABASES`, its dump includes the replicated models,
       which `ReplicatedRouter` would otherwise exclude.
     """
@@ -44,6 +47,19 @@ class Command(OneDatabaseCommand, dumpdata.Command):
         is_live = database in {DEFAULT_DB_ALIAS, *replicated_aliases()}
         ReplicatedRouter.dumped_alias = "" if is_live else database
         try:
-            return super().handle(*app_labels, **options)
+            result = super().handle(*app_labels, **options)
         finally:
             ReplicatedRouter.dumped_alias = ""
+        _sync_output(options.get("output"))
+        return result
+
+
+def _sync_output(output: str | None) -> None:
+    if not output:
+        return
+    path = Path(output)
+    # Django drops the extension of a compression format that it cannot write, such as ".zip".
+    if path.suffix == ".zip" or not path.exists():
+        path = path.with_suffix("")
+    if path.is_file():  # The output may also be a pipe or a device.
+        durable.sync_with_parents(path)

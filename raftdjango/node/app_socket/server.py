@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.message import DecodeError
 
+from raftdjango.fileio import unsynced
 from raftdjango.node.app_socket.frames import parse_frame, parse_large_frame
 from raftdjango.node.limits import (
     APP_CONNECTIONS_MAX,
@@ -85,7 +86,7 @@ class AppSocketServer:
         The caller holds the data directory's lock, so any existing socket file must be stale.
         """
         self.is_stopped = False
-        self._path.unlink(missing_ok=True)
+        unsynced.remove(self._path)
         with contextlib.ExitStack() as on_error:
             listener = on_error.enter_context(socket.socket(socket.AF_UNIX))
             listener.bind(str(self._path))
@@ -132,7 +133,7 @@ class AppSocketServer:
             asyncio.get_running_loop().remove_reader(self._listener)
             self._listener.close()
             self._listener = None
-            self._path.unlink(missing_ok=True)
+            unsynced.remove(self._path)
         for connection in list(self._connections):
             connection.close()
 

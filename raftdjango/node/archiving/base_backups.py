@@ -7,7 +7,6 @@ the file that was installed by a restore.
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from concurrent.futures import wait
 from contextlib import closing, contextmanager, suppress
@@ -18,7 +17,7 @@ from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.archive import ArchiveError
 from raftdjango.client.local_database import local_state
 from raftdjango.data_dir import layout
-from raftdjango.fileio.durable import sync_directory
+from raftdjango.fileio import durable
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
 
@@ -69,13 +68,12 @@ class BaseBackupStaging:
         The link keeps the file available for archiving after the original is deleted.
         """
         try:
-            self.directory.mkdir(mode=0o700, exist_ok=True)
+            durable.make_directory(self.directory)
             self.delete_restore(index)
             keep_count = STAGED_RESTORES_MAX - 1  # Leave room for the new file.
             for old_index in self.restore_indexes()[:-keep_count]:
                 self.delete_restore(old_index)
-            os.link(path, self.restore_path(index))
-            sync_directory(self.directory)
+            durable.link(path, self.restore_path(index))
         except OSError as error:
             logger.warning("Could not keep the restored database file for archiving: %s", error)
 
@@ -98,11 +96,11 @@ class BaseBackupStaging:
 
     def delete_restore(self, index: int) -> None:
         """Delete the staged file for the restore at a log index, if it exists."""
-        self.restore_path(index).unlink(missing_ok=True)
+        durable.remove(self.restore_path(index))
 
     def check_space(self, size: int) -> None:
         """Raise `ArchiveError` if staging `size` bytes would leave too little space for writes."""
-        self.directory.mkdir(mode=0o700, exist_ok=True)
+        durable.make_directory(self.directory)
         if reason := describe_shortage(
             [self.directory], size=size + LOG_RETAINED_BYTES_MAX, fraction=1
         ):

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shutil
 import sqlite3
 import time
@@ -25,6 +26,7 @@ from raftdjango.applier import open_database, open_for_editing, remove_database
 from raftdjango.applier.restoring import copy_into, match_page_size
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import remove_corruption_report
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import sync_directory, sync_file
 from raftdjango.fileio.modes import copy_permissions
 from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
@@ -77,7 +79,7 @@ def delete_downloads(context: Context, keep_digest: bytes = b"") -> None:
     remove_database(received_snapshot_path(context))
     for digest, path in partial_snapshots(context).items():
         if digest != keep_digest:
-            path.unlink(missing_ok=True)
+            unsynced.remove(path)
 
 
 class Download:
@@ -149,7 +151,7 @@ class Download:
         await _wait_for_confirmation(node, header)
         file = self._file
         self._file = None
-        file.path.replace(received_snapshot_path(self._context))
+        unsynced.rename(file.path, received_snapshot_path(self._context))
 
     async def _receive_chunks(self, node: Callee, name: bytes, file: IncomingFile) -> None:
         context = self._context
@@ -276,13 +278,13 @@ def _install_by_renaming(snapshot: Path, database: Path) -> bool:
         shutil.copystat(database, snapshot)  # This also copies access control lists.
         if _is_open(database) or _is_open(snapshot):
             return False
-        with database.open("r+b", buffering=0) as old_file:
-            snapshot.replace(database)
+        with unsynced.open_file(database, "r+b") as old_file:
+            unsynced.rename(snapshot, database)
             # Invalidate the old file. Otherwise, a process that has just opened it could combine
             # the old pages with the new database's `-wal` file.
             with suppress(OSError):
-                old_file.write(bytes(512))
-                old_file.truncate()
+                os.write(old_file.fileno(), bytes(512))
+                old_file.truncate(512)
     except OSError:  # The two files are on different file systems or mount points.
         return False
     sync_directory(database.parent)

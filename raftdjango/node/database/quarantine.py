@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.applier.database import remove_database
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.fileio.modes import PRIVATE_MODE, copy_permissions
 
@@ -42,16 +43,17 @@ def quarantine_database(database: Path, label: str = "damaged") -> Path | None:
     if _file_size(database) or _file_size(wal):
         destination = _prepare_destination(database, label)
     # Move the database first. Without its `-wal` file, it could be mistaken for an intact but
-    # older database.
+    # older database. Sync only at the end, because a connection that is opened between the two
+    # renames would delete the `-wal` file.
     if destination is not None and _file_size(database):
-        database.rename(destination)
+        unsynced.rename(database, destination)
     else:
         _remove_empty_database(database)
     if destination is not None:
         with suppress(FileNotFoundError):
-            wal.rename(_add_suffix(destination, "-wal"))
+            unsynced.rename(wal, _add_suffix(destination, "-wal"))
     for suffix in ("-wal", "-shm", "-journal"):
-        _add_suffix(database, suffix).unlink(missing_ok=True)
+        unsynced.remove(_add_suffix(database, suffix))
     if destination is not None:
         _transfer_permissions(destination, database)
     sync_directory(database.parent)
@@ -75,7 +77,7 @@ def _prepare_destination(database: Path, label: str) -> Path:
 def _transfer_permissions(quarantined: Path, database: Path) -> None:
     """Create an empty database with the old file's permissions, and make the old files private."""
     if quarantined.exists():
-        database.touch(PRIVATE_MODE)
+        unsynced.touch(database)
         copy_permissions(quarantined, database)
     for path in (quarantined, _add_suffix(quarantined, "-wal")):
         with suppress(OSError):  # The file may be missing or may belong to another user.
@@ -86,8 +88,8 @@ def _remove_empty_database(database: Path) -> None:
     # A connection to an empty database deletes the `-wal` file on every read, which would destroy
     # the new database's write-ahead log. To prevent this, make the old file nonempty. Unlink the
     # file first so that no new connection can open it.
-    with suppress(FileNotFoundError), database.open("r+b") as file:
-        database.unlink()
+    with suppress(FileNotFoundError), unsynced.open_file(database, "r+b") as file:
+        unsynced.remove(database)
         os.ftruncate(file.fileno(), 512)
 
 

@@ -21,6 +21,7 @@ from raftcore.codec import encode_snapshot_meta
 from raftdjango.applier import copy_database, open_snapshot, remove_database
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import report_corruption
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.fileio.transfer import CHUNK_BYTES, digest_of
 from raftdjango.node.context import Component
@@ -64,7 +65,7 @@ class SnapshotServer(Component):
         """The error from the last failed snapshot, to be sent in response to the next request."""
         self._last_request_at = 0.0
         for leftover in context.directory.glob(layout.SNAPSHOTS):
-            leftover.unlink()
+            unsynced.remove(leftover)
 
     def handlers(self) -> Handlers:
         """Return the handlers for requests from members. `Source` routes requests from replicas."""

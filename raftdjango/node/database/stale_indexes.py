@@ -37,7 +37,7 @@ import django
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import report_corruption
-from raftdjango.fileio.durable import sync_database, sync_directory, write_atomically
+from raftdjango.fileio import durable
 from raftdjango.node.problems import ProblemKind
 from raftdjango.node.tasks import post_to_loop
 from raftdjango.sql.computed_indexes import computed_indexes
@@ -86,14 +86,12 @@ def _time_zone_versions() -> str:
 
 def clear_recorded_versions(group_dir: Path) -> None:
     """Make the node rebuild its computed indexes the next time it opens the database."""
-    with suppress(FileNotFoundError):
-        (group_dir / layout.INDEX_VERSIONS).unlink()
-        sync_directory(group_dir)
+    durable.remove(group_dir / layout.INDEX_VERSIONS)
 
 
 def mark_all_stale(group_dir: Path) -> None:
     """Make the node rebuild all its indexes the next time it opens the database."""
-    write_atomically(group_dir / layout.INDEX_VERSIONS, json.dumps(ALL_STALE))
+    durable.write_atomically(group_dir / layout.INDEX_VERSIONS, json.dumps(ALL_STALE))
 
 
 class IndexRebuilder:
@@ -177,8 +175,8 @@ class IndexRebuilder:
             # Failing to record the versions is harmless: the next start repeats the rebuild.
             with suppress(OSError):
                 if rebuilt_indexes:
-                    sync_database(context.database)
-                write_atomically(
+                    durable.sync_database(context.database)
+                durable.write_atomically(
                     context.directory / layout.INDEX_VERSIONS, json.dumps(self._versions)
                 )
         post_to_loop(self._loop, self._clear_rebuilding_problem)

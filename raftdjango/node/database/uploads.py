@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import remove_database
 from raftdjango.data_dir import layout
-from raftdjango.fileio.durable import sync_directory
+from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.space import bytes_needed_to_replace, describe_shortage
 from raftdjango.fileio.transfer import IncomingFile
 from raftdjango.node.context import Component
@@ -43,7 +43,7 @@ class UploadedFiles:
         self._sender = b""
         self._last_chunk_at = 0.0
         for leftover in self._directory.glob(layout.PARTIAL_UPLOAD.format("*")):
-            leftover.unlink()
+            unsynced.remove(leftover)
 
     def receive(self, upload: Upload) -> int:
         """Store a chunk and return the number of bytes of the file received so far.
@@ -109,7 +109,7 @@ class UploadedFiles:
     def _begin_upload(self, upload: Upload) -> IncomingFile:
         # A machine uploads one file at a time, so the sender has abandoned any previous upload.
         self._discard_incoming()
-        self._directory.mkdir(mode=0o700, exist_ok=True)
+        durable.make_directory(self._directory)
         if shortage := describe_restore_shortage(self._directory, self._database, upload.size):
             raise OSError(shortage)
         path = self._directory / layout.PARTIAL_UPLOAD.format(upload.digest.hex())
@@ -119,7 +119,7 @@ class UploadedFiles:
 
     def _discard_incoming(self) -> None:
         if self._incoming is not None:
-            self._incoming.path.unlink(missing_ok=True)
+            unsynced.remove(self._incoming.path)
             self._incoming = None
 
 
@@ -169,6 +169,4 @@ def finalize_upload(path: Path, digest: bytes, until_ms: int) -> None:
 
     The file must be in the uploads directory and must already be complete and synced to disk.
     """
-    path.replace(path.with_name(layout.UPLOAD.format(digest.hex(), until_ms)))
-    sync_directory(path.parent)
-    sync_directory(path.parent.parent)
+    durable.rename(path, path.with_name(layout.UPLOAD.format(digest.hex(), until_ms)))

@@ -17,14 +17,13 @@ the new incarnation has never voted.
 
 from __future__ import annotations
 
-import shutil
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.entries import MemberRole, member_name
-from raftdjango.fileio.durable import sync_directory
+from raftdjango.fileio import durable, unsynced
 from raftdjango.node.errors import LogLost, StartupError
 from raftdjango.node.raft.watermarks import mark_entries_lost, remove_watermarks
 from raftdjango.node.startup_checks import check_database_owner
@@ -76,7 +75,7 @@ class Successor:
         mark_entries_lost(group_dir)
         self._quarantined_log = quarantine_log(group_dir)
         write_identity(group_dir, self._open_identity(self.directory))
-        shutil.rmtree(self.directory)
+        durable.remove_tree(self.directory)
         remove_watermarks(group_dir)
         self._has_taken_over = True
         return self._quarantined_log
@@ -110,7 +109,7 @@ class Successor:
             identity = self._open_identity(self.directory)
         if identity is None or identity.incarnation == former_incarnation:
             # The identity file is corrupt, or a crash left behind a previously used identity.
-            shutil.rmtree(self.directory)
+            durable.remove_tree(self.directory)
             identity = self._open_identity(self.directory)
         write_identity(self.directory, with_cluster(identity, self.cluster_id))
 
@@ -138,17 +137,15 @@ def quarantine_log(group_dir: Path) -> Path | None:
         quarantine_dir = group_dir / layout.FIRST_CORRUPT_LOG_DIR
         if quarantine_dir.exists():
             quarantine_dir = group_dir / layout.LATEST_CORRUPT_LOG_DIR
-            shutil.rmtree(quarantine_dir, ignore_errors=True)
+            unsynced.remove_tree(quarantine_dir)
         # Move the files rather than the directory. The log directory may be a symbolic link to
         # another disk, and the new log must be created on that disk too.
-        quarantine_dir.mkdir()
+        durable.make_directory(quarantine_dir)
         for path in log_files:
-            shutil.move(path, quarantine_dir)
+            durable.move_into(path, quarantine_dir)
         with suppress(OSError):
-            shutil.copy(group_dir / layout.IDENTITY, quarantine_dir)
-        sync_directory(quarantine_dir)
-        sync_directory(log_dir)
+            identity = (group_dir / layout.IDENTITY).read_bytes()
+            durable.write_atomically(quarantine_dir / layout.IDENTITY, identity)
     for name in (layout.PEERS, layout.REJECTIONS):
-        (group_dir / name).unlink(missing_ok=True)
-    sync_directory(group_dir)
+        durable.remove(group_dir / name)
     return quarantine_dir

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.cluster_id import ORIGIN_BYTES, recovery_count
+from raftdjango.fileio import durable
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -35,7 +36,8 @@ class Lineage:
     def leave(self, cluster_id: bytes) -> None:
         """Record that the replica must never follow the given cluster again."""
         self._former_ids.add(cluster_id.hex())
-        self._path.write_text("".join(f"{former_id}\n" for former_id in sorted(self._former_ids)))
+        text = "".join(f"{former_id}\n" for former_id in sorted(self._former_ids))
+        durable.write_atomically(self._path, text)
 
     def rejection_reason(self, own_id: bytes | None, source_id: bytes) -> str | None:
         """Return the reason why the replica must not follow a source, or None if it may.

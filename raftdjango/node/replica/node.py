@@ -13,7 +13,7 @@ from raftdjango.conf import NODE_ID_VARIABLE
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_marker import record_database, recorded_database
 from raftdjango.data_dir.replica_marker import mark_as_replica
-from raftdjango.fileio.durable import sync_directory
+from raftdjango.fileio import durable
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.http.address import is_loopback
@@ -79,12 +79,12 @@ class ReplicaNode(Node[Replica]):
         mark_as_replica(self.settings.data_dir)
         for name, database in self.databases.items():
             group_dir = self.settings.group_dir(name)
-            group_dir.mkdir(mode=0o700, exist_ok=True)
+            durable.make_directory(group_dir)
             # Once the path is recorded, application processes receive an explanatory error instead
             # of seeing an empty database.
             record_database(group_dir, database)
-            sync_directory(group_dir)
-        sync_directory(self.settings.data_dir)
+            # An earlier run may have been killed before it synced the marker's name.
+            durable.sync_directory(group_dir)
 
     def _make_group(self, name: str, database: Path) -> Replica:
         return Replica(ReplicaState(self, name, database), self._follow_urls, self._advertised_url)

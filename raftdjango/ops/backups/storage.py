@@ -21,6 +21,7 @@ from django.conf import settings
 from django.core.files.storage import FileSystemStorage
 from django.utils.translation import gettext
 
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.locations import CHUNK_BYTES, LocationError, get_storage, open_storage
 from raftdjango.fileio.privacy import PUBLIC_STORAGES, exposure_reason, privacy_advice
 from raftdjango.fileio.progress import no_progress
@@ -142,7 +143,7 @@ def seal(path: Path, subject: str) -> None:
     `subject` identifies the data that was backed up.
     """
     checksum = _compute_seal(path, subject)
-    with path.open("r+b") as file:
+    with unsynced.open_file(path, "r+b") as file:
         for field in (SEAL_FIELD, SEAL_COPY_FIELD):
             file.seek(field.start)
             file.write(checksum)
@@ -292,8 +293,7 @@ def downloaded(location: StorageLocation, name: str, progress: ProgressCallback)
         size = location.size(name)
     with TemporaryDirectory(prefix="raftctl-") as directory:
         path = Path(directory) / "file"
-        path.touch(0o600)
-        with _translate_storage_errors(name), path.open("wb") as file:
+        with _translate_storage_errors(name), unsynced.open_file(path, "wb") as file:
             location.read(name, file, progress, size)
         yield path
 

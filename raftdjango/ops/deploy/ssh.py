@@ -11,6 +11,7 @@ import paramiko
 from fabric import Connection
 from paramiko.hostkeys import HostKeyEntry, InvalidHostKey
 
+from raftdjango.fileio import durable, unsynced
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -95,8 +96,10 @@ class _AskAndRemember(paramiko.MissingHostKeyPolicy):
             f"{key.fingerprint}. Trust it?"
         )
         path = _known_hosts_path()
-        path.parent.mkdir(mode=0o700, exist_ok=True)
+        durable.make_directory(path.parent)
         ends_with_newline = not path.exists() or path.read_bytes()[-1:] in {b"", b"\n"}
-        with path.open("a") as file:
-            file.write("" if ends_with_newline else "\n")
-            file.write(f"{hostname} {key.get_name()} {key.get_base64()}\n")
+        with unsynced.open_file(path, "ab") as file:
+            file.write(b"" if ends_with_newline else b"\n")
+            file.write(f"{hostname} {key.get_name()} {key.get_base64()}\n".encode())
+            durable.sync_stream(file)
+        durable.sync_directory(path.parent)

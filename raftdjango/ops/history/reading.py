@@ -22,6 +22,7 @@ from raftdjango.entries import (
     member_name,
 )
 from raftdjango.entries.packed import has_operation
+from raftdjango.fileio import unsynced
 from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_to
 from raftdjango.ops.history.counting import Counts, RowCounter, TableCount, count_from_growth
 from raftdjango.ops.history.terms import BOOKKEEPING_TABLES
@@ -156,7 +157,7 @@ class HistoryReader:
             for change in table_changes(self._path, restored)
         }
         remove_database(self._path)
-        restored.rename(self._path)
+        unsynced.rename(restored, self._path)
         self._replayed_index = index
         return tables
 

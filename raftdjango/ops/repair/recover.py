@@ -10,7 +10,6 @@ single transaction, and the new group directory is built completely before it is
 from __future__ import annotations
 
 import os
-import shutil
 import sqlite3
 from contextlib import closing, contextmanager
 from datetime import datetime
@@ -33,7 +32,7 @@ from raftdjango.data_dir.errors import StartupError
 from raftdjango.data_dir.identity import Identity, open_identity, with_cluster, write_identity
 from raftdjango.data_dir.lock import DataDirLock
 from raftdjango.entries import member_name
-from raftdjango.fileio.durable import sync_directory
+from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.progress import ProgressCallback, no_progress
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.database.corruption import check_file
@@ -319,7 +318,7 @@ def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | 
     """
     group_dir = settings.group_dir(group)
     new_dir = group_dir.with_name(layout.NEW_GROUP_DIR.format(group))
-    shutil.rmtree(new_dir, ignore_errors=True)
+    unsynced.remove_tree(new_dir)
     identity = open_identity(new_dir, group=group, node_id=settings.node_id)
     with closing(open_database(database, timeout_s=BUSY_TIMEOUT_S)) as connection:
         state = read_state(connection)
@@ -337,9 +336,8 @@ def start_new_cluster(settings: Settings, group: str, database: Path) -> Path | 
     if group_dir.exists():
         old_name = layout.FORMER_GROUP_DIR.format(group, identity.cluster_id.hex()[:8])
         old_dir = group_dir.with_name(old_name)
-        group_dir.rename(old_dir)
-    new_dir.rename(group_dir)
-    sync_directory(settings.data_dir)
+        durable.rename(group_dir, old_dir)
+    durable.rename(new_dir, group_dir)
     return old_dir
 
 

@@ -26,7 +26,7 @@ from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Command, Restore, encode_command
 from raftdjango.exceptions import CommitUncertain
-from raftdjango.fileio.durable import sync_file
+from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.transfer import CHUNKS_IN_FLIGHT_MAX, digest_of
 from raftdjango.node.database.uploads import finalize_upload
 from raftdjango.node.link.calls import Upload
@@ -102,7 +102,7 @@ class PendingRestore:
         """
         if self._alias == KEYS_ALIAS:
             check_shard_keys_preserved(self.path)
-        sync_file(self.path)
+        durable.sync_file(self.path)
         digest = digest_of(self.path, on_read)
         status = wait_until_open(self._alias, timeout_s=self._timeout_s)
         members = [
@@ -181,11 +181,9 @@ def begin_restore(alias: str, *, timeout_s: float) -> Iterator[PendingRestore]:
     # still import this module.
     import fcntl
 
-    directory.mkdir(mode=0o700, exist_ok=True)
+    durable.make_directory(directory)
     path = directory / layout.PREPARED_RESTORE
-    descriptor = os.open(
-        directory / layout.RESTORE_LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
-    )
+    descriptor = unsynced.open_descriptor(directory / layout.RESTORE_LOCK)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -19,6 +19,7 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.database.corruption import check_file
 from raftdjango.node.database.uploads import describe_restore_shortage
@@ -157,7 +158,7 @@ def create_undo_point(
         set(directory.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True
     )
     for backup in older_backups[UNDO_BACKUPS_MAX - 1 :]:
-        backup.unlink()
+        unsynced.remove(backup)
     return UndoPoint(file=file, file_index=index)
 
 

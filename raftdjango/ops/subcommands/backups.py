@@ -18,6 +18,7 @@ from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of, raftctl
+from raftdjango.fileio import durable
 from raftdjango.fileio.locations import SAFE_LOCATION_ADVICE, get_storage, unsafe_backend_reason
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
@@ -345,6 +346,7 @@ class Backup(FileOperation):
             elif to_stdout:
                 with path.open("rb") as backup:
                     shutil.copyfileobj(backup, command_output().buffer)
+                durable.sync_stream(command_output().buffer)
         self._record_in_audit_trail(file, index, to_stdout=to_stdout)
         if not to_stdout:
             self._report_backup(file, index, size, replaced=overwrites_file)
@@ -448,7 +450,7 @@ class Backup(FileOperation):
 def _create_backup_directory(directory: Path) -> None:
     check_private_path(directory)
     try:
-        directory.mkdir(mode=0o700, exist_ok=True)
+        durable.make_directory(directory)
     except OSError as error:
         raise OperationAborted(
             f"Could not create the backup directory {directory}: {error}."

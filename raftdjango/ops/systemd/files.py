@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import DRAIN_DIR_VARIABLE, NODE_ID_VARIABLE
+from raftdjango.fileio import durable
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.systemd.backup_and_alerts import render_backup_and_alert_units
 from raftdjango.ops.systemd.quoting import (
@@ -140,15 +141,13 @@ def write_files(project: Project, directory: Path) -> list[Path]:
 
 def _create_files(directory: Path, contents: dict[str, str]) -> None:
     """Create the files. If an error occurs, delete the files that were already created."""
-    directory.mkdir(parents=True, exist_ok=True)
+    durable.make_directory(directory, 0o777, parents=True)
     with ExitStack() as cleanup:
         for name, text in contents.items():
             path = directory / name
             mode = 0o600 if name.endswith(".env") else 0o644
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-            cleanup.callback(path.unlink)
-            with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-                file.write(text)
+            durable.create_file(path, text.encode(), mode)
+            cleanup.callback(durable.remove, path)
         cleanup.pop_all()
 
 

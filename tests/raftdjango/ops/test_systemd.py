@@ -257,10 +257,10 @@ def test_no_file_is_replaced(write: Write, out: Path, is_link: bool) -> None:
 
 
 def test_a_failure_leaves_no_file(write: Write, out: Path, monkeypatch: Any) -> None:
-    def fail_at_last(path: Path, *arguments: int, real: Any = os.open) -> int:
-        if path.name == "c.env":
+    def fail_at_last(path: Path, *arguments: int, real: Any = os.open, **options: int) -> int:
+        if "c.env" in Path(path).name:
             raise OSError("No space left on device")
-        return real(path, *arguments)
+        return real(path, *arguments, **options)
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "open", fail_at_last)

@@ -3,8 +3,9 @@
     audit_trail   the events known to the raftnode, encoded as an `AuditTrail` message
     audit-*.note  a single event that another process has submitted to the raftnode
 
-These files are not synced to disk, because a node that loses them receives the events again from
-the other members.
+Submitted events are synced to disk, because alerts rely on them, for example to find the last
+backup. The raftnode does not sync its own observations, so that a slow disk cannot block the event
+loop during an election. A node that loses events receives them again from the other members.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING
 from google.protobuf.message import DecodeError
 
 from raftdjango.data_dir import layout
-from raftdjango.fileio.durable import write_atomically
+from raftdjango.fileio import durable, unsynced
 from raftdjango.wire.peer_pb2 import AuditTrail
 
 if TYPE_CHECKING:
@@ -100,9 +101,10 @@ def read_all_events(group_dir: Path) -> list[Event]:
     return merge_events(event for path in paths for event in read_events(path))
 
 
-def write_events(path: Path, events: Iterable[Event]) -> None:
+def write_events(path: Path, events: Iterable[Event], *, sync: bool = True) -> None:
     """Atomically replace a file with the given events. Raise `OSError` if that fails."""
-    write_atomically(path, AuditTrail(events=events).SerializeToString(), sync=False)
+    write = durable.write_atomically if sync else unsynced.write
+    write(path, AuditTrail(events=events).SerializeToString())
 
 
 def submit_event(group_dir: Path, event: Event) -> Path:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftdjango.data_dir import layout
 from raftdjango.entries import MemberRole, member_name
+from raftdjango.fileio import unsynced
 from raftdjango.node.problems import sentence, with_reason
 from raftdjango.node.status.audit_trail.files import (
     merge_events,
@@ -82,10 +83,12 @@ class AuditTrailKeeper:
             if submitted_paths:
                 self.add(event for path in submitted_paths for event in read_events(path))
             if not self._is_saved:
-                write_events(self._directory / layout.AUDIT_TRAIL, self.events)
+                # Submitted events must be on disk before their own files are deleted.
+                trail_path = self._directory / layout.AUDIT_TRAIL
+                write_events(trail_path, self.events, sync=bool(submitted_paths))
                 self._is_saved = True
             for path in submitted_paths:
-                path.unlink()
+                unsynced.remove(path)
 
     def latest(self, kind: str) -> EventStatus | None:
         """Return the newest event of the given kind, formatted for the status, or None."""

@@ -55,17 +55,19 @@ def test_interrupted_recovery_is_completed_by_the_next_run(cluster, notes, monke
     def end(*arguments):
         raise OSError("ended here")
 
-    def rename(self: Path, target: Path):
-        renamed.append(self)
-        return end() if len(renamed) == step else Path.replace(self, target)
+    def rename(path: Path, target: Path):
+        renamed.append(path)
+        if len(renamed) == step:
+            end()
+        path.replace(target)
+        if len(renamed) == 2:
+            end()
 
     with monkeypatch.context() as patch:
         if step == 0:
             patch.setattr(recovering, "_write_cluster_id", end)
-        elif step < 3:
-            patch.setattr(Path, "rename", rename)
         else:
-            patch.setattr(recovering, "sync_directory", end)
+            patch.setattr(recovering.durable, "rename", rename)
         with pytest.raises(OperationAborted, match="ended here"):
             recover(cluster, "n1")
     if step in {1, 2}:

@@ -1,7 +1,7 @@
 """Reads the cluster id and the stored outcomes from this machine's database file.
 
-Each function uses its own short-lived, read-only connection, so it is independent of any
-transaction that the application process has open.
+Each function uses its own short-lived connection, so it is independent of any transaction
+that the application process has open.
 """
 
 from __future__ import annotations
@@ -26,6 +26,20 @@ def connect_read_only(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(uri, uri=True, isolation_level=None, timeout=5.0)
 
 
+def _connect_after_recovery(path: Path) -> sqlite3.Connection:
+    """Let SQLite roll back any interrupted transaction, and then open a read-only connection.
+
+    A rollback journal says nothing about whose file this is. Even a replicated database has a
+    journal while it switches to WAL mode, and a power failure can bring back a deleted journal.
+    SQLite recovers from the journal on the first read, but only with a writable connection.
+    """
+    path = path.resolve()
+    if path.with_name(f"{path.name}-journal").exists():
+        with closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True)) as connection:
+            connection.execute("PRAGMA schema_version").fetchall()
+    return connect_read_only(path)
+
+
 def local_state(path: Path) -> AppliedState | None:
     """Return the database's applied state, or None if the state is missing or unreadable."""
     if not path.exists():
@@ -42,7 +56,7 @@ def has_project_tables(path: Path) -> bool:
     if not path.exists():
         return False
     try:
-        with closing(connect_read_only(path)) as connection:
+        with closing(_connect_after_recovery(path)) as connection:
             return bool(project_tables_and_views(connection))
     except (sqlite3.Error, UnicodeDecodeError):
         return True
@@ -58,19 +72,9 @@ def adoption_instructions(path: Path) -> str | None:
     """
     if not path.exists():
         return None
-    try:
-        with closing(connect_read_only(path)) as connection:
-            state = read_state(connection, any_format_version=True)
-            tables = project_tables_and_views(connection)
-    except sqlite3.OperationalError as error:
-        # Replicated databases never use a rollback journal, so this is a plain SQLite file. Such a
-        # journal can be left behind if `raftctl adopt` is killed.
-        if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_READONLY_ROLLBACK:
-            raise
-        return (
-            f"Database file {path} has an unfinished transaction and does not belong to a cluster. "
-            f"The file was not modified. {_how_to_adopt(path)}"
-        )
+    with closing(_connect_after_recovery(path)) as connection:
+        state = read_state(connection, any_format_version=True)
+        tables = project_tables_and_views(connection)
     if not tables or (state is not None and state.applied_index):
         return None
     table_names = ", ".join(sorted(tables)[:5])
@@ -92,8 +96,9 @@ def _how_to_adopt(path: Path) -> str:
     return (
         f"Stop all processes that use the file, and rename it, for example to {path.name}.before. "
         f"If {path.name}-wal exists, rename it to {path.name}.before-wal, because it contains the "
-        "most recent writes. Then start the raftnodes and import the file into the cluster with: "
-        f"{command} {path}.before"
+        "most recent writes. Then start the raftnodes. If the cluster already has the site's data, "
+        "this machine will download it, and you must not import the file. Otherwise, import the "
+        f"file into the cluster with: {command} {path}.before"
     )
 
 

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 def check_before_writing(settings: Settings, databases: Mapping[str, Path]) -> None:
-    """Run the read-only startup checks, and raise `StartupError` if any of them fails."""
+    """Run the startup checks that change no data, and raise `StartupError` if one fails."""
     check_not_replica(settings.data_dir)
     check_address(settings)
     if settings.serves_tls:

@@ -68,7 +68,7 @@ class ReplicaNode(Node[Replica]):
     def _check_files(self) -> None:
         """Reject files that may belong to a member or may hold the only copy of some data.
 
-        This check does not write anything to disk.
+        This check does not change any data.
         """
         _check_data_dir(self.settings.data_dir)
         for name, database in self.databases.items():

@@ -42,7 +42,7 @@ from raftdjango.entries import (
     Restore,
     encode_command,
 )
-from raftdjango.fileio.durable import replacing
+from raftdjango.fileio.durable import replacing, sync_directory
 from raftdjango.fileio.modes import create_private, private_opener
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.node.database.quarantine import is_lost
@@ -75,10 +75,7 @@ def needs_adopting(alias: str) -> bool:
     database = database_path(alias)
     if is_lost(database):
         return False
-    with _abort_on_error(database), closing(_connect(database)) as connection:
-        # Reading through a writable connection rolls back any transaction that a killed command
-        # left unfinished. A read-only connection cannot do that.
-        _data_version(connection)
+    with _abort_on_error(database):
         return bool(adoption_instructions(database))
 
 
@@ -126,6 +123,9 @@ def adopt_in_place(alias: str, progress: ProgressCallback) -> Adopted:
         original = _back_up_original(file, database)
         old_log = start_new_cluster(settings, group, work_dir / "new")
         _replace_content(live, work_dir / "new")
+        # Switching to WAL mode deletes the rollback journal, and SQLite does not sync the deletion.
+        live.close()
+        sync_directory(database.resolve().parent)
     return Adopted(database, original, old_log)
 
 

@@ -240,6 +240,18 @@ def _prepare_replacement(
         pending.check.begin()
     with reader.open(alias, listener) as file:
         pending.prepare(file.path, listener.step("Checking the file"))
+    # A restore may return to the time before the first migration, but nobody adopts an empty file
+    # in order to delete a site's data.
+    if (
+        request.is_adoption
+        and has_project_tables(database)
+        and not has_project_tables(pending.path)
+    ):
+        raise OperationAborted(
+            f"Nothing was changed, because {file.name} has no tables, so adopting it would only "
+            "delete the cluster's data. Specify the file that contains your data. If the cluster "
+            "already has that data, there is nothing to adopt."
+        )
     listener.begin("Comparing the file with the database")
     changes = _prepare_tasks_and_preview(
         alias, file.name, database, pending.path, hold_tasks=request.hold_tasks

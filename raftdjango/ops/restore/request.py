@@ -34,5 +34,7 @@ class RestoreRequest:
     skip_conflicts: bool = False
     trust_migrations: bool = False
     hold_tasks: bool = False
+    is_adoption: bool = False
+    """Whether the request comes from `raftctl adopt FILE`."""
     timeout_s: float
     """Maximum time to wait for the local raftnode."""

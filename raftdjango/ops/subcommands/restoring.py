@@ -78,8 +78,8 @@ class Restore(FileOperation):
             command += " --hold-tasks"
         return command + self.source_options_for_all()
 
-    def run(self) -> None:
-        request = self._parse_request()
+    def run(self, *, is_adoption: bool = False) -> None:
+        request = self._parse_request(is_adoption=is_adoption)
         printer = RestorePrinter(
             self.dialog,
             self.result if request.all_databases else {request.alias: self.result},
@@ -92,7 +92,7 @@ class Restore(FileOperation):
         printer.print_next_steps(plan)
         self.dialog.report(self.result)
 
-    def _parse_request(self) -> RestoreRequest:
+    def _parse_request(self, *, is_adoption: bool) -> RestoreRequest:
         """Build the request from the options. Raise `UsageError` if they are incompatible."""
         options = self.options
         if (options.file is None) == (options.as_of is None):
@@ -113,6 +113,7 @@ class Restore(FileOperation):
             skip_conflicts=options.skip_conflicts,
             trust_migrations=options.trust_migrations,
             hold_tasks=options.hold_tasks,
+            is_adoption=is_adoption,
             timeout_s=options.timeout,
         )
 
@@ -150,7 +151,7 @@ class Adopt(Operation):
         elif self.options.storage is None and is_unadopted_own_file(self.alias, Path(file)):
             self._adopt_in_place([self.alias])
         else:
-            restore.run()
+            restore.run(is_adoption=True)
         command = "manage.py migrate"
         if self.options.database:
             command += f" --database {shell_quote(self.alias)}"

@@ -33,6 +33,7 @@ from raftdjango.conf import (
     replicated_aliases,
 )
 from raftdjango.data_dir import layout
+from raftdjango.data_dir.boot_marker import must_reapply_log
 from raftdjango.data_dir.on_demand_files import (
     POLL_INTERVAL_S,
     FileLock,
@@ -120,10 +121,17 @@ class Starter:
                     self._directory,
                 )
             self.start()
-        elif read_report(self._directory).phase in {"serving", "stopping"} and self.is_idle():
+        elif self._was_interrupted():
             # If the node fails to start, reads still work, and the next write reports the error.
             with suppress(ClusterUnavailable):
                 self.start()
+
+    def _was_interrupted(self) -> bool:
+        """Return whether the last node did not stop cleanly, and no node has caught up since."""
+        phase = read_report(self._directory).phase
+        if phase in {"serving", "stopping"} and self.is_idle():
+            return True
+        return phase != "failed" and must_reapply_log(self._settings.group_dir(self._group))
 
     def _start(self) -> bool:
         deadline = time.monotonic() + START_TIMEOUT_S

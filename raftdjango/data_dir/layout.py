@@ -90,6 +90,8 @@ REJECTIONS = "rejected.json"
 DATABASE_MARKER = "database-path"
 # Stores the applied index at the last clean shutdown. See node/startup_checks.py.
 STOP_INDEX = "shown"
+# Stores the boot id while the database may have unsynced commits. See data_dir/boot_marker.py.
+BOOT_MARKER = "boot"
 # Stores the software versions that built the indexes. See node/database/stale_indexes.py.
 INDEX_VERSIONS = "indexes-built-with.json"
 # Requests an integrity check of the database. See data_dir/corruption_report.py.

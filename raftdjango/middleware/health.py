@@ -44,6 +44,7 @@ from raftdjango.conf import (
     raw_settings,
     replicated_aliases,
 )
+from raftdjango.data_dir.boot_marker import must_reapply_log
 from raftdjango.data_dir.corruption_report import is_corruption_reported
 from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.data_dir.known_addresses import clone_reason
@@ -183,6 +184,7 @@ def _is_file_usable(alias: str) -> bool:
         return not (
             marker.differs
             or marker.has_lost_commits
+            or must_reapply_log(group_dir)
             or is_corruption_reported(group_dir)
             or clone_reason(settings.data_dir, state.cluster_id or b"")
         )

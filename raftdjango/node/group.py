@@ -25,6 +25,7 @@ from raftdjango.node.members.healing import Healer
 from raftdjango.node.members.info_exchange import InfoExchange
 from raftdjango.node.members.join_requests import JoinRequests
 from raftdjango.node.members.majority import MemberComparer
+from raftdjango.node.raft.reapplying import Reapplying
 from raftdjango.node.raft.replication import Replication
 from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.node.replica.member import MemberSource
@@ -79,6 +80,7 @@ class Group:
         opened = state.opened
         self._audit_trail = retained.audit_trail
         self._is_clean_stop = False
+        self._reapplying = Reapplying(state)
         self.database = database = LocalDatabase(state, opened.connection, opened.applier, self)
         self.raft = raft = Replication(state, database, self, retained.connection_limits)
         self._bootstrap = Bootstrap(state, raft)
@@ -171,6 +173,8 @@ class Group:
         state = self.state
         state.applied_index = batch.last_index
         state.opened.watermarks.record_applied_index(batch.last_index)
+        self.database.background_sync.request()
+        self._reapplying.on_applied()
         if self._feed is not None:
             self._feed.on_applied(batch)
         self.replicas.on_applied(batch)

@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from raftdjango.data_dir import boot_marker
 from raftdjango.fileio.space import is_full
 from raftdjango.node.app_socket.sessions import AppSession, ClosedSession
 from raftdjango.node.context import Context
@@ -103,7 +104,7 @@ class RaftNode(Node["Member"]):
         check_before_writing(self.settings, self.databases)
 
     async def _check_identity(self) -> None:
-        await reject_cloned_disk(self.settings, self.databases, watermarks.boot_id())
+        await reject_cloned_disk(self.settings, self.databases, boot_marker.boot_id())
 
     def _make_group(self, name: str, database: Path) -> Member:
         return Member(self, name, database)

@@ -194,6 +194,7 @@ class ProblemKind(Enum):
     # -- Restrictions that a node does not report. ----------------------------------------------
 
     LEFT_BEHIND = Row(Severity.HIDDEN, Blocks.READS)
+    REAPPLYING = Row(Severity.HIDDEN, Blocks.READS)
     SUSPECT = Row(Severity.HIDDEN, Blocks.SNAPSHOTS | Blocks.ARCHIVE)
 
     # -- Problems of a node that stays ready. The node reports all that apply. ------------------

@@ -20,6 +20,7 @@ from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier, EnvironmentFault, open_database
 from raftdjango.data_dir import layout
+from raftdjango.data_dir.boot_marker import record_clean_stop
 from raftdjango.data_dir.database_marker import record_database
 from raftdjango.data_dir.divergence_marker import mark_lost_commits
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
@@ -100,6 +101,7 @@ class OpenedGroup:
         if is_clean_stop and not is_applying:
             try:
                 save_stop_index(self.database, self.group_dir, self.applier.state.applied_index)
+                record_clean_stop(self.group_dir)
             except OSError as error:
                 logger.warning("Could not record the applied index of %s: %s", self.database, error)
         self.store.close()

@@ -19,11 +19,10 @@ import os
 import struct
 import zlib
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from raftdjango.data_dir import layout
+from raftdjango.data_dir import boot_marker, layout
 from raftdjango.fileio.durable import sync_directory
 from raftdjango.node.errors import LogLost
 
@@ -58,7 +57,7 @@ class WatermarkFile:
 
     def record_applied_index(self, index: int) -> None:
         """Record the index of the last entry that was committed to the database."""
-        self._write(_DATABASE_RECORD.pack(index, boot_id()), _DATABASE_OFFSET)
+        self._write(_DATABASE_RECORD.pack(index, boot_marker.boot_id()), _DATABASE_OFFSET)
 
     def close(self) -> None:
         """Close the file. Subsequent writes are ignored."""
@@ -82,7 +81,7 @@ def read_watermarks(group_dir: Path) -> Watermarks:
     return Watermarks(
         log_position=_LOG_RECORD.unpack(log_record),
         applied_index=applied_index,
-        is_from_current_boot=recorded_boot_id == boot_id(),
+        is_from_current_boot=recorded_boot_id == boot_marker.boot_id(),
     )
 
 
@@ -118,15 +117,6 @@ def remove_watermarks(group_dir: Path) -> None:
     for name in (layout.PROGRESS, layout.ENTRIES_LOST):
         (group_dir / name).unlink(missing_ok=True)
     sync_directory(group_dir)
-
-
-@cache
-def boot_id() -> bytes:
-    """Return the Linux boot id, which changes on every reboot, or b"" if it is unavailable."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_bytes().strip()
-    except OSError:
-        return b""
 
 
 def _checksum(record: bytes) -> bytes:

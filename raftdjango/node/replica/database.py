@@ -120,6 +120,7 @@ class ReplicaDatabase(LocalDatabase):
                 )
                 return
         state.record_applied(position_of(entries[-1]), batch.format_version)
+        self.background_sync.request()
         if batch.members:
             state.record_members(batch.members)
         self._on_entries_applied(entries)

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.wire.status import Status
 
 FREE_SPACE_MARGIN_BYTES = 16 * 1024 * 1024
 """The free space that a backup needs in addition to the size of the database."""
@@ -124,18 +125,24 @@ def writing_backup(
         remove_database(partial_path)
 
 
-def check_not_diverged(alias: str, *, timeout_s: float) -> None:
-    """Raise `OperationAborted` if the raftnode reports that its database is corrupt or diverged."""
-    with suppress(Unreachable):  # A backup does not require a running raftnode.
+def check_not_diverged(alias: str, *, timeout_s: float) -> Status | None:
+    """Raise `OperationAborted` if the raftnode reports that its database is corrupt or diverged.
+
+    Return the raftnode's status, or None if it is not running, which a backup does not require.
+    """
+    try:
         status = get_status(alias, timeout_s=timeout_s)
-        if reason := status.get("differs") or status.get("damage"):
-            raise OperationAborted(
-                gettext(
-                    "This machine's database may be corrupt or may have diverged, so make the "
-                    "backup on another machine. The raftnode reports: %(reason)s"
-                )
-                % {"reason": reason}
+    except Unreachable:
+        return None
+    if reason := status.get("differs") or status.get("damage"):
+        raise OperationAborted(
+            gettext(
+                "This machine's database may be corrupt or may have diverged, so make the "
+                "backup on another machine. The raftnode reports: %(reason)s"
             )
+            % {"reason": reason}
+        )
+    return status
 
 
 def _check_target(target: Path) -> None:

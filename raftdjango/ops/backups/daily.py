@@ -16,6 +16,7 @@ Retention therefore stops at the first backup that predates the creation of the 
 
 from __future__ import annotations
 
+import logging
 import os
 import sqlite3
 from datetime import UTC, datetime
@@ -30,7 +31,8 @@ from raftdjango.conf import database_path, group_of, replicated_aliases
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.fileio.progress import no_progress
-from raftdjango.ops.backups.backup import back_up, backup_order, check_not_diverged
+from raftdjango.ops.backups.backup import back_up, backup_order
+from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.backups.storage import (
     check_private_path,
     downloaded,
@@ -54,6 +56,8 @@ from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
     from raftdjango.fileio.locations import StorageLocation
+
+logger = logging.getLogger("raftdjango")
 
 TIMEOUT_S = 30.0
 
@@ -145,7 +149,8 @@ def back_up_site(
 
 def _write_restorable_backup(alias: str, target: Path) -> int:
     """Write a backup, check that `restore` would accept it, and return its log index."""
-    check_not_diverged(alias, timeout_s=TIMEOUT_S)
+    if warning := catch_up_for_backup(alias, timeout_s=TIMEOUT_S):
+        logger.warning("%s", warning)
     # Until the backup has passed the check, neither retention nor `restore` must find it.
     with replacing(target, target.with_suffix(".unverified")) as unverified_path:
         index = back_up(database_path(alias), unverified_path, no_progress)

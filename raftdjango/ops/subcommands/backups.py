@@ -15,14 +15,14 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of, raftctl
 from raftdjango.fileio import durable
 from raftdjango.fileio.locations import SAFE_LOCATION_ADVICE, get_storage, unsafe_backend_reason
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
-from raftdjango.ops.backups.backup import back_up, backup_order, check_not_diverged
+from raftdjango.ops.backups.backup import back_up, backup_order
+from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.backups.storage import (
     NameAlreadyExists,
     check_name_unused,
@@ -357,9 +357,12 @@ class Backup(FileOperation):
         if self.options.as_of:
             printer = SourcePrinter(self.dialog, {alias: self.result})
             return reader.replay(alias, path, printer).position.index
-        catch_up(alias)
-        check_not_diverged(alias, timeout_s=self.options.timeout)
-        return back_up(database_path(alias), path, self.dialog.step("Copying and verifying"))
+        warning = catch_up_for_backup(alias, timeout_s=self.options.timeout)
+        index = back_up(database_path(alias), path, self.dialog.step("Copying and verifying"))
+        if warning:
+            self.result["warning"] = warning
+            self.dialog.warn(warning)
+        return index
 
     def _record_in_audit_trail(self, file: str, index: int, *, to_stdout: bool) -> None:
         if self.options.as_of:
@@ -423,7 +426,7 @@ class Backup(FileOperation):
     def run_in_admin(self) -> AdminResult:
         alias = self.alias
         database = database_path(alias)
-        check_not_diverged(alias, timeout_s=self.options.timeout)
+        warning = catch_up_for_backup(alias, timeout_s=self.options.timeout)
         if _is_too_large_to_download(alias):
             raise OperationAborted(
                 gettext(
@@ -442,8 +445,11 @@ class Backup(FileOperation):
         record_backup(
             alias, index, "a file downloaded from the admin", asked_by=self.options.asked_by
         )
-        filename = f"{alias}-{index}.sqlite3"
+        # A download shows no page, so the name has to carry the warning.
+        filename = f"{alias}-{index}{'-possibly-stale' if warning else ''}.sqlite3"
         message = gettext("The backup %(name)s was downloaded.") % {"name": filename}
+        if warning:
+            message = f"{message} {warning}"
         return AdminResult(message, file, filename)
 
 

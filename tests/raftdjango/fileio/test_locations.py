@@ -138,7 +138,7 @@ def shop(tmp_path: Path, settings: Any, monkeypatch: Any) -> Iterator[Shop]:
         nodes = {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"}
         settings.RAFTDJANGO = {"DATA_DIR": tmp_path / "raft", "NODES": nodes}
         monkeypatch.setattr(backups, "database_path", lambda alias: tmp_path / "source")
-        monkeypatch.setattr(backups, "check_not_diverged", lambda *_, **__: None)
+        monkeypatch.setattr(backups, "catch_up_for_backup", lambda *_, **__: None)
         shop.order(100)
         yield shop
 

@@ -16,6 +16,7 @@ from django.test import AsyncClient, Client, RequestFactory
 from raftdjango.client import peer_probes, pool
 from raftdjango.client import socket as socket_client
 from raftdjango.client.socket import SocketClient
+from raftdjango.data_dir import boot_marker
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.data_dir.divergence_marker import DivergenceMarker, write_marker
 from raftdjango.middleware import HealthCheckMiddleware, health
@@ -134,6 +135,17 @@ def test_unusable_files_are_never_served(nodes, fault):
     else:
         write_marker(group_dir, DivergenceMarker(differs="A table has diverged."))
     assert check() == NOT_READY
+
+
+def test_unclean_reboot_requires_the_raftnode_to_run(nodes, monkeypatch):
+    local, peer = nodes
+    peer.kill()
+    local.kill()
+    monkeypatch.setattr(boot_marker, "boot_id", lambda: b"the next boot")
+    assert check() == NOT_READY
+    local.start()
+    local.kill()
+    assert check() == READ_ONLY
 
 
 def test_raftnode_that_starts_on_demand_need_not_run(nodes, settings):

@@ -60,6 +60,7 @@ ELSEWHERE = (
 )
 """The other modules with a test that `carries_out` advice."""
 NOT_SHOWN = {
+    ProblemKind.REAPPLYING: "it only keeps pages from being served",
     ProblemKind.LEFT_BEHIND: "it only keeps pages from being served",
     ProblemKind.SUSPECT: "it only keeps snapshots from being served",
     ProblemKind.EVICTED: "the raftnode exits at once: see test_removal.py",

@@ -22,10 +22,11 @@ from raftcore.storage.wal import WriteAheadLog
 from raftdjango.applier import Applier
 from raftdjango.client import proposal_ids
 from raftdjango.client import socket as client_socket
+from raftdjango.data_dir import boot_marker
 from raftdjango.node import life_cycle, process
 from raftdjango.node.link import remote, transport
 from raftdjango.node.members import join_requests
-from raftdjango.node.raft import opening, watermarks
+from raftdjango.node.raft import opening
 from raftdjango.node.replica import uplink
 from tests.support import waiting
 from tests.support.simulated_nodes import clockwork
@@ -193,7 +194,7 @@ def installed(rng: random.Random):
     put(opening, "WriteAheadLog", SimpleNamespace(open=_open_log))
     put(Applier, "apply_batch", _apply_batch)
     put(Applier, "apply_inline", _apply_at_once)
-    put(watermarks, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
+    put(boot_marker, "boot_id", lambda: b"%36d" % PROCESS.get().machine.power_cuts)
     try:
         yield
     finally:

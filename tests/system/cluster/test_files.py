@@ -93,6 +93,16 @@ def cluster(adopted: Cluster) -> Iterator[Cluster]:
     adopted.assert_equal()
 
 
+def test_adopting_an_empty_database_does_not_delete_the_site(cluster: Cluster, tmp_path) -> None:
+    empty = tmp_path / "empty.sqlite3"
+    with closing(sqlite3.connect(empty)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")
+    rejected = raftctl(cluster, "n3", "adopt", str(empty), "--yes")
+    assert rejected.returncode == 1
+    assert "has no tables" in rejected.stderr
+    assert cluster.worker("n3").call("items", "stock")
+
+
 def test_adoption_keeps_rows_and_does_not_reuse_keys(cluster: Cluster) -> None:
     worker = cluster.worker("n3")
     assert set(worker.call("items", "stock")) == {"stock-0", "stock-1"}

@@ -196,7 +196,7 @@ def test_restore_does_not_choose_between_sites(autobackup, tmp_path, uses_celery
 
 def test_backup_that_fails_the_restore_check_is_never_selected(monkeypatch, tmp_path):
     monkeypatch.setattr(daily, "backup_order", lambda: ["default"])
-    monkeypatch.setattr(daily, "check_not_diverged", mock.Mock())
+    monkeypatch.setattr(daily, "catch_up_for_backup", mock.Mock(return_value=None))
     monkeypatch.setattr(daily, "record_backup", mock.Mock())
     monkeypatch.setattr(daily, "back_up", lambda database, target, progress: target.touch())
     monkeypatch.setattr(daily, "begin_restore", mock.MagicMock())

@@ -7,7 +7,8 @@ so no shell ever sees a name, a path or a secret.
 
 server.py         receives the calls, and holds the machine's deploy lock
 site.py           the site's settings, and where its files are on a machine
-system.py         running programs, writing files and reporting progress
+system.py         running programs, reading files and reporting progress
+durable.py        writing and deleting files so that the change survives a power failure
 survey.py         the state of the machine and its network; changes nothing
 provisioning.py   packages, the user, directories and certificates
 releases.py       builds a release beside the running one, and runs its management commands

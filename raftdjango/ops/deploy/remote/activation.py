@@ -13,10 +13,10 @@ import time
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from . import probes, releases, services
+from . import durable, probes, releases, services
 from .services import StartedUnit
 from .site import UNIT_DIRECTORY
-from .system import StepFailed, progress, read_text, sync_directory, try_run, write_text
+from .system import StepFailed, progress, read_text, try_run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -83,8 +83,8 @@ def activate(site: Site, release_id: str) -> None:
         keep_raftnode = keep_raftnode and probes.raftnode_problem(site) is None
         outcome = _roll_back(site, previous_files, keep_raftnode=keep_raftnode)
         raise StepFailed(f"{error}\n{outcome}") from None
-    _set_current_link(site, release_id)
-    _rollback_path(site).unlink()
+    durable.set_link(site.current_link, site.releases / release_id)
+    durable.remove(_rollback_path(site))
     releases.prune(site, release_id)
 
 
@@ -92,14 +92,6 @@ def _files_of(site: Site, release_id: str) -> Files:
     build = releases.find_build(site, release_id)
     assert build is not None
     return build["files"]
-
-
-def _set_current_link(site: Site, release_id: str) -> None:
-    new_link = site.current_link.with_suffix(".new")
-    new_link.unlink(missing_ok=True)
-    new_link.symlink_to(site.releases / release_id)
-    new_link.replace(site.current_link)
-    sync_directory(site.current_link.parent)
 
 
 # -- Rolling back ----------------------------------------------------------------------------------
@@ -114,7 +106,7 @@ def _save_for_rollback(site: Site) -> Files:
     if saved := read_text(_rollback_path(site)):
         return dict(json.loads(saved))
     files = services.installed_files(site)
-    write_text(_rollback_path(site), json.dumps(files), mode=0o600)
+    durable.write_text(_rollback_path(site), json.dumps(files), mode=0o600)
     return files
 
 
@@ -124,6 +116,7 @@ def _roll_back(site: Site, files: Files, *, keep_raftnode: bool) -> str:
         _drain(site)
         if units := _application_units(site):
             try_run(["systemctl", "disable", "--now", *units])
+            services.sync_enabled_units()
         return "This machine has no previous release to return to, so it serves no visitors."
     progress("Returning to the previous release.")
     try:
@@ -132,9 +125,10 @@ def _roll_back(site: Site, files: Files, *, keep_raftnode: bool) -> str:
         # Leave the machine as it was found. Its health URL decides whether it gets visitors.
         units = services.permanent_units(site, files)
         try_run(["systemctl", "enable", "--now", *units])
-        site.drain_file.unlink(missing_ok=True)
+        services.sync_enabled_units()
+        durable.remove(site.drain_file)
         return f"The previous release was restored, but it does not work either. {error}"
-    _rollback_path(site).unlink()
+    durable.remove(_rollback_path(site))
     return "This machine is back in service with the previous release."
 
 
@@ -155,7 +149,7 @@ def _switch(site: Site, files: Files, *, keep_raftnode: bool) -> None:
     web = _start_web_server(site)
     # Celery starts last, so that code which cannot even serve a page never takes a task.
     started = [StartedUnit(unit) for unit in services.permanent_units(site, files)]
-    site.drain_file.unlink()
+    durable.remove(site.drain_file)
     progress("Back in service. Watching the services.")
     # The load balancer needs this time to notice the machine before the next one is drained.
     time.sleep(max(site.drain_s, OBSERVATION_MIN_S))
@@ -171,7 +165,7 @@ def _application_units(site: Site) -> list[str]:
 def _drain(site: Site) -> None:
     """Make the health URL fail, and wait until the load balancer has stopped sending visitors."""
     was_serving = probes.is_serving(site)
-    write_text(site.drain_file, "")
+    durable.write_text(site.drain_file, "")
     if was_serving:
         progress(f"Draining for {site.drain_s} seconds.")
         time.sleep(site.drain_s)

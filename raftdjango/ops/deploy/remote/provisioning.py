@@ -6,7 +6,8 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from .system import StepFailed, progress, read_text, run, try_run, write_text
+from . import durable
+from .system import StepFailed, progress, read_text, run, try_run
 
 if TYPE_CHECKING:
     from .site import Site
@@ -26,6 +27,7 @@ def install_packages(site: Site, packages: list[str]) -> None:
         environment=environment,
         advice="Check DEPLOY['PACKAGES'] and the machine's package sources.",
     )
+    durable.sync_file_systems("/etc", "/usr", "/var")
 
 
 def create_user(site: Site, user_id: int) -> None:
@@ -36,6 +38,7 @@ def create_user(site: Site, user_id: int) -> None:
     options = ["--system", "--uid", str(user_id), "--gid", site.name]
     options += ["--create-home", "--home-dir", str(site.home), "--shell", "/usr/sbin/nologin"]
     run(["useradd", *options, site.name])
+    durable.sync_file_systems("/etc", site.home)
 
 
 def create_directory(site: Site, directory: Path) -> None:
@@ -47,9 +50,10 @@ def create_directory(site: Site, directory: Path) -> None:
     if _is_writable(site, directory):
         return
     try:
-        directory.mkdir(mode=0o750, parents=True, exist_ok=True)
+        durable.make_directory(directory, 0o750)
         if not any(directory.iterdir()):
             shutil.chown(directory, site.name)
+            durable.sync_directory(directory)
     except PermissionError:
         pass  # Root has no privileges on most network file systems. The error below applies.
     if not _is_writable(site, directory):
@@ -92,12 +96,12 @@ def read_certificates(site: Site, path: str) -> str | None:
 def add_authorities(site: Site, path: str, certificates: str) -> None:
     """Append CA certificates to the file of trusted authorities."""
     existing = read_text(path) or ""
-    write_text(Path(path), f"{existing.rstrip()}\n{certificates}".lstrip())
+    durable.write_text(Path(path), f"{existing.rstrip()}\n{certificates}".lstrip())
 
 
 def install_certificate(site: Site, paths: dict[str, str], certificate: str, key: str) -> None:
     """Install this machine's private key and certificate."""
     progress("Installing a new TLS certificate.")
     # The certificate comes last, so that the next deploy starts over if this one is interrupted.
-    write_text(Path(paths["key_file"]), key, mode=0o640, group_of=site.name)
-    write_text(Path(paths["cert_file"]), certificate)
+    durable.write_text(Path(paths["key_file"]), key, mode=0o640, group_of=site.name)
+    durable.write_text(Path(paths["cert_file"]), certificate)

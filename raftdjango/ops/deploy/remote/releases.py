@@ -19,9 +19,10 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict
 
+from . import durable
 from .provisioning import create_directory
 from .site import UNIT_DIRECTORY
-from .system import StepFailed, progress, read_text, run, try_run, write_text
+from .system import StepFailed, progress, read_text, run, try_run
 
 if TYPE_CHECKING:
     from subprocess import CompletedProcess
@@ -96,7 +97,7 @@ def _python(site: Site, release: Release) -> Path:
 
 def upload(site: Site, offset: int, data: str) -> None:
     """Store one chunk of the archive of the project's code. `data` is in Base64."""
-    site.records.mkdir(mode=0o700, parents=True, exist_ok=True)
+    durable.make_directory(site.records, 0o700)
     with _archive_path(site).open("ab" if offset else "wb") as file:
         file.write(base64.b64decode(data))
 
@@ -117,21 +118,19 @@ def build(site: Site, release: Release, packages: str) -> Build:
 
 def _unpack(site: Site, release_id: str) -> None:
     directory = site.releases / release_id
-    _record_path(site, release_id).unlink(missing_ok=True)
-    if directory.exists():
-        shutil.rmtree(directory)
-    directory.mkdir(parents=True)
+    _delete(site, release_id)
+    durable.make_directory(directory)
     shutil.chown(directory, site.name)
     with _archive_path(site).open("rb") as archive:
         run(["tar", "-xzmf", "-"], user=site.name, cwd=directory, stdin=archive)
-    _archive_path(site).unlink()
+    durable.remove(_archive_path(site))
 
 
 def _install_requirements(site: Site, release: Release, packages: str) -> str:
     environment_directory = _python(site, release).parents[1]
     run(["/usr/bin/python3", "-m", "venv", environment_directory], user=site.name)
     constraints = environment_directory / "constraints.txt"
-    write_text(constraints, packages)
+    durable.write_text(constraints, packages)
     pip = ["-m", "pip", "--disable-pip-version-check", "--no-input"]
     _run_python(
         site,
@@ -205,6 +204,9 @@ def finish(site: Site, release: Release, result: Build) -> str:
     if release["has_static_files"]:
         progress("Collecting static files.")
         _run_python(site, release, ["manage.py", "collectstatic", "--no-input", "--skip-checks"])
+        if static_root := result["paths"]["static_root"]:
+            # It may be on a network file system, where root has no privileges.
+            durable.sync_file_systems(static_root, user=site.name)
     progress("Running check --deploy.")
     check = _run_python(site, release, ["manage.py", "check", "--deploy"])
     directory = site.releases / release["id"]
@@ -213,8 +215,8 @@ def finish(site: Site, release: Release, result: Build) -> str:
     try_run([_python(site, release), *compile_all], user=site.name)
     run(["chown", "-R", "--no-dereference", f"root:{site.name}", directory])
     run(["chmod", "-R", "g+rX,go-w", directory])
-    run(["sync", "--file-system", directory])
-    write_text(_record_path(site, release["id"]), json.dumps(result), mode=0o600)
+    durable.sync_file_systems(directory)
+    durable.write_text(_record_path(site, release["id"]), json.dumps(result), mode=0o600)
     return check.stderr.strip()
 
 
@@ -260,5 +262,12 @@ def prune(site: Site, release_id: str) -> None:
     ]
     others.sort(key=lambda directory: directory.stat().st_mtime, reverse=True)
     for directory in others[RELEASES_KEPT - 1 :]:
-        _record_path(site, directory.name).unlink(missing_ok=True)
+        _delete(site, directory.name)
+
+
+def _delete(site: Site, release_id: str) -> None:
+    # Delete the record first, so that a partly deleted release never counts as complete.
+    durable.remove(_record_path(site, release_id))
+    directory = site.releases / release_id
+    if directory.exists():
         shutil.rmtree(directory)

@@ -6,8 +6,9 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from . import durable
 from .site import UNIT_DIRECTORY
-from .system import StepFailed, quote_output, read_text, run, try_run, write_text
+from .system import StepFailed, quote_output, read_text, run, try_run
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -31,7 +32,7 @@ def install_files(site: Site, files: Files) -> None:
     modes = {site.env_file: 0o640, site.manage_script: 0o755}
     for name, text in files.items():
         path = Path(name)
-        write_text(path, text, mode=modes.get(path, 0o644), group_of=site.name)
+        durable.write_text(path, text, mode=modes.get(path, 0o644), group_of=site.name)
     run(["systemctl", "daemon-reload"])
 
 
@@ -41,7 +42,15 @@ def remove_other_units(site: Site, files: Files) -> None:
         path = UNIT_DIRECTORY / unit
         if path.exists() and str(path) not in files:
             run(["systemctl", "disable", "--now", unit])
-            path.unlink()
+            sync_enabled_units()
+            durable.remove(path)
+
+
+def sync_enabled_units() -> None:
+    """Sync the symbolic links that `systemctl enable` creates and `systemctl disable` deletes."""
+    for directory in (*UNIT_DIRECTORY.glob("*.wants"), UNIT_DIRECTORY):
+        if directory.is_dir():
+            durable.sync_directory(directory)
 
 
 def permanent_units(site: Site, files: Files) -> list[str]:
@@ -94,6 +103,7 @@ class StartedUnit:
             advice=f"For the reason, run 'journalctl -u {unit}' on this machine.",
         )
         self._invocation_id = get_property(unit, "InvocationID")
+        sync_enabled_units()
 
     def check(self) -> None:
         """Raise `StepFailed` if the unit has exited, even if systemd has started it again."""

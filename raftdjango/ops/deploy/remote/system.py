@@ -1,4 +1,4 @@
-"""Run programs, write files and report progress on a machine."""
+"""Run programs, read files and report progress on a machine."""
 
 from __future__ import annotations
 
@@ -93,28 +93,3 @@ def read_text(path: str | Path) -> str | None:
         return Path(path).read_bytes().decode(errors="surrogateescape")
     except FileNotFoundError:
         return None
-
-
-def write_text(path: Path, text: str, *, mode: int = 0o644, group_of: str = "root") -> None:
-    """Replace a file atomically and durably. It belongs to root and to the given user's group."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    temporary_path = path.with_name(f".{path.name}.new")
-    temporary_path.unlink(missing_ok=True)
-    descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        os.fchown(descriptor, 0, pwd.getpwnam(group_of).pw_gid)
-        os.fchmod(descriptor, mode)
-        file.write(text.encode(errors="surrogateescape"))
-        file.flush()
-        os.fsync(descriptor)
-    temporary_path.replace(path)
-    sync_directory(path.parent)
-
-
-def sync_directory(directory: Path) -> None:
-    """Make the creation, renaming or deletion of a file in the directory durable."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -15,7 +15,15 @@ from types import SimpleNamespace
 
 from raftdjango.ops.deploy import console, deployment, preflight, rollout, source
 from raftdjango.ops.deploy.config import Config
-from raftdjango.ops.deploy.remote import activation, probes, releases, services, survey, system
+from raftdjango.ops.deploy.remote import (
+    activation,
+    durable,
+    probes,
+    releases,
+    services,
+    survey,
+    system,
+)
 from raftdjango.ops.deploy.remote.site import Site
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.operation import Dialog
@@ -348,6 +356,10 @@ class Fleet:
         archive.write_text(json.dumps(self.project))
         return json.dumps([self.project, self.config.nodes])
 
+    def _sync_directory(self, directory):
+        if directory != self.current.unit_directory:  # `systemctl` already counts as a step.
+            self.step("change")
+
     def _patch(self, monkeypatch):
         def run(command, **options):
             return self.current.run(command)
@@ -373,18 +385,16 @@ class Fleet:
         replacements = {
             # Without `subprocess`, no path through the code can run a program on this computer.
             system: {"subprocess": None},
+            durable: {"write_text": write_text, "sync_directory": self._sync_directory},
             services: {
                 "run": run,
                 "try_run": run,
-                "write_text": write_text,
                 "runs_in": runs_in,
                 "uptime_s": lambda unit: 0,
                 "UNIT_DIRECTORY": None,
             },
             activation: {
                 "try_run": run,
-                "write_text": write_text,
-                "sync_directory": lambda directory: self.step("change"),
                 "progress": lambda text: self.current.say(text),
                 "time": clock,
                 "UNIT_DIRECTORY": None,

@@ -32,7 +32,9 @@ class Host:
 
 @pytest.fixture
 def hosts(tmp_path, monkeypatch):
-    monkeypatch.setattr(provisioning, "write_text", lambda path, text, **_: path.write_text(text))
+    monkeypatch.setattr(
+        provisioning.durable, "write_text", lambda path, text, **_: path.write_text(text)
+    )
     monkeypatch.setattr(provisioning, "progress", lambda text: None)
     return [Host(node, tmp_path / node) for node in HOSTS]
 

@@ -1,0 +1,59 @@
+"""What a deploy has reported survives a power cut. The disk is real, and systemd is simulated."""
+
+import pytest
+
+from raftdjango.ops.deploy.remote import activation, durable, services
+from raftdjango.ops.deploy.remote.durable import sync_directory, write_text
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.ops.deploy.fleet import RAFTNODE, WEB, Fleet
+
+
+@pytest.fixture
+def fleet(disk, monkeypatch):
+    """One machine that runs release A, and writes its files with the deploy's real functions."""
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.production")
+    fleet = Fleet(disk.path, monkeypatch, size=1)
+    monkeypatch.setattr(durable, "sync_directory", sync_directory)
+    monkeypatch.setattr(fleet.hosts["n1"], "write", write_text)
+    fleet.deploy("A")
+    disk.sync()
+    return fleet
+
+
+def cut_power(host, disk):
+    host.power_off()
+    disk.cut()
+    host.boot()
+
+
+def test_failed_release_returns_to_the_release_that_was_running_before_the_cut(fleet, disk):
+    fleet.deploy("B", allow_downtime=True)
+    cut_power(fleet.hosts["n1"], disk)
+    with pytest.raises(OperationAborted, match="back in service with the previous release"):
+        fleet.deploy("C", crashes=WEB, allow_downtime=True)
+    fleet.assert_runs("B")
+
+
+def test_completed_rollback_stays_complete(fleet, disk):
+    host = fleet.hosts["n1"]
+    with pytest.raises(OperationAborted, match="back in service with the previous release"):
+        fleet.deploy("B", crashes=WEB, allow_downtime=True)
+    cut_power(host, disk)
+    fleet.assert_runs("A")
+    assert activation.active_release(host.site) is not None
+
+
+def test_started_unit_stays_enabled(fleet, disk, monkeypatch):
+    host = fleet.hosts["n1"]
+    link = host.unit_directory / "multi-user.target.wants" / RAFTNODE
+
+    def systemctl(command, **options):
+        if "enable" in command:
+            link.parent.mkdir()
+            link.symlink_to(host.unit_directory / RAFTNODE)
+        return host.run(command)
+
+    monkeypatch.setattr(services, "run", systemctl)
+    services.StartedUnit(RAFTNODE)
+    cut_power(host, disk)
+    assert link.exists()

@@ -1,0 +1,35 @@
+"""Unsynced files that a power failure leaves behind cause no harm."""
+
+import os
+
+import pytest
+from django.core.files.storage import FileSystemStorage
+
+from raftdjango.data_dir import layout
+from raftdjango.data_dir.lock import last_exit_reason
+from raftdjango.fileio.locations import LocalStorageLocation
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"), [(b"", None), (bytes(9), None), (b"Caf\xc3\0\0", "Caf\ufffd")]
+)
+def test_incomplete_exit_reason_is_tolerated(tmp_path, content, reason):
+    (tmp_path / layout.EXIT_REASON).write_bytes(content)
+    assert last_exit_reason(tmp_path) == reason
+
+
+def test_upload_deletes_only_abandoned_partial_files_of_raftdjango(tmp_path):
+    location = LocalStorageLocation("the storage", FileSystemStorage(tmp_path), 0o600)
+
+    def upload(name):
+        with location.temporary_name(name) as temporary_name:
+            (tmp_path / temporary_name).touch()
+        return tmp_path / temporary_name
+
+    abandoned, in_progress, foreign = upload("monday"), upload("tuesday"), tmp_path / "video.part"
+    in_progress.touch()
+    for path in (abandoned, foreign):
+        path.touch()
+        os.utime(path, (0, 0))
+    upload("wednesday")
+    assert set(tmp_path.glob("*.part")) == {in_progress, foreign}

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.ops.backups.daily import back_up_site
+from raftdjango.ops.backups.daily import back_up_site, backups_of_other_series, local_series
 from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.restore import rehearsal
+
+logger = logging.getLogger("raftdjango.celery")
 
 TIMEOUT_S = 30.0
 
@@ -18,7 +21,18 @@ def back_up(folder: str, keep: int) -> list[str]:
 
     Return the paths of the new backups.
     """
-    return back_up_site(Path(folder), keep, asked_by="the nightly maintenance")
+    directory = Path(folder)
+    series = local_series("task")
+    if names := backups_of_other_series(directory, series):
+        logger.warning(
+            "%s contains daily backups without '%s' in their names, such as %s. This task will "
+            "never delete them. If they are earlier backups of this site, move or delete them once "
+            "you no longer need them.",
+            directory,
+            series,
+            names[-1],
+        )
+    return back_up_site(directory, keep, asked_by="the nightly maintenance", series=series)
 
 
 def rehearse() -> dict[str, int]:

@@ -4,10 +4,10 @@ In a directory, a backup is named `GROUP-RUN.sqlite3`, and `restore DIRECTORY --
 newest backup of each database. In a remote storage, it is named `RUN/ALIAS.sqlite3`, so that
 `restore RUN --all --storage ALIAS` restores one day's backups.
 
-For `autobackup`, `RUN` is `TIME-cluster-ID`, and a cluster deletes only the backups that have its
-own id. A staging site that shares the location therefore cannot delete production's backups. A
-recovered site also has a new cluster id, so its earlier backups remain until the operator deletes
-them. For the Celery task, `RUN` is only `TIME`, because the task's file names are released.
+`RUN` is `TIME-SERIES`, where the series contains the cluster id (see `nightly_files.py`). Retention
+deletes only backups of the same series, so a staging site that shares the location cannot delete
+production's backups. A recovered site also has a new cluster id, so its earlier backups remain
+until the operator deletes them, as do backups that have no series.
 
 If all machines are lost and the site is started again without a restore, its daily backups are
 empty. They must not displace the backups of the lost site, which may be the only copy of its data.
@@ -28,6 +28,7 @@ from django.utils import timezone
 from raftdjango.archive.reader import main_group
 from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, group_of, replicated_aliases
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.fileio.progress import no_progress
@@ -43,11 +44,11 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.restore.nightly_files import (
-    CLUSTER_ID_DIGITS,
-    cluster_of_run,
-    files_by_cluster,
+    files_by_series,
     format_run_name,
+    format_series,
     migration_times,
+    series_of_run,
     was_created_after,
 )
 from raftdjango.ops.restore.pending import begin_restore
@@ -56,6 +57,7 @@ from raftdjango.sql.integrity import may_be_corruption
 
 if TYPE_CHECKING:
     from raftdjango.fileio.locations import StorageLocation
+    from raftdjango.ops.restore.nightly_files import Writer
 
 logger = logging.getLogger("raftdjango")
 
@@ -88,8 +90,8 @@ def check_writable(destination: Path | StorageLocation) -> None:
         )
 
 
-def local_cluster() -> str:
-    """Return the abbreviated id of this site's cluster, which is that of its main database."""
+def local_series(writer: Writer) -> str:
+    """Return the series of this site's backups, which contains its main database's cluster id."""
     aliases = {group_of(alias): alias for alias in replicated_aliases()}
     path = database_path(aliases[main_group(aliases)])
     state = local_state(path)
@@ -98,32 +100,32 @@ def local_cluster() -> str:
             f"No backup was made, because {path} cannot be read or does not belong to a cluster "
             "yet. To see whether this machine's raftnode is ready, run: manage.py raftctl status"
         )
-    return state.cluster_id.hex()[:CLUSTER_ID_DIGITS]
+    return format_series(writer, state.cluster_id)
 
 
-def backups_of_other_clusters(destination: Path | StorageLocation, cluster: str) -> list[str]:
-    """Return the names of the daily backups that `cluster` will never delete."""
+def backups_of_other_series(destination: Path | StorageLocation, series: str) -> list[str]:
+    """Return the names of the daily backups that do not belong to `series`."""
     names: list[str] = []
     if isinstance(destination, Path):
         for alias in replicated_aliases():
-            for owner, files in files_by_cluster(destination, group_of(alias)).items():
-                if owner != cluster:
+            for owner, files in files_by_series(destination, group_of(alias)).items():
+                if owner != series:
                     names += [file.name for file in files]
     else:
         runs, _ = destination.list("")
         for run in runs:
-            if cluster_of_run(run) not in {None, cluster}:
+            if series_of_run(run) not in {None, series}:
                 _, file_names = destination.list(run)
                 names += [f"{run}/{file_name}" for file_name in file_names]
     return sorted(names)
 
 
 def back_up_site(
-    destination: Path | StorageLocation, keep: int, *, asked_by: str, cluster: str = ""
+    destination: Path | StorageLocation, keep: int, *, asked_by: str, series: str
 ) -> list[str]:
     """Back up each database, delete all but its newest `keep` backups, and return the new names.
 
-    `cluster` is included in the names. Only backups with the same value are counted and deleted.
+    `series` is included in the names. Only backups with the same value are counted and deleted.
 
     If `keep` is 0, delete nothing.
 
@@ -131,13 +133,13 @@ def back_up_site(
     """
     if keep < 0:
         raise ValueError(f"The number of backups to keep cannot be negative: {keep}.")
-    run_name = format_run_name(datetime.now(UTC), cluster)
+    run_name = format_run_name(datetime.now(UTC), series)
     names = []
     failures = []
     for alias in backup_order():
         try:
             if isinstance(destination, Path):
-                names.append(_back_up_to_directory(alias, destination, cluster, keep, asked_by))
+                names.append(_back_up_to_directory(alias, destination, series, keep, asked_by))
             else:
                 names.append(_back_up_to_storage(alias, destination, run_name, keep, asked_by))
         except (OperationAborted, Unreachable, LocationError, OSError, sqlite3.Error) as error:
@@ -160,19 +162,20 @@ def _write_restorable_backup(alias: str, target: Path) -> int:
 
 
 def _back_up_to_directory(
-    alias: str, directory: Path, cluster: str, keep: int, asked_by: str
+    alias: str, directory: Path, series: str, keep: int, asked_by: str
 ) -> str:
     group = group_of(alias)
-    target = directory / f"{group}-{format_run_name(timezone.now(), cluster)}.sqlite3"
+    target = directory / f"{group}-{format_run_name(timezone.now(), series)}.sqlite3"
+    unsynced.remove_abandoned(directory, f"{group}-*-{series}.unverified*")
     index = _write_restorable_backup(alias, target)
     record_backup(alias, index, str(target), asked_by=asked_by)
     current_times = migration_times(target)
-    backups = files_by_cluster(directory, group).get(cluster, [])
+    backups = files_by_series(directory, group).get(series, [])
     for expired in reversed(backups[:-keep]):
         if _may_be_from_earlier_site(expired, current_times):
             break
         if expired != target:  # The new backup sorts first if this machine's clock is far behind.
-            expired.unlink(missing_ok=True)
+            unsynced.remove(expired)  # If it reappears, the next run deletes it again.
     return str(target)
 
 
@@ -189,7 +192,7 @@ def _back_up_to_storage(
         name = upload(storage, name_in(run_name), path, no_progress, no_progress)
     record_backup(alias, index, f"{name} in {storage.label}", asked_by=asked_by)
     directories, _ = storage.list("")
-    runs = sorted(run for run in directories if cluster_of_run(run) == cluster_of_run(run_name))
+    runs = sorted(run for run in directories if series_of_run(run) == series_of_run(run_name))
     backups = [name_in(run) for run in runs if storage.exists(name_in(run))]
     for expired in reversed(backups[:-keep]):
         with downloaded(storage, expired, no_progress) as path:

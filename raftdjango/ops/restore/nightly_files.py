@@ -1,11 +1,16 @@
-"""Names the daily backups, and selects a backup from the directory that contains them."""
+"""Names the daily backups, and selects a backup from the directory that contains them.
+
+Each name ends with a *series*, which identifies the writer: `cluster-ID` for a cluster's
+`raftctl autobackup`, and `task-ID` for its Celery task. Up to release 0.5, the task wrote names
+without a series.
+"""
 
 from __future__ import annotations
 
 import re
 import sqlite3
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from django.utils.translation import gettext
 
@@ -20,31 +25,39 @@ if TYPE_CHECKING:
 
 TIME_FORMAT = "%Y%m%dT%H%M%S%f"
 CLUSTER_ID_DIGITS = 8
-_RUN_NAME = re.compile(rf"[0-9]{{8}}T[0-9]{{12}}(?:-cluster-([0-9a-f]{{{CLUSTER_ID_DIGITS}}}))?")
+Writer = Literal["cluster", "task"]
+_RUN_NAME = re.compile(
+    rf"[0-9]{{8}}T[0-9]{{12}}(?:-((?:cluster|task)-[0-9a-f]{{{CLUSTER_ID_DIGITS}}}))?"
+)
 
 
-def format_run_name(time: datetime, cluster: str) -> str:
-    """Return the part of a daily backup's name that says when and by which cluster it was made."""
-    return f"{time:{TIME_FORMAT}}-cluster-{cluster}" if cluster else f"{time:{TIME_FORMAT}}"
+def format_series(writer: Writer, cluster_id: bytes) -> str:
+    """Return the name of the series of backups that a cluster's command or task writes."""
+    return f"{writer}-{cluster_id.hex()[:CLUSTER_ID_DIGITS]}"
 
 
-def cluster_of_run(run_name: str) -> str | None:
-    """Return the abbreviated cluster id in a name that `format_run_name()` has returned.
+def format_run_name(time: datetime, series: str) -> str:
+    """Return the part of a daily backup's name that says when and by whom it was made."""
+    return f"{time:{TIME_FORMAT}}-{series}"
 
-    Return "" if the name has no cluster id, as in the backups of the Celery task. Return None for
-    any other name, such as `TIME-before-upgrade`, which an operator has chosen.
+
+def series_of_run(run_name: str) -> str | None:
+    """Return the series in a name that `format_run_name()` has returned.
+
+    Return "" if the name is only a time. Return None for any other name, such as
+    `TIME-before-upgrade`, which an operator has chosen.
     """
     match = _RUN_NAME.fullmatch(run_name)
     return None if match is None else match[1] or ""
 
 
-def files_by_cluster(directory: Path, group: str) -> dict[str, list[Path]]:
-    """Return each cluster's backups of a group, oldest first. Omit files named by an operator."""
+def files_by_series(directory: Path, group: str) -> dict[str, list[Path]]:
+    """Return a group's backups in each series, oldest first. Omit files named by an operator."""
     files: dict[str, list[Path]] = {}
     for file in nightly_files(directory, group):
-        cluster = cluster_of_run(file.stem.removeprefix(f"{group}-"))
-        if cluster is not None:
-            files.setdefault(cluster, []).append(file)
+        series = series_of_run(file.stem.removeprefix(f"{group}-"))
+        if series is not None:
+            files.setdefault(series, []).append(file)
     return files
 
 
@@ -86,8 +99,8 @@ def newest_file(directory: Path, group: str) -> Path | None:
 def _check_single_cluster(directory: Path, group: str) -> None:
     # The newest backup may come from a staging site. Nothing in the files distinguishes a staging
     # site from a site that was restored onto new machines, so the operator has to choose.
-    clusters = files_by_cluster(directory, group)
-    if len(clusters) > 1:
+    newest_files = _newest_file_of_each_cluster(directory, group)
+    if len(newest_files) > 1:
         raise OperationAborted(
             gettext(
                 "Nothing was changed, because %(directory)s may contain daily backups of more than "
@@ -97,9 +110,21 @@ def _check_single_cluster(directory: Path, group: str) -> None:
             )
             % {
                 "directory": directory,
-                "files": ", ".join(files[-1].name for files in clusters.values()),
+                "files": ", ".join(file.name for file in newest_files),
             }
         )
+
+
+def _newest_file_of_each_cluster(directory: Path, group: str) -> list[Path]:
+    newest_by_cluster: dict[str, Path] = {}
+    all_series = files_by_series(directory, group)
+    for series, files in sorted(all_series.items(), key=lambda item: item[1][-1]):
+        writer, _, cluster = series.partition("-")
+        if writer == "task":
+            # After an upgrade, the task's series continues its earlier backups, which have no id.
+            newest_by_cluster.pop("", None)
+        newest_by_cluster[cluster] = files[-1]
+    return list(newest_by_cluster.values())
 
 
 def was_created_after(later_times: list[str] | None, earlier_times: list[str] | None) -> bool:

@@ -154,12 +154,16 @@ def create_undo_point(
         raise OperationAborted(
             gettext("This machine's database is corrupt: %(error)s.") % {"error": error}
         ) from error
-    older_backups = sorted(
-        set(directory.glob(layout.UNDO_BACKUP.format("*"))) - {file}, reverse=True
-    )
+    _prune_undo_backups(file)
+    return UndoPoint(file=file, file_index=index)
+
+
+def _prune_undo_backups(newest: Path) -> None:
+    # Match the whole timestamp, so that a backup that an operator has renamed is kept.
+    pattern = layout.UNDO_BACKUP.format(f"{'[0-9]' * 8}T{'[0-9]' * 12}")
+    older_backups = sorted(set(newest.parent.glob(pattern)) - {newest}, reverse=True)
     for backup in older_backups[UNDO_BACKUPS_MAX - 1 :]:
         unsynced.remove(backup)
-    return UndoPoint(file=file, file_index=index)
 
 
 def find_archive_undo(alias: str, timeline: Timeline, restore_index: int) -> ArchiveUndo:

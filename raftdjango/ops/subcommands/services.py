@@ -18,9 +18,9 @@ from raftdjango.ops.alerts.monitor import Monitor
 from raftdjango.ops.backups.backup import check_not_diverged
 from raftdjango.ops.backups.daily import (
     back_up_site,
-    backups_of_other_clusters,
+    backups_of_other_series,
     check_writable,
-    local_cluster,
+    local_series,
     open_destination,
 )
 from raftdjango.ops.cron.jobs import Job, JobNotRun
@@ -114,11 +114,11 @@ class AutoBackup(Operation):
         files: list[str] = []
 
         def back_up() -> None:
-            cluster = local_cluster()
-            self._warn_about_other_clusters(destination, cluster)
+            series = local_series("cluster")
+            self._warn_about_other_series(destination, series)
             files.extend(
                 back_up_site(
-                    destination, settings.backups_keep, asked_by="the daily backup", cluster=cluster
+                    destination, settings.backups_keep, asked_by="the daily backup", series=series
                 )
             )
 
@@ -135,11 +135,11 @@ class AutoBackup(Operation):
                 "another backup, add --force."
             )
 
-    def _warn_about_other_clusters(self, destination: Path | StorageLocation, cluster: str) -> None:
+    def _warn_about_other_series(self, destination: Path | StorageLocation, series: str) -> None:
         with suppress(LocationError, OSError):  # The backup itself reports an unusable location.
-            if names := backups_of_other_clusters(destination, cluster):
+            if names := backups_of_other_series(destination, series):
                 self.dialog.warn(
-                    f"The BACKUPS location contains daily backups without 'cluster-{cluster}' in "
+                    f"The BACKUPS location contains daily backups without '{series}' in "
                     f"their names, such as {names[-1]}. This site will never delete them. If they "
                     "are earlier backups of this site, move or delete them once you no longer need "
                     "them. If another site writes them, give that site its own location."

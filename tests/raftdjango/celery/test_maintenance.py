@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -14,8 +15,9 @@ from raftdjango.ops.backups import daily
 from raftdjango.ops.errors import OperationAborted
 
 
-def test_diverged_node_neither_creates_nor_deletes_backups(tmp_path, transactional_db):
-    old = tmp_path / "default-20260101T000000000000.sqlite3"
+def test_diverged_node_neither_creates_nor_deletes_backups(tmp_path, transactional_db, monkeypatch):
+    monkeypatch.setattr(daily, "local_state", lambda path: SimpleNamespace(cluster_id=b"\xaa" * 16))
+    old = tmp_path / "default-20260101T000000000000-task-aaaaaaaa.sqlite3"
     old.touch()
     with (
         patch(
@@ -27,29 +29,59 @@ def test_diverged_node_neither_creates_nor_deletes_backups(tmp_path, transaction
     assert list(tmp_path.iterdir()) == [old]
 
 
-def test_retention_ignores_backups_of_a_database_with_a_similar_name(tmp_path):
+@pytest.fixture
+def back_up_as(monkeypatch, tmp_path):
+    """A function that runs the task as the given cluster, and returns the new backup."""
+    monkeypatch.setattr(daily, "backup_order", lambda: ["default"])
+    monkeypatch.setattr(daily, "_write_restorable_backup", lambda alias, target: target.touch())
+    monkeypatch.setattr(daily, "record_backup", lambda *args, **kwargs: None)
+
+    def run(cluster, keep=1):
+        state = SimpleNamespace(cluster_id=bytes.fromhex(cluster * 32))
+        monkeypatch.setattr(daily, "local_state", lambda path: state)
+        (name,) = back_up(str(tmp_path), keep)
+        return Path(name)
+
+    return run
+
+
+def test_sites_that_share_a_directory_prune_only_their_own_backups(back_up_as, tmp_path):
+    backups = [back_up_as(cluster) for cluster in "abab"]
+    assert set(tmp_path.iterdir()) == set(backups[2:])
+
+
+@pytest.mark.parametrize("series", ["", "-cluster-aaaaaaaa"])
+def test_backup_of_another_series_is_kept_and_reported(back_up_as, tmp_path, caplog, series):
+    other = tmp_path / f"default-20200101T000000000000{series}.sqlite3"
+    other.touch()
+    back_up_as("a")
+    assert other.exists()
+    assert other.name in caplog.text
+
+    other.unlink()
+    caplog.clear()
+    back_up_as("a")
+    assert not caplog.text
+
+
+def test_retention_ignores_backups_of_a_database_with_a_similar_name(back_up_as, tmp_path):
     old, *others = (
-        tmp_path / f"{group}-20200101T000000000000.sqlite3"
+        tmp_path / f"{group}-20200101T000000000000-task-aaaaaaaa.sqlite3"
         for group in ("default", "default-1", "default-3")
     )
     for file in (old, *others):
         file.touch()
-    with (
-        patch.object(daily, "backup_order", return_value=["default"]),
-        patch.object(daily, "_write_restorable_backup", lambda alias, target: target.touch()),
-        patch.object(daily, "record_backup"),
-    ):
-        back_up(str(tmp_path), keep=0)
-        assert old.exists()
-        (new,) = back_up(str(tmp_path), keep=1)
-    assert set(tmp_path.iterdir()) == {Path(new), *others}
+    back_up_as("a", keep=0)
+    assert old.exists()
+    new = back_up_as("a")
+    assert set(tmp_path.iterdir()) == {new, *others}
 
 
-def test_negative_keep_is_rejected(tmp_path):
+def test_negative_keep_is_rejected(back_up_as, tmp_path):
     with pytest.raises(ValueError, match="cannot be negative"):
         maintenance(backups=str(tmp_path), keep=-1)
     with pytest.raises(ValueError, match="cannot be negative"):
-        back_up(str(tmp_path), keep=-1)
+        back_up_as("a", keep=-1)
 
 
 def test_verify_names_the_database_that_has_diverged():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -26,6 +27,8 @@ from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.subcommands import services
 from raftdjango.ops.subcommands.operation import Dialog
+
+SERIES = "task-0123abcd"
 
 
 @pytest.fixture
@@ -57,10 +60,10 @@ def test_failing_database_keeps_its_backups_and_does_not_stop_the_others(failing
     storage = InMemoryStorage()
     storage.save("by-hand/other.sqlite3", ContentFile(b"data"))
     location = StorageLocation("the bucket", storage)
-    old_default, old_other = daily.back_up_site(location, 1, asked_by="")
+    old_default, old_other = daily.back_up_site(location, 1, asked_by="", series=SERIES)
     failing_aliases["default"] = error("The disk is full.")
     with pytest.raises(OperationAborted, match=r"database default .* The disk is full"):
-        daily.back_up_site(location, 1, asked_by="")
+        daily.back_up_site(location, 1, asked_by="", series=SERIES)
     assert storage.exists(old_default)
     assert not storage.exists(old_other)
     runs, _ = storage.listdir("")
@@ -69,8 +72,8 @@ def test_failing_database_keeps_its_backups_and_does_not_stop_the_others(failing
 
 
 def test_new_backup_is_kept_even_if_others_have_later_names(failing_aliases, tmp_path):
-    (tmp_path / "default-29990101T000000000000.sqlite3").touch()
-    names = daily.back_up_site(tmp_path, 1, asked_by="")
+    (tmp_path / f"default-29990101T000000000000-{SERIES}.sqlite3").touch()
+    names = daily.back_up_site(tmp_path, 1, asked_by="", series=SERIES)
     assert set(names) < set(map(str, tmp_path.iterdir()))
 
 
@@ -78,7 +81,7 @@ def test_new_backup_is_kept_even_if_others_have_later_names(failing_aliases, tmp
 def test_backup_that_an_operator_has_named_is_kept(failing_aliases, tmp_path, time):
     backup = tmp_path / f"default-{time}.sqlite3"
     backup.touch()
-    names = daily.back_up_site(tmp_path, 1, asked_by="")
+    names = daily.back_up_site(tmp_path, 1, asked_by="", series=SERIES)
     assert set(map(str, tmp_path.iterdir())) == {*names, str(backup)}
 
 
@@ -88,23 +91,64 @@ def test_site_that_started_empty_keeps_the_backups_of_the_lost_site(
 ):
     storage = InMemoryStorage() if is_remote else FileSystemStorage(tmp_path)
     destination = StorageLocation("the bucket", storage) if is_remote else tmp_path
-    lost_site = [name for _ in range(2) for name in daily.back_up_site(destination, 2, asked_by="")]
+    lost_site = [
+        name
+        for _ in range(2)
+        for name in daily.back_up_site(destination, 2, asked_by="", series=SERIES)
+    ]
     migration["applied"] = "2026-01-01 00:00:00"
-    new_site = [name for _ in range(3) for name in daily.back_up_site(destination, 2, asked_by="")]
+    new_site = [
+        name
+        for _ in range(3)
+        for name in daily.back_up_site(destination, 2, asked_by="", series=SERIES)
+    ]
     assert list(filter(storage.exists, lost_site + new_site)) == lost_site + new_site[2:]
 
 
+def test_only_own_abandoned_unverified_backups_are_deleted(failing_aliases, tmp_path):
+    abandoned = tmp_path / f"default-20250101T030000000000-{SERIES}.unverified"
+    in_progress = tmp_path / f"default-20250102T030000000000-{SERIES}.unverified"
+    foreign = tmp_path / "default-20250101T030000000000-task-ffffffff.unverified"
+    in_progress.touch()
+    for path in (abandoned, foreign):
+        path.touch()
+        os.utime(path, (0, 0))
+    daily.back_up_site(tmp_path, 1, asked_by="", series=SERIES)
+    assert set(tmp_path.glob("*.unverified")) == {in_progress, foreign}
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "is_one_site"),
+    [
+        ("", "-task-aaaaaaaa", True),
+        ("-task-aaaaaaaa", "-cluster-aaaaaaaa", True),
+        ("-task-aaaaaaaa", "", False),
+        ("", "-cluster-aaaaaaaa", False),
+        ("-task-aaaaaaaa", "-task-bbbbbbbb", False),
+    ],
+)
+def test_restore_accepts_several_series_only_from_one_site(tmp_path, earlier, later, is_one_site):
+    (tmp_path / f"default-20250101T030000000000{earlier}.sqlite3").touch()
+    newest = tmp_path / f"default-20250102T030000000000{later}.sqlite3"
+    newest.touch()
+    if is_one_site:
+        assert newest_file(tmp_path, "default") == newest
+    else:
+        with pytest.raises(OperationAborted, match="more than one site"):
+            newest_file(tmp_path, "default")
+
+
 def test_corrupt_backup_is_deleted_when_it_expires(failing_aliases, tmp_path):
-    backup = tmp_path / "default-20250101T030000000000.sqlite3"
+    backup = tmp_path / f"default-20250101T030000000000-{SERIES}.sqlite3"
     backup.write_bytes(b"This is not a database." * 100)
-    daily.back_up_site(tmp_path, 1, asked_by="")
+    daily.back_up_site(tmp_path, 1, asked_by="", series=SERIES)
     assert not backup.exists()
 
 
 def test_backup_that_cannot_be_opened_is_kept(failing_aliases, tmp_path):
-    backup = tmp_path / "default-20250101T030000000000.sqlite3"
+    backup = tmp_path / f"default-20250101T030000000000-{SERIES}.sqlite3"
     backup.symlink_to(tmp_path / "unmounted" / "backup.sqlite3")
-    daily.back_up_site(tmp_path, 1, asked_by="")
+    daily.back_up_site(tmp_path, 1, asked_by="", series=SERIES)
     assert backup.is_symlink()
 
 
@@ -131,7 +175,7 @@ def test_restore_finds_the_backups_of_a_run_in_a_bucket(failing_aliases, setting
         "OPTIONS": {"location": "/bucket"},
     }
     settings.STORAGES = settings.STORAGES | {"bucket": bucket}
-    names = daily.back_up_site(daily.open_destination("bucket"), 1, asked_by="")
+    names = daily.back_up_site(daily.open_destination("bucket"), 1, asked_by="", series=SERIES)
     source = Source(file=names[0].split("/")[0], storage="bucket")
     reader = SourceReader(source, Scope.READ_SITE, ["default", "other"])
     for alias in ("default", "other"):
@@ -180,7 +224,7 @@ def test_site_deletes_only_its_own_backups_and_warns_about_others(
 @pytest.mark.parametrize("uses_celery_task", [False, True])
 def test_restore_does_not_choose_between_sites(autobackup, tmp_path, uses_celery_task):
     if uses_celery_task:
-        production = daily.back_up_site(tmp_path, 1, asked_by="")
+        production = daily.back_up_site(tmp_path, 1, asked_by="", series=SERIES)
     else:
         production, _ = autobackup(b"p")
     staging, _ = autobackup(b"s")
@@ -200,7 +244,7 @@ def test_backup_that_fails_the_restore_check_is_never_selected(monkeypatch, tmp_
     monkeypatch.setattr(daily, "record_backup", mock.Mock())
     monkeypatch.setattr(daily, "back_up", lambda database, target, progress: target.touch())
     monkeypatch.setattr(daily, "begin_restore", mock.MagicMock())
-    (good,) = map(Path, daily.back_up_site(tmp_path, 2, asked_by=""))
+    (good,) = map(Path, daily.back_up_site(tmp_path, 2, asked_by="", series=SERIES))
     selected_during_check = []
 
     def reject(source, progress):
@@ -209,7 +253,7 @@ def test_backup_that_fails_the_restore_check_is_never_selected(monkeypatch, tmp_
 
     daily.begin_restore().__enter__().prepare = reject
     with pytest.raises(OperationAborted, match="cannot be replicated"):
-        daily.back_up_site(tmp_path, 2, asked_by="")
+        daily.back_up_site(tmp_path, 2, asked_by="", series=SERIES)
     assert list(tmp_path.iterdir()) == [good]
     assert selected_during_check == [good]
 

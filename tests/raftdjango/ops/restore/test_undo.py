@@ -44,6 +44,16 @@ def test_corruption_found_by_restore_is_reported_and_leaves_no_marker(
 
 
 @pytest.mark.usefixtures("on_a_node")
+def test_undo_backup_that_an_operator_has_renamed_is_kept(tmp_path: Path) -> None:
+    directory = tmp_path / "raft" / "default"
+    directory.mkdir(parents=True)
+    renamed = directory / "before-restore-20200101T000000000000-keep.sqlite3"
+    renamed.touch()
+    backups = [create_undo_point().file for _ in range(undo.UNDO_BACKUPS_MAX + 1)]
+    assert set(directory.iterdir()) == {renamed, *backups[1:]}
+
+
+@pytest.mark.usefixtures("on_a_node")
 def test_undo_backup_is_rejected_if_the_restore_needs_the_space(
     tmp_path: Path, monkeypatch
 ) -> None:

@@ -91,9 +91,8 @@ class WakeupConnection:
                 self._pending_tables = None
             self.is_pushing = True
             return list(response.tables_changed.tables)
-        # The releases that do not announce themselves (up to 0.4) do not know `WaitForChanges`.
-        if not response.welcome.release:
-            raise ConnectionLost("The raftnode cannot report changes.")
+        if not response.HasField("welcome"):
+            raise ConnectionLost("The raftnode rejected the request.")
         self._is_greeted = True
         return []
 

@@ -2,8 +2,8 @@
 
 One thread per process keeps a connection to the raftnode for each database that has listeners, and
 the raftnode pushes the names of changed tables. The thread also polls each database: slowly while
-the raftnode is pushing, and quickly while it is not, for example because it is down, runs release
-0.4, or does not exist in test mode.
+the raftnode is pushing, and quickly while it is not, for example because it is down or does not
+exist in test mode.
 
 Both the raftnode and the poll report a table as changed when they first hear of it. This covers the
 time between entering `on_table_change()` and the thread's first look at the table.

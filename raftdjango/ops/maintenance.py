@@ -64,7 +64,7 @@ def verify() -> tuple[dict[str, int], list[str]]:
                     f"{', '.join(diverged_tables)}."
                 )
             elif error:
-                # Text from the OS or from a 0.4 node might lack a final period.
+                # Text from the OS might lack a final period.
                 problems.append(
                     f"The database {alias!r} could not be compared on node {node}: "
                     f"{error.removesuffix('.')}."

@@ -25,8 +25,8 @@ def join_sentences(*texts: str) -> str:
 def with_reason(statement: str, reason: str) -> str:
     """Return a statement followed by its reason.
 
-    Release 0.4 words its reasons as lowercase clauses, such as "it has no source". A reason that
-    begins with a lowercase letter therefore follows a colon instead of starting a new sentence.
+    A reason from SQLite or from a stored file may be a lowercase clause, such as "disk I/O error".
+    Such a reason follows a colon instead of starting a new sentence.
     """
     if reason[:1].islower():
         return f"{statement.rstrip('.')}: {sentence(reason)}"

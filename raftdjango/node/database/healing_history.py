@@ -52,7 +52,7 @@ class HealingHistory:
 
     def on_healed(self, reason: str, *quarantined_paths: Path | None) -> str:
         """Log that a snapshot has replaced corrupt files, and return the `healed` status value."""
-        # Readers of the status, including release 0.4, display this value after "<node> has".
+        # Readers of the status display this value after "<node> has".
         summary = with_reason("healed itself from a snapshot.", reason)
         paths = [str(path) for path in quarantined_paths if path is not None]
         if paths:

@@ -143,8 +143,4 @@ def _short_id(cluster: ClusterInfo) -> str:
 
 
 def _describe_cluster(cluster: ClusterInfo) -> str:
-    if cluster.HasField("rows"):
-        size = f"{cluster.rows} rows"
-    else:
-        size = f"{cluster.applied_index} entries"
-    return f"{_short_id(cluster)} ({', '.join(cluster.names)}; {size})"
+    return f"{_short_id(cluster)} ({', '.join(cluster.names)}; {cluster.rows} rows)"

@@ -80,8 +80,6 @@ class PeerIdentity:
     """The random id of the node's data directory."""
     release: str = field(default=__version__, compare=False)
     """The release in the node's boot id. Releases up to 0.4 leave it empty."""
-    run: bytes = field(default=b"", compare=False)
-    """The boot id prefix that identifies the peer's process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +184,6 @@ def _parse_parties(parties: str) -> tuple[PeerIdentity, str, bytes, bytes]:
             nodes_digest,
             incarnation,
             release=boot[RANDOM_BYTES:].decode("ascii"),
-            run=boot[:PROCESS_ID_BYTES],
         )
         return sender, unquote(parts[3]), boot, _parse_hex(parts[9])
     except ValueError:

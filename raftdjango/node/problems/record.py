@@ -24,7 +24,7 @@ class Problem:
     """A description of a problem, the machine and databases that it affects, and the next step."""
 
     code: str
-    """The problem's code. A newer release may send an unknown code, and release 0.3 sends none."""
+    """The problem's code. A newer release may send an unknown code."""
     text: str
     """The description for the operator, as one or more complete sentences."""
     next_step: str = ""
@@ -92,7 +92,7 @@ class Problem:
     def from_member_json(cls, data: MemberProblem, machine: str | None, database: str) -> Problem:
         """Rebuild a problem from its JSON form in a member's row of the status."""
         return cls(
-            code=data.get("code", ""),
+            code=data["code"],
             text=data["text"],
             next_step=data["next_step"],
             machine=machine,

@@ -23,7 +23,6 @@ from raftdjango.node.replica.channel import (
     Channel,
 )
 from raftdjango.wire.peer_pb2 import Batch, CallEnvelope
-from raftdjango.wire.releases import OLDEST_SUPPORTED
 from raftdjango.wire.replica_pb2 import Frame
 
 if TYPE_CHECKING:
@@ -34,11 +33,7 @@ if TYPE_CHECKING:
     from raftdjango.node.link.client import OpenedStream
     from raftdjango.node.link.signing import Signer
 
-ADVICE_BY_ERROR_CODE = {
-    "http_404": f"If the server is a raftnode, upgrade it to raftdjango {OLDEST_SUPPORTED} or "
-    "later.",
-    NO_STREAM: "Any proxy between a replica and its source must forward the Upgrade header.",
-}
+PROXY_ADVICE = "Any proxy between a replica and its source must forward the Upgrade header."
 
 
 class SourceLost(ConnectionError):
@@ -73,7 +68,7 @@ class Uplink(Channel):
         try:
             opened = await open_stream(peer, "entries", signer, PeerIdentity(REPLICA), b"")
         except (CallFailed, InvalidSignature) as error:
-            advice = ADVICE_BY_ERROR_CODE.get(error.code, "")
+            advice = PROXY_ADVICE if error.code == NO_STREAM else ""
             raise SourceLost(join_sentences(str(error), advice)) from error
         except OSError as error:
             _, reason = describe_failure(error)

@@ -28,7 +28,6 @@ def member_clocks(peers: Peers) -> list[int]:
     return [
         round(1000 * (report.wall_s + peers[member].age_s(MemberReport)))
         for member, report in peers.recent(MemberReport, REPORT_AGE_S_MAX).items()
-        if report.HasField("wall_s")
     ]
 
 

@@ -157,7 +157,7 @@ class MemberReports(Component):
         # Check the range, because the echoed timestamp may predate a reboot of this machine.
         if report.HasField("echo_s") and self._started_at <= report.echo_s <= now:
             peer.round_trip_s = now - report.echo_s
-            if report.HasField("wall_s") and peer.round_trip_s < ROUND_TRIP_S_MAX:
+            if peer.round_trip_s < ROUND_TRIP_S_MAX:
                 peer.clock_ahead_s = wall_time() - report.wall_s
 
     def _record_silent_members(self, report: MemberReport, now: float) -> None:

@@ -18,7 +18,7 @@ def describe_archive(archive: ArchiveStatus) -> str:
     sentences = _describe_coverage(archive)
     lag_s = round(archive["lag_s"])
     sentences.append(gettext("Archiving is %(seconds)d s behind.") % {"seconds": lag_s})
-    clock_ahead_s = archive.get("clock_ahead_s", 0)
+    clock_ahead_s = archive["clock_ahead_s"]
     if abs(clock_ahead_s) > CLOCK_SKEW_MAX_MS / 1000:
         text = gettext(
             "This machine's clock is off by %(seconds)+d s and is not used for the archive's "

@@ -221,7 +221,7 @@ def _combine(problems: Iterable[Problem], database_count: int) -> list[Problem]:
     occurrences: Counter[Hashable] = Counter()
     for problem in problems:
         machine = None if problem.kind.row.is_cluster_wide else problem.machine
-        cause = (problem.code or problem.text, machine)  # Release 0.3 does not send codes.
+        cause = (problem.code, machine)
         # One database can have several problems of the same kind, such as one for each peer.
         occurrences[cause, problem.databases] += 1
         number = occurrences[cause, problem.databases]

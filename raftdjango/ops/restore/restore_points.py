@@ -52,7 +52,7 @@ def now_ms() -> int:
 def local_clock(alias: str) -> LocalClock:
     """Return the current time and the raftnode's estimate of how far the local clock is ahead."""
     status = local_cluster.archive_status(alias)
-    ahead_s = status.get("clock_ahead_s", 0) if status else 0
+    ahead_s = status["clock_ahead_s"] if status else 0
     return LocalClock(now_ms(), 1000 * ahead_s)
 
 

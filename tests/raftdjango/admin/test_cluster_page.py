@@ -155,7 +155,7 @@ class PageTests(OperatorTestCase):
 
     def test_the_archive_is_shown_if_there_is_one(self) -> None:
         archive = dict.fromkeys(("oldest_time", "complete_since", "writer"))
-        shown = status(archive=archive | {"lag_s": 3, "error": ""})
+        shown = status(archive=archive | {"lag_s": 3, "clock_ahead_s": 0, "error": ""})
         assert "Archive There are no restore points yet. Archiving is 3 s behind." in text_of(
             self.page(shown)
         )

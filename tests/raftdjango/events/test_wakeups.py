@@ -7,7 +7,6 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from unittest.mock import patch
 
 import pytest
 from django.db import connection, connections
@@ -16,8 +15,6 @@ from raftdjango.client.wakeups import WakeupConnection
 from raftdjango.events import wakeups
 from raftdjango.events.polling import TablePoller
 from raftdjango.events.wakeups import on_table_change
-from raftdjango.node.app_socket import sessions
-from raftdjango.node.wakeups import Wakeups
 from tests.support.backend.models import Account, Tag
 from tests.support.node.nodes import GROUP, command, insert, make_table
 from tests.support.node.one_node import OneNode
@@ -122,22 +119,6 @@ def test_the_slow_poll_finds_a_change_that_was_not_pushed(node, calls, monkeypat
     monkeypatch.setattr(wakeups, "SLOW_POLL_INTERVAL_S", 0.01)
     calls.listen(TAGS, first_calls=2)
     calls.expect(TAGS, create_tag)
-
-
-def test_a_raftnode_of_release_0_4_gets_no_request_and_the_database_is_polled(
-    node, calls, monkeypatch
-):
-    monkeypatch.setattr(sessions, "__version__", "")
-    monkeypatch.setattr(wakeups, "SLOW_POLL_INTERVAL_S", NEVER_S)
-    monkeypatch.setattr(wakeups, "RECONNECT_INTERVAL_S", 0)
-    with (
-        patch.object(Wakeups, "wait") as wait,
-        patch.object(sessions, "check_hello", wraps=sessions.check_hello) as hello,
-    ):
-        calls.listen(TAGS)
-        wait_until(lambda: hello.call_count > 1, "a second connection")
-        calls.expect(TAGS, create_tag)
-    wait.assert_not_called()
 
 
 def test_a_poll_reports_changed_tables_schema_changes_and_the_targets_of_triggers():

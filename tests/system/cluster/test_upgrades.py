@@ -178,6 +178,15 @@ def ask_to_join(cluster: Cluster, name: str, root: Path, answer: str) -> None:
     cluster.kill(name)
 
 
+def ask_to_follow(cluster: Cluster, name: str, root: Path, answer: str) -> None:
+    """Start a replica of n1, and wait until its log contains `answer`."""
+    cluster.add_replica(name, follow="n1", start=False)
+    cluster.roots[name] = root
+    cluster.start(name)
+    wait_until(lambda: answer in cluster.log_of(name), f"{name} to be rejected")
+    cluster.kill(name)
+
+
 def rejection_message(worker: Worker, *script: object) -> str:
     with pytest.raises(WorkerError) as raised:
         worker.call(*script)
@@ -204,7 +213,10 @@ def test_older_releases_are_rejected_and_the_advice_works(
     cluster.roots["n3"] = ROOT
     assert OLD_NODE in rejection_message(cluster.worker("n3"), "create_item", "refused")
     assert OLD_NODE in cluster.manage("n3", "raftctl", "status").stderr
-    ask_to_join(cluster, "n4", ROOT, OLD_PEER)
+    can_add_machines = release != "0.1"  # That release had neither joins nor replicas.
+    if can_add_machines:
+        ask_to_join(cluster, "n4", ROOT, OLD_PEER)
+        ask_to_follow(cluster, "r1", ROOT, describe_old_release("Node 'source'"))
 
     def upgrade(name: str) -> None:
         assert cluster.stop(name) == 0
@@ -240,8 +252,10 @@ def test_older_releases_are_rejected_and_the_advice_works(
     for name in cluster.names:
         cluster.await_level(name)
     cluster.settle()
-    if release == "0.4":  # No machine could join a cluster of 0.1.
-        ask_to_join(cluster, "n5", old, describe_old_release("Node 'n5'"))
+    if can_add_machines:
+        ask_to_follow(cluster, "r2", old, describe_old_release("Node 'replica'"))
+        # Release 0.4 logs the message without its final period.
+        ask_to_join(cluster, "n5", old, describe_old_release("Node 'n5'").removesuffix("."))
     worker = cluster.worker("n1")
     worker.call("create_item", "kept 4")
     assert sorted(worker.call("items", "kept")) == [f"kept {n}" for n in (1, 2, 3, 4)]

@@ -115,7 +115,7 @@ def test_little_free_space_is_shown() -> None:
         assert "n1: the disk is nearly full: 9 MiB are free" in raftctl("status")
 
 
-def test_follower_of_an_earlier_release_shows_no_member_progress() -> None:
+def test_follower_without_news_from_the_leader_shows_no_member_progress() -> None:
     with raftnode_says(FOLLOWER_STATUS):
         lines = raftctl("status", "--database=default").splitlines()
     assert lines[0].startswith("Degraded: ")

@@ -1,4 +1,4 @@
-"""Calls and their answers travel as release 0.3 sends and expects them."""
+"""Calls and their answers travel as release 0.5 sends and expects them."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ FACTS = ClusterInfo(id=b"c" * 16, names=["n1"])
 FILE = {"until_ms": 77, "name": b"n1", "digest": b"sum", "size": 5}
 HEAD = CallEnvelope(name=b"id", size=5, digest=b"sum", meta=b"meta")
 
-REQUESTS_OF_0_3 = [
+REQUESTS_OF_0_5 = [
     ("copy", copy(index_min=7), GetSnapshot(7)),
     ("copy", copy(index_min=0), GetSnapshot(0)),
     ("copy", copy(name=b"id", offset=0), GetChunk(b"id", 0)),
@@ -68,9 +68,9 @@ REQUESTS_OF_0_3 = [
     ("messages", Batch(cluster=FACTS), CompareClusters(FACTS)),
     ("messages", Batch(cluster=ClusterInfo()), CompareClusters(ClusterInfo())),
 ]
-UNREAD_REQUESTS_OF_0_3 = [("overview", copy(), GetStatus()), ("activity", copy(), GetActivity())]
+UNREAD_REQUESTS_OF_0_5 = [("overview", copy(), GetStatus()), ("activity", copy(), GetActivity())]
 """At these routes, 0.3 does not look into the batch."""
-ANSWERS_OF_0_3 = [
+ANSWERS_OF_0_5 = [
     (GetSnapshot(7), HEAD, Batch(call=HEAD)),
     (GetSnapshot(7), CallEnvelope(), copy()),
     (GetChunk(b"id", 3), CallEnvelope(offset=3, data=b"de"), copy(offset=3, data=b"de")),
@@ -89,7 +89,7 @@ ANSWERS_OF_0_3 = [
 
 
 @pytest.mark.parametrize(
-    ("route", "batch", "call"), REQUESTS_OF_0_3 + UNREAD_REQUESTS_OF_0_3, ids=name_of
+    ("route", "batch", "call"), REQUESTS_OF_0_5 + UNREAD_REQUESTS_OF_0_5, ids=name_of
 )
 def test_a_request_of_either_release_is_decoded_as_its_call(route, batch, call):
     assert call.route == route
@@ -97,13 +97,13 @@ def test_a_request_of_either_release_is_decoded_as_its_call(route, batch, call):
     assert decode_call(route, received(call.encode())) == call
 
 
-@pytest.mark.parametrize(("route", "batch", "call"), REQUESTS_OF_0_3, ids=name_of)
-def test_a_call_is_encoded_as_0_3_expects(route, batch, call):
+@pytest.mark.parametrize(("route", "batch", "call"), REQUESTS_OF_0_5, ids=name_of)
+def test_a_call_is_encoded_as_0_5_expects(route, batch, call):
     assert received(call.encode()) == batch
 
 
-@pytest.mark.parametrize(("call", "answer", "batch"), ANSWERS_OF_0_3, ids=name_of)
-def test_an_answer_is_encoded_and_decoded_as_0_3_does(call, answer, batch):
+@pytest.mark.parametrize(("call", "answer", "batch"), ANSWERS_OF_0_5, ids=name_of)
+def test_an_answer_is_encoded_and_decoded_as_0_5_does(call, answer, batch):
     async def handler(asked, caller):
         assert (asked, caller.node_id) == (call, "n1")
         return answer
@@ -126,14 +126,14 @@ async def decline(call, caller):
 
 
 @pytest.mark.parametrize("call", [GetSnapshot(7), GetDigests(9), Resync()], ids=name_of)
-def test_declined_call_uses_the_error_field_that_0_3_reads(call):
+def test_declined_call_uses_the_error_field_that_0_5_reads(call):
     assert answered(call, decline) == copy(error="not now")
     with pytest.raises(CallFailed, match=r"^not now$"):
         read_result(call, copy(error="not now"))
 
 
 def test_declined_join_is_never_sent_as_a_successful_response():
-    """Release 0.3 would take any successful response for its admission."""
+    """Release 0.5 would take any successful response for its admission."""
     with pytest.raises(Declined):
         answered(JoinCluster(JOIN), decline)
 

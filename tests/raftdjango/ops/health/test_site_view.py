@@ -94,9 +94,10 @@ def test_the_archive_has_one_alarm_whichever_machine_writes_it() -> None:
     assert alarm.scope == "This applies to database files. Similar problems affect shard_3."
 
 
-@pytest.mark.parametrize("code", ["peer_fault", ""])  # Release 0.3 reports no codes.
-def test_distinct_problems_of_one_kind_are_not_combined(code: str) -> None:
-    problems = [{"code": code, "text": f"n1 calls {n}.", "next_step": ""} for n in ("n2", "n3")]
+def test_distinct_problems_of_one_kind_are_not_combined() -> None:
+    problems = [
+        {"code": "peer_fault", "text": f"n1 calls {n}.", "next_step": ""} for n in ("n2", "n3")
+    ]
     alarms = view(site(member("n1", problems=problems))).problems
     assert [each.text for each in alarms] == ["n1 calls n2.", "n1 calls n3."]
 
@@ -118,22 +119,6 @@ def test_problems_and_databases_are_sorted_by_severity() -> None:
         "shard_9",
         "shard_5",
         "default",
-    ]
-
-
-def test_problems_without_a_code_are_combined_by_their_text() -> None:
-    """A member that was left on release 0.3 may still answer a request for its status."""
-
-    def status_of_0_3(text: str) -> dict[str, Any]:
-        answer = status(DOWN)
-        answer["health"]["problems"] = [{"member": "n3", "text": text, "next_step": ""}]
-        return answer
-
-    texts = {"default": "n3 is down.", "files": "n3 is behind.", "shard_0": "n3 is down."}
-    problems = view({alias: status_of_0_3(text) for alias, text in texts.items()}).problems
-    assert [(problem.text, problem.databases) for problem in problems] == [
-        ("n3 is down.", ("default", "shard_0")),
-        ("n3 is behind.", ("files",)),
     ]
 
 

@@ -68,7 +68,7 @@ def test_upload_must_reach_a_majority_of_voters(
         assert pending.path.exists()
 
 
-@pytest.mark.parametrize("keeps_early_chunks", [True, False], ids=["this release", "0.3"])
+@pytest.mark.parametrize("keeps_early_chunks", [True, False], ids=["room", "full buffer"])
 def test_upload_succeeds_with_chunks_out_of_order(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch, keeps_early_chunks: bool
 ) -> None:

@@ -187,7 +187,7 @@ def test_forked_cluster_selects_the_timeline_matching_its_database(
     shop.order()  # No timeline has this entry, and either may lead to it.
     with pytest.raises(CommandError, match="history has forked"):
         taken("latest")
-    status = {"timeline": shop.timeline.name}
+    status = {"timeline": shop.timeline.name, "clock_ahead_s": 0}
     monkeypatch.setattr(local_cluster, "archive_status", lambda alias: status)
     monkeypatch.setattr(
         local_cluster, "CATCH_UP_TIMEOUT_S", 0

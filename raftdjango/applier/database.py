@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from django.db.backends.sqlite3 import base as django_sqlite3
 
 from raftdjango.applier.regexp import regexp
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import IncrementalFlusher
 from raftdjango.fileio.modes import create_private
 
@@ -112,9 +113,9 @@ def open_for_editing(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 def remove_database(path: Path) -> None:
-    """Delete a database file and its journal files. No process may have the database open."""
+    """Delete a database and its journal files without syncing. No process may have it open."""
     for suffix in ("", "-journal", "-wal", "-shm"):
-        path.with_name(path.name + suffix).unlink(missing_ok=True)
+        unsynced.remove(path.with_name(path.name + suffix))
 
 
 def copy_database(source: sqlite3.Connection, path: Path, *, progress: ProgressCallback) -> None:

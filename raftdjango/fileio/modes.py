@@ -18,11 +18,6 @@ PRIVATE_MODE = 0o600
 _GROUP_SHARING_BITS = stat.S_ISGID | stat.S_IXGRP
 
 
-def private_opener(path: str, flags: int) -> int:
-    """Open a file, creating it with owner-only permissions. Use as the `opener` for `open()`."""
-    return os.open(path, flags, PRIVATE_MODE)
-
-
 def create_private(path: Path | str) -> None:
     """Create an empty database file with restricted permissions, unless the file already exists.
 

@@ -19,7 +19,7 @@ from raftdjango.conf import raftctl
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.database_lock import lock_path
 from raftdjango.data_dir.replica_marker import check_not_replica
-from raftdjango.fileio.durable import sync_database, write_atomically
+from raftdjango.fileio import durable
 from raftdjango.fileio.permissions import current_user_name, first_inaccessible, inaccessible_reason
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartupError
@@ -193,13 +193,13 @@ def _check_log_covers_database(state: AppliedState, log: LogReader, group_dir: P
 
 def save_stop_index(path: Path, group_dir: Path, index: int) -> None:
     """Save the applied index at a clean stop, to detect an outdated database file on restart."""
-    sync_database(path)
-    write_atomically(group_dir / layout.STOP_INDEX, f"{index}\n")
+    durable.sync_database(path)
+    durable.write_atomically(group_dir / layout.STOP_INDEX, f"{index}\n")
 
 
 def remove_stop_index(group_dir: Path) -> None:
     """Remove the saved stop index. Call this before the database is replaced."""
-    (group_dir / layout.STOP_INDEX).unlink(missing_ok=True)
+    durable.remove(group_dir / layout.STOP_INDEX)
 
 
 def _read_stop_index(group_dir: Path) -> int:

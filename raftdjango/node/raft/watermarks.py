@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftdjango.data_dir import boot_marker, layout
-from raftdjango.fileio.durable import sync_directory
+from raftdjango.fileio import durable, unsynced
 from raftdjango.node.errors import LogLost
 
 _LOG_RECORD = struct.Struct("<QQ")
@@ -48,7 +48,7 @@ class WatermarkFile:
     """Writes a group's watermarks. Only one thread at a time may write each watermark."""
 
     def __init__(self, group_dir: Path) -> None:
-        descriptor = os.open(group_dir / layout.PROGRESS, os.O_WRONLY | os.O_CREAT, 0o600)
+        descriptor = unsynced.open_descriptor(group_dir / layout.PROGRESS)
         self._file = io.FileIO(descriptor, "w")
 
     def record_log_position(self, position: tuple[int, int]) -> None:
@@ -88,9 +88,9 @@ def read_watermarks(group_dir: Path) -> Watermarks:
 def check_log_end(group_dir: Path, position: tuple[int, int]) -> None:
     """Raise `LogLost` if the log, which now ends at `position`, has lost entries."""
     # Sync the watermarks first, so that a power failure cannot erase the evidence of a loss.
-    with suppress(OSError), (group_dir / layout.PROGRESS).open("rb") as file:
-        os.fsync(file.fileno())
-        sync_directory(group_dir)
+    with suppress(OSError):
+        durable.sync_file(group_dir / layout.PROGRESS)
+        durable.sync_directory(group_dir)
     if (group_dir / layout.ENTRIES_LOST).exists():
         raise LogLost(
             "The log is missing entries that this node has acknowledged to the leader.", group_dir
@@ -108,15 +108,13 @@ def check_log_end(group_dir: Path, position: tuple[int, int]) -> None:
 
 def mark_entries_lost(group_dir: Path) -> None:
     """Durably record the loss of acknowledged entries, which is not evident from the log."""
-    (group_dir / layout.ENTRIES_LOST).touch()
-    sync_directory(group_dir)
+    durable.create_marker(group_dir / layout.ENTRIES_LOST)
 
 
 def remove_watermarks(group_dir: Path) -> None:
     """Durably remove the watermarks and the lost-entries marker before a new log is started."""
     for name in (layout.PROGRESS, layout.ENTRIES_LOST):
-        (group_dir / name).unlink(missing_ok=True)
-    sync_directory(group_dir)
+        durable.remove(group_dir / name)
 
 
 def _checksum(record: bytes) -> bytes:

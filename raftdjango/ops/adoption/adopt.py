@@ -22,8 +22,8 @@ from raftdjango.backends.sqlite3.capture.table_specs import read_spec
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path
 from raftdjango.exceptions import NotReplicable
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import IncrementalFlusher
-from raftdjango.fileio.modes import PRIVATE_MODE
 from raftdjango.fileio.progress import split_copy_and_check_progress
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.database.uploads import describe_restore_shortage
@@ -115,11 +115,11 @@ def _copy(
     # the file would release the locks that SQLite holds.
     is_compressed = not is_open and check_file_type(source)
     remove_database(path)
-    path.touch(PRIVATE_MODE)
+    unsynced.touch(path)
     copy_progress, check_progress = split_copy_and_check_progress(progress)
     if is_compressed:
         flusher = IncrementalFlusher()
-        with path.open("wb") as file:
+        with unsynced.open_file(path, "wb") as file:
             for data in unpack(source, copy_progress):
                 # The uncompressed size is not known in advance, so check before every write to
                 # avoid filling the node's disk.

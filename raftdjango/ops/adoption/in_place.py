@@ -42,8 +42,9 @@ from raftdjango.entries import (
     Restore,
     encode_command,
 )
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import replacing, sync_directory
-from raftdjango.fileio.modes import create_private, private_opener
+from raftdjango.fileio.modes import create_private
 from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.sole_member import check_logs
@@ -108,9 +109,8 @@ def adopt_in_place(alias: str, progress: ProgressCallback) -> Adopted:
             )
         check_logs(settings, [group])
         work_dir = settings.data_dir / layout.ADOPT_WORK_FILE.format(group)
-        shutil.rmtree(work_dir, ignore_errors=True)
-        work_dir.mkdir(mode=0o700)
-        stack.callback(shutil.rmtree, work_dir, ignore_errors=True)
+        unsynced.make_empty_directory(work_dir)
+        stack.callback(unsynced.remove_tree, work_dir)
         # Closing any descriptor for a file releases the locks that SQLite holds on that file. Open
         # the file before the connection, so that the file is closed last.
         file = stack.enter_context(database.open("rb"))
@@ -214,8 +214,8 @@ def _back_up_original(file: BufferedReader, database: Path) -> Path:
                 if _digest(existing) == _digest(file):
                     return backup
     temporary = database.with_name(f"{database.name}.before.part")
-    temporary.unlink(missing_ok=True)
-    with replacing(backup, temporary), open(temporary, "xb", opener=private_opener) as copy:
+    unsynced.remove(temporary)
+    with replacing(backup, temporary), unsynced.open_file(temporary, "xb") as copy:
         file.seek(0)
         shutil.copyfileobj(file, copy)
     return backup

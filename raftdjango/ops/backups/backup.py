@@ -15,8 +15,9 @@ from raftdjango.client.local_database import local_state
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.data_dir.corruption_report import report_corruption
+from raftdjango.fileio import unsynced
 from raftdjango.fileio.durable import replacing
-from raftdjango.fileio.modes import PRIVATE_MODE, copy_permissions
+from raftdjango.fileio.modes import copy_permissions
 from raftdjango.fileio.progress import no_progress, split_copy_and_check_progress
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy, check_and_make_ordinary, make_ordinary
@@ -93,6 +94,7 @@ def writing_backup(
     Raise `CorruptCopy` if the copy is corrupt, or `OperationAborted` if it cannot be written.
     """
     _check_target(target)
+    unsynced.remove_abandoned(target.parent)
     if reason := describe_shortage([target.parent], size + FREE_SPACE_MARGIN_BYTES, fraction=1):
         raise OperationAborted(
             gettext(
@@ -102,11 +104,13 @@ def writing_backup(
         )
     # Include the node id, because other machines may be writing the same backup to a shared
     # directory at the same time.
-    partial_path = target.with_name(f"{target.name}.{get_settings().node_id}.part")
+    partial_path = target.with_name(
+        f"{target.name}.{get_settings().node_id}{unsynced.PARTIAL_SUFFIX}"
+    )
     remove_database(partial_path)
     try:
         with replacing(target, partial_path):
-            partial_path.touch(PRIVATE_MODE, exist_ok=False)
+            unsynced.open_file(partial_path, "xb").close()
             yield partial_path
             if check_progress is not None:
                 check_and_make_ordinary(partial_path, check_progress)

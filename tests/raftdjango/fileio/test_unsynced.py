@@ -8,6 +8,7 @@ from django.core.files.storage import FileSystemStorage
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.fileio.locations import LocalStorageLocation
+from raftdjango.ops.backups.backup import writing_backup
 
 
 @pytest.mark.parametrize(
@@ -16,6 +17,15 @@ from raftdjango.fileio.locations import LocalStorageLocation
 def test_incomplete_exit_reason_is_tolerated(tmp_path, content, reason):
     (tmp_path / layout.EXIT_REASON).write_bytes(content)
     assert last_exit_reason(tmp_path) == reason
+
+
+def test_backup_deletes_the_abandoned_partial_file_of_an_earlier_backup(tmp_path):
+    with writing_backup(tmp_path / "monday", 0, None) as abandoned:
+        pass
+    abandoned.touch()
+    os.utime(abandoned, (0, 0))
+    with writing_backup(tmp_path / "tuesday", 0, None):
+        assert not abandoned.exists()
 
 
 def test_upload_deletes_only_abandoned_partial_files_of_raftdjango(tmp_path):

@@ -9,12 +9,14 @@ from django.core.files.storage import FileSystemStorage
 from raftdjango.applier import Applier, open_database
 from raftdjango.applier.restoring import with_system_tables
 from raftdjango.applier.schema_cache import SchemaCache
+from raftdjango.data_dir import layout
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.data_dir.database_marker import record_database
 from raftdjango.data_dir.replica_marker import mark_as_replica
 from raftdjango.fileio import durable
 from raftdjango.fileio.locations import DirectoryLocation, LocalStorageLocation
 from raftdjango.node.replica.clusters import Lineage
+from raftdjango.node.startup_checks import remove_stop_index
 from raftdjango.node.status.audit_trail.files import new_event, read_all_events, submit_event
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
 
@@ -32,6 +34,7 @@ OPERATIONS = {
     "remove_tree": lambda root: durable.remove_tree(root / "directory"),
     "corruption report": report_corruption,
     "database marker": lambda root: record_database(root, root / "file"),
+    "stop index": remove_stop_index,
     "replica marker": mark_as_replica,
     "former clusters": lambda root: Lineage(root).leave(b"cluster"),
     "submitted event": lambda root: submit_event(root, new_event("backup", "n1", "Done.")),
@@ -50,6 +53,7 @@ def test_operation_survives(disk, name):
     root = disk.path / "root"
     (root / "directory").mkdir(parents=True)
     (root / "file").write_bytes(b"old")
+    (root / layout.STOP_INDEX).write_text("7")
     disk.sync()
     before = contents(root)
     OPERATIONS[name](root)

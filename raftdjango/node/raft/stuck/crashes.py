@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import EnvironmentFault
 from raftdjango.data_dir import layout
+from raftdjango.fileio import unsynced
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -58,7 +59,7 @@ class CrashCounter:
         with self._lock, suppress(OSError):
             if self._last_index:  # `close` sets this index to 0.
                 if self._descriptor is None:
-                    self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
+                    self._descriptor = unsynced.open_descriptor(self._path)
                 os.pwrite(self._descriptor, _RECORD.pack(index, crashes), 0)
         if crashes >= CRASHES_MAX:
             raise CrashLoop(
@@ -74,4 +75,4 @@ class CrashCounter:
             if self._descriptor is not None:
                 os.close(self._descriptor)
                 self._descriptor = None
-            self._path.unlink()
+            unsynced.remove(self._path)

@@ -121,7 +121,7 @@ class CacheDatabase:
         """Return whether the caller has a transaction open. A `TestCase` does not count as one."""
         connection = connections[self.alias]
         connection.ensure_connection()
-        return not replication_of(connection).transaction.committer.in_autocommit
+        return not replication_of(connection).transaction.router.in_autocommit
 
     def _is_read_only(self) -> bool:
         """Return whether the local raftnode is rejecting all writes to the database."""

@@ -41,7 +41,12 @@ from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
 from raftdjango.testing import children, injection
 from raftdjango.testing.applier import TERM, verify_digest
 from raftdjango.testing.leader import InProcessLeader
-from raftdjango.testing.testcase import CommitterUnderTest, ConsistentReadsUnderTest, in_test_case
+from raftdjango.testing.testcase import (
+    CommitterUnderTest,
+    ConsistentReadsUnderTest,
+    RouterUnderTest,
+    in_test_case,
+)
 from raftdjango.wire.status import MemberState, healthy_status, unreported_row
 
 if TYPE_CHECKING:
@@ -303,15 +308,15 @@ class InProcessClient:
         cluster = self.cluster
         wrapper = self._django.wrapper
         if wrapper.connection is not None:
-            committer = replication_of(wrapper).transaction.committer
-            if not isinstance(committer, CommitterUnderTest):
+            router = replication_of(wrapper).transaction.router
+            if not isinstance(router, RouterUnderTest):
                 raise ImproperlyConfigured(
                     f"This thread connected to database {wrapper.alias!r} before it became a test "
                     "database. Close the connection first by calling "
                     "django.db.connections.close_all()."
                 )
             if in_test_case(wrapper):
-                return committer.apply_in_test_transaction(command, cluster.time_ms())
+                return router.apply_in_test_transaction(command, cluster.time_ms())
         try:
             outcome = injection.apply_or_fail(
                 self._django.alias,
@@ -407,6 +412,6 @@ class InProcessClient:
 
 
 TEST_COMPONENTS = ConnectionComponents(
-    InProcessClient, CommitterUnderTest, ConsistentReadsUnderTest
+    InProcessClient, CommitterUnderTest, ConsistentReadsUnderTest, RouterUnderTest
 )
 """The classes that test database connections use instead of the production classes."""

@@ -120,4 +120,4 @@ def _commit_deferred_writes(using: str) -> None:
     of the block could miss it.
     """
     if in_test_case(connections[using]):
-        replication_of(connections[using]).transaction.committer.commit_pending_block()
+        replication_of(connections[using]).transaction.router.commit_pending_block()

@@ -27,6 +27,7 @@ from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.replication import replication_of, test_case_write_counts
+from raftdjango.backends.sqlite3.routing import StatementRouter
 from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.client import Outcome
 from raftdjango.client.own_writes import record_commit
@@ -58,11 +59,15 @@ def in_test_case(wrapper: BaseDatabaseWrapper) -> bool:
     return bool(blocks) and getattr(blocks[0], "_from_testcase", False)
 
 
-class CommitterUnderTest(committer.Committer):
-    """Commits the writes of a connection to a test database."""
+def _verifies_replication(wrapper: BaseDatabaseWrapper) -> bool:
+    return bool(wrapper.settings_dict["TEST"].get("VERIFY", False))
+
+
+class RouterUnderTest(StatementRouter):
+    """Routes the statements of a connection to a test database."""
 
     _savepoint_owner: Any = None
-    """The `atomic(savepoint=False)` block for which this committer has created a savepoint."""
+    """The `atomic(savepoint=False)` block for which this router has created a savepoint."""
     _has_uncaptured_writes = False
     """Whether the current block has written rows without recording them in the journal."""
     _applier: NestedApplier | None = None
@@ -74,14 +79,10 @@ class CommitterUnderTest(committer.Committer):
         return in_test_case(self.django.wrapper)
 
     @property
-    def _verify_enabled(self) -> bool:
-        return bool(self.django.wrapper.settings_dict["TEST"].get("VERIFY", False))
-
-    @property
     def _bypasses_replication(self) -> bool:
         """Whether writes go directly to SQLite, bypassing write capture and the applier."""
         return self._in_test_case and not (
-            self._verify_enabled
+            _verifies_replication(self.django.wrapper)
             or injection.has_injections(self.django.alias)
             or self._records_changes
         )
@@ -156,7 +157,8 @@ class CommitterUnderTest(committer.Committer):
         if not self._in_test_case:
             super().execute(statement, for_update)
             return
-        self.lock.release_all()  # In IMMEDIATE mode, the test case's BEGIN acquired the write lock.
+        # In IMMEDIATE mode, the test case's BEGIN acquired the write lock.
+        self.executor.lock.release_all()
         if statement.is_row_write and self._bypasses_replication:
             self._execute_uncaptured(statement)
             return
@@ -279,11 +281,11 @@ class CommitterUnderTest(committer.Committer):
         if self._bypasses_replication:
             record_commit()
             index = self.executor.state.history.snapshot.index
-            self.proposer.record_write_set(index, monotonic(), is_applied=True)
+            self.executor.proposer.record_write_set(index, monotonic(), is_applied=True)
             return
         # A fault was injected after the transaction began. Propose an empty write-set so that this
         # commit triggers the fault.
-        if conflict := self.propose(WriteSet(self.local.snapshot().schema_version, ())):
+        if conflict := self.committer.propose(WriteSet(self.local.snapshot().schema_version, ())):
             raise conflict
 
     def _commit_savepoint(self, name: str) -> None:
@@ -296,14 +298,14 @@ class CommitterUnderTest(committer.Committer):
             return
         # The snapshot has advanced because entries were applied inside the test's transaction.
         self.executor.state.history.snapshot = local.snapshot()
-        write_set = self.build_write_set(local.capture.read_journal())
+        write_set = self.committer.build_write_set(local.capture.read_journal())
         self._execute_savepoint(StatementKind.ROLLBACK_TO, name)
         if write_set is None:
             return
         if Statement in map(type, write_set.operations):
             local.capture.drop_triggers()
         try:
-            if conflict := self.propose(write_set):
+            if conflict := self.committer.propose(write_set):
                 raise conflict
         except CommitUncertain:
             # The injected fault may have applied the write. Recreate the savepoint so that Django's
@@ -311,31 +313,6 @@ class CommitterUnderTest(committer.Committer):
             self._execute_savepoint(StatementKind.RELEASE, name)
             self._execute_savepoint(StatementKind.SAVEPOINT, name)
             raise
-
-    def build_write_set(self, journal: Journal) -> WriteSet | None:
-        """Build the write-set. In verify mode, add a table digest for the applier to check."""
-        write_set = super().build_write_set(journal)
-        if write_set is None or not self._verify_enabled:
-            return write_set
-        with self.local.connection.without_factories():
-            digest = expected_digest(self.local.connection, write_set)
-        return replace(write_set, expected_digest=digest)
-
-    def check_outcome(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
-        """Return the conflict if the write should be retried. Raise any other error.
-
-        An injected conflict in an explicit transaction is raised rather than returned. Otherwise,
-        the transaction would be replayed successfully and the test would never see the conflict.
-        """
-        if not isinstance(outcome, injection.InjectedOutcome):
-            return super().check_outcome(outcome, write_set)
-        try:
-            raise_apply_error(outcome)
-        except TransactionConflict as conflict:
-            if self.executor.state.autocommit_statement is None:
-                raise
-            return conflict
-        return None
 
     def forget(self) -> None:
         """Reset the per-transaction state, including any commit that is still deferred."""
@@ -388,6 +365,35 @@ def _without_foreign_key_checks(encoded: bytes) -> bytes:
     return encode_command(replace(command, body=replace(command.body, foreign_keys_off=True)))
 
 
+class CommitterUnderTest(committer.Committer):
+    """Adds verification and injected conflicts to the commits of a test database."""
+
+    def build_write_set(self, journal: Journal) -> WriteSet | None:
+        """Build the write-set. In verify mode, add a table digest for the applier to check."""
+        write_set = super().build_write_set(journal)
+        if write_set is None or not _verifies_replication(self.django.wrapper):
+            return write_set
+        with self.local.connection.without_factories():
+            digest = expected_digest(self.local.connection, write_set)
+        return replace(write_set, expected_digest=digest)
+
+    def check_outcome(self, outcome: Outcome, write_set: WriteSet) -> TransactionConflict | None:
+        """Return the conflict if the write should be retried. Raise any other error.
+
+        An injected conflict in an explicit transaction is raised rather than returned. Otherwise,
+        the transaction would be replayed successfully and the test would never see the conflict.
+        """
+        if not isinstance(outcome, injection.InjectedOutcome):
+            return super().check_outcome(outcome, write_set)
+        try:
+            raise_apply_error(outcome)
+        except TransactionConflict as conflict:
+            if self.executor.state.autocommit_statement is None:
+                raise
+            return conflict
+        return None
+
+
 class ConsistentReadsUnderTest(ConsistencyTracker):
     """Implements consistent reads for a test database.
 
@@ -397,7 +403,7 @@ class ConsistentReadsUnderTest(ConsistencyTracker):
 
     def before_reading_changes(self) -> None:
         """Perform any commit that was deferred until the next statement."""
-        replication_of(self._django.wrapper).transaction.committer.commit_pending_block()
+        replication_of(self._django.wrapper).transaction.router.commit_pending_block()
 
     def record_index(self, index: int) -> None:
         if not in_test_case(self._django.wrapper):

@@ -1,8 +1,8 @@
 """Proposes a connection's writes to the cluster, and raises an exception if they fail.
 
 A blind write in autocommit mode is proposed immediately. All other writes are collected in the
-journal until their transaction commits. Test databases use a subclass, defined in
-`testing/testcase.py`, that overrides the public methods of `Committer`.
+journal until their transaction commits. Test databases use a subclass of `Committer`, which is
+defined in `testing/testcase.py`.
 """
 
 from __future__ import annotations
@@ -16,37 +16,27 @@ from raftdjango.backends.sqlite3.apply_errors import (
     integrity_error,
     raise_apply_error,
 )
-from raftdjango.backends.sqlite3.blind.by_key import set_insert_result
-from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.modes import Mode
-from raftdjango.backends.sqlite3.planner import BlindPlan, WriteContext
 from raftdjango.client import LockedOut
 from raftdjango.conf import get_settings
-from raftdjango.entries import ApplyResultKind, BlindInsert, ChangeWhere, Reads, WriteSet
+from raftdjango.entries import ChangeWhere, Reads, WriteSet
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.sql.explain import ANY_TABLE
 from raftdjango.wire.application_pb2 import LockEvent
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from raftdjango.backends.sqlite3.capture.triggers import Journal
     from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
-    from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.backends.sqlite3.executor import Executor
     from raftdjango.client import Outcome
-    from raftdjango.entries import ApplyResult, Operation, WaitPolicy
-    from raftdjango.sql.classify import StatementKind
+    from raftdjango.entries import Operation
 
 ATTEMPTS_MAX = 50
 """Maximum number of commit attempts for a transaction that keeps losing the write lock."""
 _FOREIGN_KEY_FAILED = "FOREIGN KEY constraint failed"
-_REJECTED_PREFIX = "Nothing was written"
-"""Message prefix for an entry that all nodes rejected. Such a write must not be retried.
-
-Do not reword this prefix: it is stored in the log, and older releases also match on it.
-"""
 
 
 class Committer:
@@ -62,70 +52,9 @@ class Committer:
         self.lock = executor.lock
         self.proposer = executor.proposer
 
-    @property
-    def needs_locks(self) -> bool:
-        """Whether the transaction needs locks because other transactions may run concurrently."""
-        return True
-
-    @property
-    def pins_keys(self) -> bool:
-        """Whether INSERTs need a primary key parameter, so that a replay can reuse the same key."""
-        return True
-
-    @property
-    def in_autocommit(self) -> bool:
-        """Whether the next write will be committed immediately."""
-        return self.django.wrapper.autocommit
-
-    def renew_snapshot(self, wait: Callable[[], object]) -> None:
-        """Call `wait` to wait for newer data, then move the transaction to a new snapshot."""
-        self.executor.renew_snapshot(wait)
-
-    def commit_pending_block(self, kind: StatementKind | None = None) -> None:
-        """Commit an `atomic()` block that has exited without Django notifying the backend.
-
-        This hook is only needed for test databases. `kind` is the kind of the next statement.
-        """
-
-    def forget(self) -> None:
-        """Discard the state of a finished transaction. This is a hook for subclasses."""
-
     # -- Writes in autocommit mode ----------------------------------------------------------------
 
-    def try_autocommit_write(self, statement: UserStatement) -> bool:
-        """Commit the statement as a blind write. Return False if it needs a transaction instead."""
-        if not statement.parsed.table:
-            return False
-        schema_version = self.schema_version()
-        plan = self.executor.planner.plan(statement, WriteContext.AUTOCOMMIT)
-        if not isinstance(plan, BlindPlan):
-            return False
-        operation = plan.operations[0]
-        outcome = self._propose_blind(WriteSet(schema_version, plan.operations), operation)
-        if outcome is None:
-            return False  # Unlike a blind write, a transaction can wait in the lock queue.
-        result = outcome.apply_result
-        if result.kind is ApplyResultKind.CONFLICT and isinstance(operation, ChangeWhere):
-            if result.message != "schema":
-                return False
-            # Retry the blind write with the new schema. Falling back to a transaction would require
-            # sending every changed row.
-            return self.try_autocommit_write(statement)
-        if _should_retry_as_transaction(result, operation):
-            return False
-        raise_apply_error(outcome)
-        if isinstance(operation, BlindInsert):
-            spec = self.local.capture.spec(operation.table.name)
-            set_insert_result(statement, spec, operation, result)
-        else:
-            statement.cursor.set_blind_result(BlindResult(result.row_count))
-        return True
-
-    def schema_version(self) -> int:
-        """Refresh the cached table specs, and return the corresponding schema version."""
-        return self.local.capture.sync_schema_version(self.local.snapshot().schema_version)
-
-    def _propose_blind(self, write_set: WriteSet, operation: Operation) -> Outcome | None:
+    def propose_blind(self, write_set: WriteSet, operation: Operation) -> Outcome | None:
         """Propose a blind write. Return None if another transaction's lock blocks it."""
         with suppress(LockedOut):
             return self.proposer.propose(write_set, fail_if_locked=True)
@@ -148,31 +77,6 @@ class Committer:
         return None
 
     # -- Transactions -----------------------------------------------------------------------------
-
-    def begins_implicit_block(self) -> bool:
-        """Return whether the next statement starts a `delete()` or `bulk_create()` transaction."""
-        return self.django.in_implicit_block() and not self.executor.state.history.count
-
-    def execute(self, statement: UserStatement, for_update: WaitPolicy | None) -> None:
-        """Execute a statement in a transaction.
-
-        A large `delete()` is deferred as a blind write, and this method only counts the matching
-        rows.
-        """
-        executor = self.executor
-        parsed = statement.parsed
-        if parsed.keyword == "DELETE" and parsed.table and self.begins_implicit_block():
-            executor.sync_schema(needs_lock=True)
-            plan = executor.planner.plan(statement, WriteContext.FIRST_IN_DELETE)
-            if isinstance(plan, BlindPlan):
-                statement.cursor.set_blind_result(BlindResult(plan.row_count))
-                executor.record(statement)
-                executor.close_local()
-                self.lock.begin_writing()
-                executor.state.history.has_writes = True
-                executor.state.blind_plan = plan
-                return
-        executor.execute(statement, for_update)
 
     def commit(self) -> None:
         """Propose the transaction until it succeeds, replaying it after each conflict."""
@@ -305,16 +209,3 @@ class Committer:
         except TransactionConflict as conflict:
             return conflict
         return None
-
-
-def _should_retry_as_transaction(result: ApplyResult, operation: Operation) -> bool:
-    """Return whether a failed blind write may succeed if it is retried as a regular transaction."""
-    if result.kind is ApplyResultKind.CONFLICT:
-        return result.message == "schema"
-    # The applier cannot read a row that contains invalid UTF-8, whereas a transaction in the
-    # application process can.
-    return (
-        result.kind is ApplyResultKind.OPERATIONAL_ERROR
-        and not isinstance(operation, BlindInsert)
-        and not result.message.startswith(_REJECTED_PREFIX)
-    )

@@ -95,7 +95,7 @@ class SQLInsertCompiler(_NowAsValueMixin, compiler.SQLInsertCompiler):
         self.connection.ensure_connection()
         transaction = replication_of(self.connection).transaction
         insert = partial(super().execute_sql, returning_fields)
-        self._key_field = self._omitted_auto_field() if transaction.committer.pins_keys else None
+        self._key_field = self._omitted_auto_field() if transaction.router.pins_keys else None
         if self._key_field is None:
             return insert()
         self.query.fields = [*self.query.fields, self._key_field]

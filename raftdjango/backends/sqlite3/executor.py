@@ -24,6 +24,7 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3 import conflicts, size_checks
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.capture.packing import Packer, PackingFailed
+from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.history import History, StatementResult
 from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
@@ -134,6 +135,18 @@ class Executor:
                 break
             has_waited = True
         self.record(statement)
+
+    def defer_blind_write(self, statement: UserStatement, plan: BlindPlan) -> None:
+        """Add a write to the history without executing it, so that the commit can propose `plan`.
+
+        If another statement follows, the replay executes the write after all.
+        """
+        statement.cursor.set_blind_result(BlindResult(plan.row_count))
+        self.record(statement)
+        self.close_local()
+        self.lock.begin_writing()
+        self.state.history.has_writes = True
+        self.state.blind_plan = plan
 
     def _defer_savepoint(self, statement: UserStatement) -> bool:
         """Defer a savepoint statement until the pending replay, to avoid acquiring a lock now.

@@ -68,7 +68,7 @@ class BulkCreate:
     ) -> None:
         replication = replication_of(compiler.connection)
         query = compiler.query
-        is_own_transaction = replication.transaction.committer.begins_implicit_block()
+        is_own_transaction = replication.transaction.router.begins_implicit_block()
         if is_own_transaction and len(objs) > OBJECTS_UNDER_LOCK_MAX:
             # In IMMEDIATE mode, the transaction already holds the write lock.
             replication.transaction.yield_lock()

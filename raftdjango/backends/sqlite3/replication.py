@@ -17,6 +17,7 @@ from raftdjango.backends.sqlite3.django_state import DjangoState
 from raftdjango.backends.sqlite3.executor import Executor
 from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.backends.sqlite3.proposer import Proposer
+from raftdjango.backends.sqlite3.routing import StatementRouter
 from raftdjango.backends.sqlite3.transaction import Transaction
 from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.client.local_database import adoption_instructions
@@ -44,6 +45,7 @@ class ConnectionComponents(NamedTuple):
     client: Callable[[DjangoState], NodeClient] = _socket_client
     committer: type[Committer] = Committer
     consistency: type[ConsistencyTracker] = ConsistencyTracker
+    router: type[StatementRouter] = StatementRouter
 
 
 _DEFAULT_COMPONENTS = ConnectionComponents()
@@ -79,7 +81,9 @@ class Replication:
         )
         self.consistency = components.consistency(django, local, proposer.refresh)
         executor = Executor(local, lock, proposer)
-        self.transaction = Transaction(components.committer(django, executor, self.consistency))
+        committer = components.committer(django, executor, self.consistency)
+        router = components.router(django, executor, committer)
+        self.transaction = Transaction(router, self.consistency)
         self._is_attached = True
 
     def detach(self, *, in_child: bool = False) -> None:

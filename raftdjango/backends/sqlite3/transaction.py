@@ -3,7 +3,7 @@
 1. **Begin.** The application process opens a local SQLite transaction. The transaction mode
    determines when it acquires the write lock.
 2. **Plan.** The `Planner` decides how to replicate each write: as captured rows, as a blind write,
-   or as SQL.
+   or as SQL. The `StatementRouter` passes everything except blind writes to the next step.
 3. **Execute.** The `Executor` waits for the cluster's write lock and runs the statement in the
    local transaction. If the transaction has read without the lock or has lost the lock, it is
    replayed first.
@@ -37,11 +37,12 @@ from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.backends.sqlite3.committer import Committer
+    from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.executor import TransactionState
     from raftdjango.backends.sqlite3.history import StatementResult
     from raftdjango.backends.sqlite3.keys import ReturnedKeys
+    from raftdjango.backends.sqlite3.routing import StatementRouter
     from raftdjango.backends.sqlite3.write_lock import LockHold
     from raftdjango.entries import LockedRow
 
@@ -73,11 +74,12 @@ def _without_watchdog(
 class Transaction:
     """Runs the transactions of one connection sequentially."""
 
-    def __init__(self, committer: Committer) -> None:
-        self.committer = committer
-        self.executor = committer.executor
-        self.django = committer.django
-        self.consistency = committer.consistency
+    def __init__(self, router: StatementRouter, consistency: ConsistencyTracker) -> None:
+        self.router = router
+        self.consistency = consistency
+        self.committer = router.committer
+        self.executor = router.executor
+        self.django = router.django
         self.local = self.executor.local
         self.lock = self.executor.lock
         # Use a weak proxy so that the watchdog does not keep an exited thread's connection alive.
@@ -97,7 +99,7 @@ class Transaction:
 
     @property
     def needs_locks(self) -> bool:
-        return self.committer.needs_locks
+        return self.router.needs_locks
 
     # -- Begin, execute and commit ----------------------------------------------------------------
 
@@ -145,7 +147,7 @@ class Transaction:
             if kind is not StatementKind.SAVEPOINT:
                 self.executor.raise_if_aborted()
             return
-        self.committer.commit_pending_block(kind)
+        self.router.commit_pending_block(kind)
         if django.is_beginning and statement.parsed.keyword == "BEGIN":
             self.begin(statement.parsed.name)
         else:
@@ -174,14 +176,12 @@ class Transaction:
         if kind is StatementKind.PRAGMA and not self.is_open:
             self.local.run(statement.run)
         elif (
-            kind is StatementKind.PRAGMA
-            or kind in SAVEPOINT_KINDS
-            or not self.committer.in_autocommit
+            kind is StatementKind.PRAGMA or kind in SAVEPOINT_KINDS or not self.router.in_autocommit
         ):
             self._ensure_begun()
             if kind is StatementKind.READ:
-                self.consistency.inside_transaction(self.committer.renew_snapshot)
-            self.committer.execute(statement, self.for_update)
+                self.consistency.inside_transaction(self.router.renew_snapshot)
+            self.router.execute(statement, self.for_update)
         elif kind is StatementKind.READ:
             self.consistency.before_statement()
             self.local.run(statement.run)
@@ -192,7 +192,7 @@ class Transaction:
         """Commit a write directly if possible, or else as a single-statement transaction."""
         bytes_max = self.executor.proposer.client.transaction_bytes_max
         size_checks.check_value_sizes(statement, self.local, bytes_max)
-        if self.committer.try_autocommit_write(statement):
+        if self.router.try_autocommit_write(statement):
             return
         state = self.executor.start(self.django.next_mode(None))
         state.autocommit_statement = statement
@@ -226,7 +226,7 @@ class Transaction:
         self.is_open = False
         self.executor.abort_error = None
         self.executor.start(modes.Mode())
-        self.committer.forget()
+        self.router.forget()
 
     def forget(self, *, in_child: bool = False) -> None:
         """Reset the transaction's state without executing any SQL.
@@ -242,7 +242,7 @@ class Transaction:
             self.executor.abort_error = None
             self.local.state = LocalState.IDLE
             self.lock.forget()
-        self.committer.forget()
+        self.router.forget()
 
     # -- Yielding the write lock ------------------------------------------------------------------
 

@@ -58,7 +58,7 @@ def without_savepoint() -> None:
     with transaction.atomic(savepoint=False):
         Account.objects.filter(name="ada").update(balance=F("balance") + 1)
         Tag.objects.create(slug="in the same block")
-    connection.replication.transaction.committer.commit_pending_block()
+    connection.replication.transaction.router.commit_pending_block()
 
 
 def statement() -> None:

@@ -118,7 +118,7 @@ class TestNested(TestCase):
     def test_the_applier_is_not_captured(self) -> None:
         """Capture triggers may already be installed, as after a `TransactionTestCase`."""
         replication = connection.replication
-        replication.transaction.committer.start_writing()
+        replication.transaction.router.start_writing()
         replication.capture.install("backend_account")
         for balance in (1, 2):
             raw(f"UPDATE backend_account SET balance = {balance}")

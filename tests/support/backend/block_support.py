@@ -165,4 +165,4 @@ def many(sql: str, *params: Any) -> None:
 def lock_to_write() -> None:
     """Make the open transaction take both the cluster's write lock and SQLite's."""
     connection.replication.transaction.acquire_write_lock()
-    connection.replication.transaction.committer.start_writing()
+    connection.replication.transaction.router.start_writing()

@@ -1,0 +1,145 @@
+"""Routes each statement either to the local transaction or directly to the cluster.
+
+Most statements go to the `Executor`, which runs them locally. Blind writes are not run locally. In
+autocommit mode, they go straight to the `Committer`. A large `delete()` is deferred until its
+transaction commits.
+
+Django's `TestCase` never commits, so its statements take different routes. Test databases therefore
+use a subclass of `StatementRouter`, which is defined in `testing/testcase.py`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.backends.sqlite3.apply_errors import (
+    raise_apply_error,
+)
+from raftdjango.backends.sqlite3.blind.by_key import set_insert_result
+from raftdjango.backends.sqlite3.cursor import BlindResult
+from raftdjango.backends.sqlite3.planner import BlindPlan, WriteContext
+from raftdjango.entries import ApplyResultKind, BlindInsert, ChangeWhere, WriteSet
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftdjango.backends.sqlite3.committer import Committer
+    from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.backends.sqlite3.django_state import DjangoState
+    from raftdjango.backends.sqlite3.executor import Executor
+    from raftdjango.entries import ApplyResult, Operation, WaitPolicy
+    from raftdjango.sql.classify import StatementKind
+
+_REJECTED_PREFIX = "Nothing was written"
+"""Message prefix for an entry that all nodes rejected. Such a write must not be retried.
+
+Do not reword this prefix: it is stored in the log, and older releases also match on it.
+"""
+
+
+class StatementRouter:
+    """Routes the statements of one connection."""
+
+    def __init__(self, django: DjangoState, executor: Executor, committer: Committer) -> None:
+        self.django = django
+        self.executor = executor
+        self.committer = committer
+        self.local = executor.local
+
+    @property
+    def needs_locks(self) -> bool:
+        """Whether the transaction needs locks because other transactions may run concurrently."""
+        return True
+
+    @property
+    def pins_keys(self) -> bool:
+        """Whether INSERTs need a primary key parameter, so that a replay can reuse the same key."""
+        return True
+
+    @property
+    def in_autocommit(self) -> bool:
+        """Whether the next write will be committed immediately."""
+        return self.django.wrapper.autocommit
+
+    def renew_snapshot(self, wait: Callable[[], object]) -> None:
+        """Call `wait` to wait for newer data, then move the transaction to a new snapshot."""
+        self.executor.renew_snapshot(wait)
+
+    def commit_pending_block(self, kind: StatementKind | None = None) -> None:
+        """Commit an `atomic()` block that has exited without Django notifying the backend.
+
+        This hook is only needed for test databases. `kind` is the kind of the next statement.
+        """
+
+    def forget(self) -> None:
+        """Discard the state of a finished transaction. This is a hook for subclasses."""
+
+    # -- Writes in autocommit mode -----------------------------------------------------------------
+
+    def try_autocommit_write(self, statement: UserStatement) -> bool:
+        """Commit the statement as a blind write. Return False if it needs a transaction instead."""
+        if not statement.parsed.table:
+            return False
+        schema_version = self.schema_version()
+        plan = self.executor.planner.plan(statement, WriteContext.AUTOCOMMIT)
+        if not isinstance(plan, BlindPlan):
+            return False
+        operation = plan.operations[0]
+        outcome = self.committer.propose_blind(WriteSet(schema_version, plan.operations), operation)
+        if outcome is None:
+            return False  # Unlike a blind write, a transaction can wait in the lock queue.
+        result = outcome.apply_result
+        if result.kind is ApplyResultKind.CONFLICT and isinstance(operation, ChangeWhere):
+            if result.message != "schema":
+                return False
+            # Retry the blind write with the new schema. Falling back to a transaction would require
+            # sending every changed row.
+            return self.try_autocommit_write(statement)
+        if _should_retry_as_transaction(result, operation):
+            return False
+        raise_apply_error(outcome)
+        if isinstance(operation, BlindInsert):
+            spec = self.local.capture.spec(operation.table.name)
+            set_insert_result(statement, spec, operation, result)
+        else:
+            statement.cursor.set_blind_result(BlindResult(result.row_count))
+        return True
+
+    def schema_version(self) -> int:
+        """Refresh the cached table specs, and return the corresponding schema version."""
+        return self.local.capture.sync_schema_version(self.local.snapshot().schema_version)
+
+    # -- Statements in a transaction ---------------------------------------------------------------
+
+    def begins_implicit_block(self) -> bool:
+        """Return whether the next statement starts a `delete()` or `bulk_create()` transaction."""
+        return self.django.in_implicit_block() and not self.executor.state.history.count
+
+    def execute(self, statement: UserStatement, for_update: WaitPolicy | None) -> None:
+        """Execute a statement in a transaction.
+
+        A large `delete()` is deferred as a blind write, and this method only counts the matching
+        rows.
+        """
+        executor = self.executor
+        parsed = statement.parsed
+        if parsed.keyword == "DELETE" and parsed.table and self.begins_implicit_block():
+            executor.sync_schema(needs_lock=True)
+            plan = executor.planner.plan(statement, WriteContext.FIRST_IN_DELETE)
+            if isinstance(plan, BlindPlan):
+                executor.defer_blind_write(statement, plan)
+                return
+        executor.execute(statement, for_update)
+
+
+def _should_retry_as_transaction(result: ApplyResult, operation: Operation) -> bool:
+    """Return whether a failed blind write may succeed if it is retried as a regular transaction."""
+    if result.kind is ApplyResultKind.CONFLICT:
+        return result.message == "schema"
+    # The applier cannot read a row that contains invalid UTF-8, whereas a transaction in the
+    # application process can.
+    return (
+        result.kind is ApplyResultKind.OPERATIONAL_ERROR
+        and not isinstance(operation, BlindInsert)
+        and not result.message.startswith(_REJECTED_PREFIX)
+    )

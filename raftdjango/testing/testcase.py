@@ -130,7 +130,7 @@ class RouterUnderTest(StatementRouter):
         savepoint_count = max(0, self._count_test_case_blocks() - 1)
         savepoint_ids = self.django.wrapper.savepoint_ids[:savepoint_count]
         test_case_savepoints = {str(name).lower() for name in savepoint_ids}
-        savepoints = self.executor.state.history.savepoints
+        savepoints = self.state.history.savepoints
         return next((name for name in savepoints if name not in test_case_savepoints), None)
 
     @property
@@ -280,7 +280,7 @@ class RouterUnderTest(StatementRouter):
         self._has_uncaptured_writes = False
         if self._bypasses_replication:
             record_commit()
-            index = self.executor.state.history.snapshot.index
+            index = self.state.history.snapshot.index
             self.executor.proposer.record_write_set(index, monotonic(), is_applied=True)
             return
         # A fault was injected after the transaction began. Propose an empty write-set so that this
@@ -297,7 +297,7 @@ class RouterUnderTest(StatementRouter):
         if local.state is not LocalState.WRITING or not local.capture.length():
             return
         # The snapshot has advanced because entries were applied inside the test's transaction.
-        self.executor.state.history.snapshot = local.snapshot()
+        self.state.resume(local.snapshot())
         write_set = self.committer.build_write_set(local.capture.read_journal())
         self._execute_savepoint(StatementKind.ROLLBACK_TO, name)
         if write_set is None:
@@ -388,7 +388,7 @@ class CommitterUnderTest(committer.Committer):
         try:
             raise_apply_error(outcome)
         except TransactionConflict as conflict:
-            if self.executor.state.autocommit_statement is None:
+            if self.state.autocommit_write is None:
                 raise
             return conflict
         return None

@@ -44,6 +44,7 @@ from raftdjango.backends.sqlite3.replication import (
 )
 from raftdjango.backends.sqlite3.reuse import ProxyCursor, ReusableConnection, idle_connections
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
+from raftdjango.backends.sqlite3.transaction_state import Phase
 from raftdjango.conf import database_directory_problem
 from raftdjango.sql.classify import StatementKind, classify
 
@@ -259,7 +260,7 @@ class ReplicatedDatabaseWrapperMixin:
         if autocommit and was_manual_commit:
             with self.wrap_database_errors:
                 self.replication.transaction.commit()
-        elif autocommit and self.replication.transaction.is_open:
+        elif autocommit and self.replication.transaction.state.phase is not Phase.IDLE:
             self._rollback()  # An exception from a signal handler interrupted the commit.
 
     def set_autocommit(self, autocommit: bool, *args: Any, **kwargs: Any) -> None:  # noqa: FBT001

@@ -48,6 +48,7 @@ class Committer:
         self.django = django
         self.executor = executor
         self.consistency = consistency
+        self.state = executor.state
         self.local = executor.local
         self.lock = executor.lock
         self.proposer = executor.proposer
@@ -94,7 +95,7 @@ class Committer:
                 return
             # A conflict usually means that the write lock was lost because the leader or the
             # raftnode failed.
-            executor.state.had_outage = True
+            self.state.record_outage()
             self.lock.report_event(LockEvent.LOST_OUTAGE)
             attempts += 1
             if attempts == ATTEMPTS_MAX:
@@ -103,16 +104,15 @@ class Committer:
     def _try_commit(self) -> TransactionConflict | None:
         """Propose the transaction's changes once. Return the conflict if a replay is needed."""
         executor = self.executor
-        state = executor.state
+        state = self.state
         lock = self.lock
         # If the cluster was reset to an earlier state, the old file's log indexes are meaningless.
         self.consistency.check_file()
-        plan = state.blind_plan
-        state.blind_plan = None
+        plan = state.pop_blind_plan()
         # The row count of a blind write is only valid as long as the write lock is held.
         if plan is not None and lock.hold is not None:
             return self.propose(self._write_set_on_snapshot(plan.operations))
-        if not state.is_caught_up:
+        if state.is_suspended:
             executor.prepare()
         journal = self.local.capture.read_journal()
         if self._should_send_in_chunks(journal):
@@ -124,17 +124,17 @@ class Committer:
         return self._commit_journal(journal)
 
     def _should_send_in_chunks(self, journal: Journal) -> bool:
-        state = self.executor.state
+        state = self.state
         if state.was_sent_in_chunks:
             return False
-        statement = state.autocommit_statement
+        write = state.autocommit_write
         return large_inserts.should_stage(
-            self.local, self.proposer, [statement] if statement else state.history.steps, journal
+            self.local, self.proposer, [write.statement] if write else state.history.steps, journal
         )
 
     def _commit_journal(self, journal: Journal) -> TransactionConflict | None:
         """Propose the changes in the journal as a single entry."""
-        state = self.executor.state
+        state = self.state
         lock = self.lock
         if self.local.capture.has_reassigned_orphan(journal):
             raise integrity_error(_FOREIGN_KEY_FAILED)
@@ -155,9 +155,9 @@ class Committer:
 
     def _commit_in_chunks(self, journal: Journal) -> TransactionConflict | None:
         """Commit a large insert without the write lock, so that it does not block other writes."""
-        state = self.executor.state
+        state = self.state
         self.lock.release_all()
-        state.was_sent_in_chunks = True
+        state.record_chunked_attempt()
         with large_inserts.staged(
             self.proposer, self.executor.packer.operations(journal)
         ) as final_operations:
@@ -182,7 +182,7 @@ class Committer:
     def _write_set_on_snapshot(
         self, operations: Sequence[Operation], *, foreign_keys_off: bool = False
     ) -> WriteSet:
-        snapshot = self.executor.state.history.snapshot
+        snapshot = self.state.history.snapshot
         return WriteSet(
             snapshot.schema_version,
             operations,

@@ -12,10 +12,8 @@ used by replays. `LocalTransaction.run` passes the statement to SQLite.
 
 from __future__ import annotations
 
-import copy
 import sqlite3
 import time
-from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
@@ -25,12 +23,11 @@ from raftdjango.backends.sqlite3 import conflicts, size_checks
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.capture.packing import Packer, PackingFailed
 from raftdjango.backends.sqlite3.cursor import BlindResult
-from raftdjango.backends.sqlite3.history import History, StatementResult
-from raftdjango.backends.sqlite3.keys import KeyTracker
+from raftdjango.backends.sqlite3.history import StatementResult
 from raftdjango.backends.sqlite3.local_transaction import Interrupted, LocalState
-from raftdjango.backends.sqlite3.modes import DEFERRED, Mode
 from raftdjango.backends.sqlite3.planner import Planner
 from raftdjango.backends.sqlite3.replay import replay
+from raftdjango.backends.sqlite3.transaction_state import TransactionState
 from raftdjango.backends.sqlite3.writes import execute_write
 from raftdjango.entries import WaitPolicy
 from raftdjango.exceptions import ClusterUnavailable, ReplicationError, TransactionTooLarge
@@ -53,36 +50,6 @@ SQLITE_LOCK_TIMEOUT_S = 1.0
 """Time to wait for SQLite's own write lock before yielding the cluster's write lock."""
 
 
-@dataclass(slots=True)
-class TransactionState:
-    """The mutable state of a single transaction."""
-
-    mode: Mode
-    keys: KeyTracker
-    lock_at_next_query: bool
-    """Whether the next query acquires the write lock. Queries after a yield don't acquire it."""
-    history: History = field(default_factory=History)
-    is_caught_up: bool = False
-    """Whether the local transaction has executed the whole history. See `Executor.catch_up`."""
-    blind_plan: BlindPlan | None = None
-    """The pending blind write, if it is the transaction's only statement. Cleared on replay."""
-    autocommit_statement: UserStatement | None = None
-    """The only statement of an autocommit transaction. Its result is returned after the commit."""
-    error_after_commit: sqlite3.Error | None = None
-    """The error from an autocommit statement. It is raised after partial changes are committed."""
-    is_ending: bool = False
-    """Whether a commit or rollback has begun. Once set, no new commit may be started."""
-    had_outage: bool = False
-    """Whether the transaction ran without the write lock because of a leader or raftnode outage."""
-    was_sent_in_chunks: bool = False
-    """Whether the transaction has been proposed in chunks.
-
-    If so, a retry proposes the transaction as a single entry while holding the write lock.
-    """
-    sqlite_lock_wait_s: float = 0.0
-    """Total time spent waiting for another connection to release SQLite's own write lock."""
-
-
 class Executor:
     """Executes the transactions of one connection sequentially."""
 
@@ -92,21 +59,7 @@ class Executor:
         self.proposer = proposer
         self.planner = Planner(local, proposer)
         self.packer = Packer(local.capture, lambda: proposer.client)
-        self.abort_error: ReplicationError | None = None
-        """The error that aborted the transaction. Statements re-raise this error until rollback."""
-        self.rejects_writes = False
-        """Whether writes are rejected.
-
-        This prevents signal handlers from writing during lock acquisition, a replay or a commit.
-        """
-        self.start(Mode())
-
-    def start(self, mode: Mode) -> TransactionState:
-        """Discard the state of the previous transaction, and return the new transaction's state."""
-        self.state = TransactionState(
-            mode, KeyTracker(self.local), lock_at_next_query=mode.name != DEFERRED
-        )
-        return self.state
+        self.state = TransactionState(local)
 
     # -- Statements -------------------------------------------------------------------------------
 
@@ -145,8 +98,7 @@ class Executor:
         self.record(statement)
         self.close_local()
         self.lock.begin_writing()
-        self.state.history.has_writes = True
-        self.state.blind_plan = plan
+        self.state.defer_blind_write(plan)
 
     def _defer_savepoint(self, statement: UserStatement) -> bool:
         """Defer a savepoint statement until the pending replay, to avoid acquiring a lock now.
@@ -154,24 +106,24 @@ class Executor:
         Return False if no replay is pending or if the savepoint is unknown.
         """
         state = self.state
-        if state.is_caught_up or not self.track_savepoint(statement.kind, statement.parsed.name):
+        if not state.is_suspended:
+            return False
+        if not self.track_savepoint(statement.kind, statement.parsed.name):
             return False
         state.history.add(statement.step(StatementResult(None)))
         return True
 
     def _prepare_statement(self, kind: StatementKind, for_update: WaitPolicy | None) -> None:
         state = self.state
-        if kind in SAVEPOINT_KINDS and state.is_caught_up:
+        if kind in SAVEPOINT_KINDS and not state.is_suspended:
             return
-        may_lock = for_update in (
-            None,
-            WaitPolicy.WAIT,
-        )  # `skip_locked` and `nowait` only lock rows.
+        # `skip_locked` and `nowait` only lock rows.
+        may_lock = for_update in (None, WaitPolicy.WAIT)
         self.prepare(
             writes=kind in WRITE_KINDS, needs_lock=for_update is WaitPolicy.WAIT, may_lock=may_lock
         )
         if may_lock:
-            state.lock_at_next_query = False
+            state.stop_locking_for_queries()
 
     def _try_execute_locally(self, statement: UserStatement) -> bool:
         """Run a statement. Return False if it was interrupted to yield the write lock."""
@@ -197,10 +149,7 @@ class Executor:
         """Run a statement in the local transaction, either for the first time or in a replay."""
         kind = statement.kind
         if kind in WRITE_KINDS:
-            history = self.state.history
-            history.has_writes = True
-            if kind is StatementKind.SCHEMA or statement.as_statement:
-                history.changes_schema = True
+            self.state.record_write(statement)
             self._write(statement)
         else:
             self.local.run(statement.run)
@@ -215,13 +164,13 @@ class Executor:
             size_checks.check_insert_select_size(statement, self.local, bytes_max)
             self.packer.run(partial(execute_write, self.local, statement, self.planner))
         except TransactionTooLarge as error:
-            self._abort(error)
+            self._abort_and_raise(error)
         except PackingFailed as failure:
             cause = failure.cause
             if isinstance(cause, ReplicationError):
-                self.roll_back_and_unlock(cause)
+                self.abort(cause)
             else:
-                self.roll_back_and_unlock(conflicts.packing_failed(cause))
+                self.abort(conflicts.packing_failed(cause))
             raise cause from None
 
     def track_savepoint(self, kind: StatementKind, name: str) -> bool:
@@ -251,19 +200,19 @@ class Executor:
         """
         state = self.state
         writes |= state.history.has_writes
-        self.rejects_writes = True
+        state.start_preparing()
         while True:
             try:
                 self._ensure_lock(is_required=writes or needs_lock, may_lock=may_lock)
                 if writes and not self.lock.begin_writing():
                     continue
                 must_upgrade = writes and self.local.state is not LocalState.WRITING
-                if must_upgrade or not state.is_caught_up:
+                if must_upgrade or state.is_suspended:
                     self.catch_up(writes=writes)
             except Interrupted:
                 self._yield_after_interrupt()
             else:
-                self.rejects_writes = state.is_ending
+                state.finish_preparing()
                 return
 
     def _ensure_lock(self, *, is_required: bool, may_lock: bool) -> None:
@@ -281,10 +230,10 @@ class Executor:
             if self.lock.acquire(self.state.mode, optional=optional):
                 self.close_local()
             else:
-                self.state.had_outage = True
+                self.state.record_outage()
         except ClusterUnavailable as error:
             if not optional:
-                self._abort(error)
+                self._abort_and_raise(error)
 
     def yield_lock(self) -> None:
         """Release the write lock. A transaction that has only read keeps its snapshot."""
@@ -301,8 +250,8 @@ class Executor:
         if hold is None:
             return
         if hold.is_lost:
-            self.state.had_outage = True
-        elif self.state.autocommit_statement is None:
+            self.state.record_outage()
+        elif self.state.autocommit_write is None:
             self.state.keys.reserve(self.proposer, hold.token)
 
     def _yield_after_interrupt(self) -> None:
@@ -312,7 +261,7 @@ class Executor:
             # The statement did not finish within the full time limit, so a retry would not help.
             if time.monotonic() - hold.granted_at >= limit_s:
                 self.lock.report_event(LockEvent.CONFLICT_TOO_LONG)
-                self._abort(conflicts.held_too_long(limit_s))
+                self._abort_and_raise(conflicts.held_too_long(limit_s))
         self.yield_lock()
 
     def lock_rows(self, rows: list[LockedRow], wait_policy: WaitPolicy) -> list[LockedRow] | None:
@@ -344,16 +293,7 @@ class Executor:
 
     def close_local(self) -> None:
         """Roll back the local transaction. A later replay can restore the transaction's state."""
-        state = self.state
-        history = state.history
-        local_state = self.local.state
-        if state.is_caught_up:
-            if local_state is LocalState.WRITING:
-                state.keys.record_used_keys()
-            elif local_state is LocalState.READING and history.count and not history.snapshot.index:
-                # The snapshot is only recorded in advance if `catch_up` opened the transaction.
-                history.snapshot = self.local.snapshot()
-        state.is_caught_up = False
+        self.state.suspend()
         self.local.close()
 
     def catch_up(self, *, writes: bool) -> None:
@@ -369,19 +309,19 @@ class Executor:
             self._replay(snapshot, table_with_lost_keys)
         else:
             state.history.savepoints.clear()  # The rollback discarded all savepoints.
-        if state.autocommit_statement is not None:
+        write = state.autocommit_write
+        if write is not None:
             try:
-                state.error_after_commit = None
-                self.execute_locally(state.autocommit_statement)
+                write.error = None
+                self.execute_locally(write.statement)
             except sqlite3.Error as error:
-                state.error_after_commit = error
-        state.history.snapshot = snapshot
-        state.is_caught_up = True
+                write.error = error
+        state.resume(snapshot)
 
     def _open_local(self, *, writes: bool) -> Snapshot:
         """Roll back the local transaction, begin a new transaction, and return its snapshot."""
         self.close_local()
-        self.state.blind_plan = None
+        self.state.pop_blind_plan()  # The replay executes a deferred write like any other.
         if not writes:
             self.local.capture.sync_schema()
             self.local.begin_read()
@@ -411,16 +351,16 @@ class Executor:
             had_outage = state.had_outage
             conflicts.add_advice(conflict, state.mode, snapshot.index, had_outage=had_outage)
             self.lock.report_event(conflicts.lock_event(state.mode, had_outage=had_outage))
-            self._abort(conflict)
+            self._abort_and_raise(conflict)
 
     def _begin_write(self) -> bool:
         timeout_s = SQLITE_LOCK_TIMEOUT_S if self.lock.hold else self.lock.timeout_s
         if self.local.begin_write(timeout_s):
             return True
-        self.state.sqlite_lock_wait_s += timeout_s
+        self.state.record_sqlite_lock_wait(timeout_s)
         if self.state.sqlite_lock_wait_s >= self.lock.timeout_s:
             self.lock.report_event(LockEvent.CONFLICT_LOCAL_FILE)
-            self._abort(conflicts.local_file_locked(self.state.sqlite_lock_wait_s))
+            self._abort_and_raise(conflicts.local_file_locked(self.state.sqlite_lock_wait_s))
         return False
 
     def renew_snapshot(self, wait: Callable[[], object]) -> None:
@@ -439,22 +379,21 @@ class Executor:
 
     # -- Ending a transaction ---------------------------------------------------------------------
 
-    def _abort(self, error: ReplicationError) -> NoReturn:
-        self.roll_back_and_unlock(error)
+    def _abort_and_raise(self, error: ReplicationError) -> NoReturn:
+        self.abort(error)
         raise error
 
-    def roll_back_and_unlock(self, error: ReplicationError | None) -> None:
-        """Roll back and release all locks. If `error` is given, mark the transaction as aborted."""
-        self.abort_error = error
-        self.state.is_caught_up = False
+    def abort(self, error: ReplicationError) -> None:
+        """Undo the transaction, and make its later statements raise `error`."""
+        self.state.abort(error)
+        self.roll_back_and_unlock()
+
+    def roll_back_and_unlock(self) -> None:
+        """Roll back locally and release all locks. The transaction must be ending or aborted."""
         try:
             self.local.close()
         finally:
             self.lock.release_all()
-
-    def raise_if_aborted(self) -> None:
-        if self.abort_error is not None:
-            raise copy.copy(self.abort_error) from self.abort_error.__cause__
 
 
 def _row_locked_error(row: LockedRow) -> OperationalError:

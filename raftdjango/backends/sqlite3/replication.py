@@ -19,6 +19,7 @@ from raftdjango.backends.sqlite3.local_transaction import LocalTransaction
 from raftdjango.backends.sqlite3.proposer import Proposer
 from raftdjango.backends.sqlite3.routing import StatementRouter
 from raftdjango.backends.sqlite3.transaction import Transaction
+from raftdjango.backends.sqlite3.transaction_state import Phase
 from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.client.local_database import adoption_instructions
 from raftdjango.client.socket import SocketClient
@@ -109,7 +110,7 @@ class Replication:
     @property
     def is_aborted(self) -> bool:
         """Whether the open transaction has been aborted and can only be rolled back."""
-        return self._is_attached and self.transaction.executor.abort_error is not None
+        return self._is_attached and self.transaction.state.phase is Phase.ABORTED
 
     @property
     def has_write_lock(self) -> bool:

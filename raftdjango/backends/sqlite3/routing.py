@@ -44,6 +44,7 @@ class StatementRouter:
         self.django = django
         self.executor = executor
         self.committer = committer
+        self.state = executor.state
         self.local = executor.local
 
     @property
@@ -113,7 +114,7 @@ class StatementRouter:
 
     def begins_implicit_block(self) -> bool:
         """Return whether the next statement starts a `delete()` or `bulk_create()` transaction."""
-        return self.django.in_implicit_block() and not self.executor.state.history.count
+        return self.django.in_implicit_block() and not self.state.history.count
 
     def execute(self, statement: UserStatement, for_update: WaitPolicy | None) -> None:
         """Execute a statement in a transaction.

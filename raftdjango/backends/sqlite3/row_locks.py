@@ -166,7 +166,7 @@ class SQLCompiler(compiler.SQLCompiler):
                 return []
             rows = _fetch_and_close(cursor, result_type)
             if self._needs_write_lock(wait_policy):
-                transaction.state.history.forget(cursor.recorded_result)
+                transaction.forget_query(cursor.recorded_result)
                 wait_policy = WaitPolicy.WAIT
                 transaction.for_update = wait_policy
                 continue
@@ -180,7 +180,7 @@ class SQLCompiler(compiler.SQLCompiler):
         if not rows:
             # Acquiring the write lock later would trigger a replay, and a newly inserted row would
             # then cause a conflict in a read-only transaction.
-            transaction.state.lock_at_next_query = False
+            transaction.stop_locking_for_queries()
         elif wait_policy is WaitPolicy.SKIP and len(rows) <= KEY_PARAMETERS_MAX:
             self._restrict_replay(transaction, source_rows)
         return rows
@@ -223,9 +223,7 @@ class SQLCompiler(compiler.SQLCompiler):
         self.query.clear_limits()
         self.query.set_limits(high=len(source_rows))
         sql, params = self.as_sql()
-        transaction.state.history.rewrite(
-            executed_sql, lambda step: replace(step, sql=sql, params=params)
-        )
+        transaction.rewrite_query(executed_sql, lambda step: replace(step, sql=sql, params=params))
 
     def _source_rows(self, row: Sequence[Any]) -> list[LockedRow]:
         """Return the table rows that were joined to produce one result row."""

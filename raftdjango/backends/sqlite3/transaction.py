@@ -12,24 +12,23 @@
 
 A write in autocommit mode runs as a short transaction of its own, unless it is a blind write.
 
-These steps can be interrupted in two ways. First, the watchdog thread can make an idle transaction
-yield the lock. A mutex prevents this while the connection's own thread is inside this module.
-Second, a signal handler can raise an exception or use the connection between any two lines.
+The watchdog thread and signal handlers can interrupt these steps. `transaction_state.py` describes
+the phases of a transaction, and the rules that make such interruptions safe.
 """
 
 from __future__ import annotations
 
 import functools
 import sqlite3
-import threading
 import time
 import weakref
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from django.db import OperationalError
 
 from raftdjango.backends.sqlite3 import conflicts, modes, size_checks, unsupported
 from raftdjango.backends.sqlite3.local_transaction import LocalState
+from raftdjango.backends.sqlite3.transaction_state import AutocommitWrite, Phase, exclusive
 from raftdjango.client import INTERRUPTED
 from raftdjango.entries import WaitPolicy
 from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind
@@ -39,36 +38,13 @@ if TYPE_CHECKING:
 
     from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
     from raftdjango.backends.sqlite3.cursor import UserStatement
-    from raftdjango.backends.sqlite3.executor import TransactionState
-    from raftdjango.backends.sqlite3.history import StatementResult
+    from raftdjango.backends.sqlite3.history import HistoryStep, StatementResult
     from raftdjango.backends.sqlite3.keys import ReturnedKeys
     from raftdjango.backends.sqlite3.routing import StatementRouter
     from raftdjango.backends.sqlite3.write_lock import LockHold
     from raftdjango.entries import LockedRow
 
-P = ParamSpec("P")
 R = TypeVar("R")
-
-
-def _without_watchdog(
-    method: Callable[Concatenate[Transaction, P], R],
-) -> Callable[Concatenate[Transaction, P], R]:
-    """Prevent the watchdog from modifying the transaction while the decorated method runs.
-
-    When the method returns or raises, restore `rejects_writes` and reset the idle timer.
-    """
-
-    @functools.wraps(method)
-    def wrapper(self: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        with self._mutex:
-            was_rejecting_writes = self.executor.rejects_writes
-            try:
-                return method(self, *args, **kwargs)
-            finally:
-                self.executor.rejects_writes = was_rejecting_writes
-                self._idle_since = time.monotonic()
-
-    return wrapper
 
 
 class Transaction:
@@ -80,22 +56,19 @@ class Transaction:
         self.committer = router.committer
         self.executor = router.executor
         self.django = router.django
+        self.state = self.executor.state
         self.local = self.executor.local
         self.lock = self.executor.lock
         # Use a weak proxy so that the watchdog does not keep an exited thread's connection alive.
         proxy = weakref.proxy(self)
         self.lock.ask_to_yield = lambda hold, idle_s: proxy.yield_lock(hold, idle_s=idle_s)
         self.lock.idle_s = lambda: proxy.idle_s
-        self.is_open = False
         self.for_update: WaitPolicy | None = None
         """The wait policy of the running `select_for_update()` query. The compiler sets this."""
-        self._mutex = threading.RLock()
-        self._idle_since = 0.0
-        self._is_detached = False
 
     @property
-    def state(self) -> TransactionState:
-        return self.executor.state
+    def is_open(self) -> bool:
+        return self.state.phase is not Phase.IDLE
 
     @property
     def needs_locks(self) -> bool:
@@ -103,49 +76,51 @@ class Transaction:
 
     # -- Begin, execute and commit ----------------------------------------------------------------
 
-    @_without_watchdog
+    @exclusive
     def begin(self, mode_name: str | None = None) -> None:
         """Begin a transaction in the given mode, unless the application has overridden the mode."""
         if self.is_open:
             self.roll_back()
         self.consistency.before_transaction()
-        state = self.executor.start(self.django.next_mode(mode_name))
-        self.is_open = True
+        state = self.state
+        mode = self.django.next_mode(mode_name)
         try:
-            if state.mode.name == modes.IMMEDIATE:
-                state.had_outage = not self.lock.acquire(state.mode, optional=True)
-                state.lock_at_next_query = not state.had_outage
+            state.begin(mode)
+            if mode.name == modes.IMMEDIATE and not self.lock.acquire(mode, optional=True):
+                state.record_outage()
+                state.stop_locking_for_queries()
             self.local.begin_read()
-            state.is_caught_up = True
+            state.resume(snapshot=None)
         except BaseException:
             self.roll_back()
             raise
 
     def _ensure_begun(self) -> None:
         """Begin a transaction implicitly, as `sqlite3` does when autocommit is disabled."""
-        self.executor.raise_if_aborted()
-        if not self.is_open or self.executor.state.is_ending:
+        if self.state.phase is not Phase.ACTIVE:
+            self.state.raise_if_aborted()
             self.begin()
 
-    @_without_watchdog
+    @exclusive
     def execute(self, statement: UserStatement) -> None:
         """Execute a statement on behalf of the application."""
         django = self.django
         kind = statement.kind
+        state = self.state
         statement.as_statement = django.writes_as_statements
-        if self.executor.rejects_writes:  # Only a signal handler can reach this branch.
+        if state.rejects_writes:  # Only a signal handler can reach this branch.
             if kind is not StatementKind.READ:
                 raise OperationalError(INTERRUPTED)
             self.local.run(statement.run)
             return
-        if self.is_open and django.wrapper.autocommit and not django.is_beginning:
+        if state.phase is not Phase.IDLE and django.wrapper.autocommit and not django.is_beginning:
             # A signal handler raised an exception during a BEGIN, COMMIT or ROLLBACK.
             self.roll_back()
-        if self.executor.abort_error is not None:
+        if state.phase is Phase.ABORTED:
             # SAVEPOINT must not fail. If it failed with autocommit disabled, Django would never
             # exit the `atomic()` block.
             if kind is not StatementKind.SAVEPOINT:
-                self.executor.raise_if_aborted()
+                state.raise_if_aborted()
             return
         self.router.commit_pending_block(kind)
         if django.is_beginning and statement.parsed.keyword == "BEGIN":
@@ -168,7 +143,7 @@ class Transaction:
             self._dispatch(statement)
         except (sqlite3.Error, MemoryError) as error:
             if local.state is not LocalState.IDLE and not local.connection.in_transaction:
-                self.executor.roll_back_and_unlock(conflicts.rolled_back(error))
+                self.executor.abort(conflicts.rolled_back(error))
             raise
 
     def _dispatch(self, statement: UserStatement) -> None:
@@ -194,38 +169,29 @@ class Transaction:
         size_checks.check_value_sizes(statement, self.local, bytes_max)
         if self.router.try_autocommit_write(statement):
             return
-        state = self.executor.start(self.django.next_mode(None))
-        state.autocommit_statement = statement
-        state.history.has_writes = True
-        self.is_open = True
+        write = AutocommitWrite(statement)
+        self.state.begin(self.django.next_mode(None), write)
         self.commit()
-        if state.error_after_commit is not None:
-            raise state.error_after_commit
+        if write.error is not None:
+            raise write.error
 
-    @_without_watchdog
+    @exclusive
     def commit(self) -> None:
         """Commit the transaction. The transaction ends even if the commit fails."""
-        self.executor.raise_if_aborted()
-        state = self.state
-        self.executor.rejects_writes = True
-        should_commit = self.is_open and state.history.has_writes and not state.is_ending
-        state.is_ending = True
+        self.state.raise_if_aborted()
         try:
-            if should_commit:
+            if self.state.start_commit():
                 self.committer.commit()
         finally:
             self.roll_back()
 
-    @_without_watchdog
+    @exclusive
     def roll_back(self) -> None:
         """Roll back the transaction, and clear any error that aborted it."""
-        self.executor.rejects_writes = True
-        self.state.is_ending = True
-        if not self._is_detached:  # A signal handler may have closed the connection.
-            self.executor.roll_back_and_unlock(None)
-        self.is_open = False
-        self.executor.abort_error = None
-        self.executor.start(modes.Mode())
+        self.state.start_rollback()
+        if not self.state.is_detached:  # A signal handler may have closed the connection.
+            self.executor.roll_back_and_unlock()
+        self.state.finish()
         self.router.forget()
 
     def forget(self, *, in_child: bool = False) -> None:
@@ -234,12 +200,10 @@ class Transaction:
         Call this when the connection is closed, or with `in_child=True` in a forked child.
         """
         if in_child:
-            self._mutex = threading.RLock()
+            self.state.after_fork()
             self.lock.forget()
-        with self._mutex:
-            self._is_detached = True
-            self.is_open = False
-            self.executor.abort_error = None
+        with self.state.mutex:
+            self.state.detach()
             self.local.state = LocalState.IDLE
             self.lock.forget()
         self.router.forget()
@@ -249,10 +213,10 @@ class Transaction:
     @property
     def idle_s(self) -> float:
         """The time since the last statement finished, or 0 while a statement is running."""
-        if not self._mutex.acquire(blocking=False):
+        if not self.state.mutex.acquire(blocking=False):
             return 0.0
-        self._mutex.release()
-        return time.monotonic() - self._idle_since
+        self.state.mutex.release()
+        return time.monotonic() - self.state.idle_since
 
     def yield_lock(self, hold: LockHold | None = None, *, idle_s: float | None = None) -> None:
         """Yield the write lock if the transaction has been idle for `idle_s` seconds.
@@ -266,25 +230,25 @@ class Transaction:
         if idle_s is None:
             hold.must_yield = True
             self.local.interrupt()
-        if self._mutex.acquire(blocking=False):
+        if self.state.mutex.acquire(blocking=False):
             try:
-                is_idle = time.monotonic() - self._idle_since >= (idle_s or 0)
+                is_idle = time.monotonic() - self.state.idle_since >= (idle_s or 0)
                 if hold is self.lock.hold and is_idle:
                     hold.was_idle = idle_s is not None
                     self.executor.yield_lock()
             finally:
-                self._mutex.release()
+                self.state.mutex.release()
 
     # -- Methods for the SQL compilers and named locks --------------------------------------------
 
-    @_without_watchdog
+    @exclusive
     def acquire_write_lock(self) -> None:
         """Acquire the write lock now, regardless of the transaction mode."""
         self._ensure_begun()
         if self.needs_locks:
             self.executor.prepare(needs_lock=True)
 
-    @_without_watchdog
+    @exclusive
     def lock_rows(
         self, rows: Iterable[LockedRow], wait_policy: WaitPolicy, result: StatementResult
     ) -> list[LockedRow] | None:
@@ -300,7 +264,7 @@ class Transaction:
         """
         unavailable_rows = None
         try:
-            if self.state.is_caught_up:
+            if not self.state.is_suspended:
                 unavailable_rows = self.executor.lock_rows(list(rows), wait_policy)
         finally:
             all_locked = unavailable_rows is not None and not unavailable_rows
@@ -308,7 +272,7 @@ class Transaction:
                 self.state.history.forget(result)
         return unavailable_rows
 
-    @_without_watchdog
+    @exclusive
     def forget_query(self, result: StatementResult) -> None:
         """Leave the query whose recorded result is `result` out of any replay.
 
@@ -316,7 +280,17 @@ class Transaction:
         """
         self.state.history.forget(result)
 
-    @_without_watchdog
+    @exclusive
+    def rewrite_query(self, sql: str, rewrite: Callable[[HistoryStep], HistoryStep]) -> None:
+        """Change what a replay executes in place of the latest query that contains `sql`."""
+        self.state.history.rewrite(sql, rewrite)
+
+    @exclusive
+    def stop_locking_for_queries(self) -> None:
+        """Let the transaction's later queries run without the write lock."""
+        self.state.stop_locking_for_queries()
+
+    @exclusive
     def insert_and_pin_keys(
         self, insert: Callable[[], R], get_keys: Callable[[R], ReturnedKeys]
     ) -> R:
@@ -331,7 +305,7 @@ class Transaction:
             state.history.rewrite(keys.sql, functools.partial(state.keys.pin, keys))
         return result
 
-    @_without_watchdog
+    @exclusive
     def sync_schema(self) -> None:
         """Ensure that `local.spec()` matches the schema that the next query will see."""
         self._ensure_begun()

@@ -43,7 +43,14 @@ def interrupt(files: tuple[str, ...], calls: int, handler=fail) -> list[str]:
 
 
 class TestSignals(TransactionTestCase):
-    FILES = "transaction.py", "keys.py", "replication.py", "write_lock.py", "django_state.py"
+    FILES = (
+        "transaction.py",
+        "transaction_state.py",
+        "keys.py",
+        "replication.py",
+        "write_lock.py",
+        "django_state.py",
+    )
 
     def setUp(self) -> None:
         self.key = Account.objects.create(name="ada").pk
@@ -100,7 +107,8 @@ class TestSignals(TransactionTestCase):
                 give_way()
                 arm()
 
-        assert self.outcomes(work, ("transaction.py",), Account.objects.count) == {1}
+        files = "transaction.py", "transaction_state.py"
+        assert self.outcomes(work, files, Account.objects.count) == {1}
 
     def test_interrupted_rollback_writes_nothing(self) -> None:
         def work(arm) -> None:

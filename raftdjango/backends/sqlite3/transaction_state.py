@@ -1,0 +1,265 @@
+"""The state of a connection's transaction, and all transitions of that state.
+
+Other modules read the attributes of `TransactionState`, but only this module assigns them.
+
+The *phase* describes the transaction as the application sees it::
+
+    IDLE --begin--> ACTIVE --start_commit, start_rollback--> ENDING --finish--> IDLE
+                      |                                       |  ^
+                      |                                 abort |  | start_rollback
+                      |                                       v  |
+                      +---------------abort----------------> ABORTED
+
+Closing the connection leads from any phase to IDLE (see `detach`).
+
+The local SQLite transaction comes and goes without the application noticing. `suspend` precedes its
+rollback, for example to yield the write lock, and `resume` follows the replay that restores it.
+Neither changes the phase, because both an ACTIVE transaction and a commit may need a replay.
+
+Two kinds of code can interrupt the connection's thread:
+
+* **The watchdog thread** may make the transaction yield, but only while it holds `mutex`. It never
+  waits for the mutex and never changes the phase. The connection's thread holds the mutex in every
+  method that is decorated with `exclusive`.
+* **A signal handler** runs on the connection's thread, so the mutex does not stop it. The handler
+  may raise an exception anywhere, so each transition assigns the phase last. It may also use the
+  connection, so `rejects_writes` protects the steps that cannot be reentered.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import threading
+import time
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar
+
+from raftdjango.backends.sqlite3.history import History
+from raftdjango.backends.sqlite3.keys import KeyTracker
+from raftdjango.backends.sqlite3.local_transaction import LocalState
+from raftdjango.backends.sqlite3.modes import DEFERRED, Mode
+from raftdjango.sql.classify import StatementKind
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Callable
+
+    from raftdjango.backends.sqlite3.cursor import UserStatement
+    from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
+    from raftdjango.backends.sqlite3.planner import BlindPlan
+    from raftdjango.exceptions import ReplicationError
+
+
+class Phase(Enum):
+    """How far a transaction has progressed from BEGIN to its end."""
+
+    IDLE = "idle"
+    """No transaction is open."""
+    ACTIVE = "active"
+    """The transaction accepts statements. A commit can only start in this phase."""
+    ABORTED = "aborted"
+    """An error has undone the transaction. Statements raise that error until the rollback."""
+    ENDING = "ending"
+    """A commit or rollback is running, or was interrupted by an exception from a signal handler.
+
+    The changes may already have been proposed, so the transaction never becomes ACTIVE again.
+    """
+
+
+@dataclass(slots=True)
+class AutocommitWrite:
+    """A write that forms a transaction of its own. Each attempt to commit executes it again."""
+
+    statement: UserStatement
+    error: sqlite3.Error | None = None
+    """The error from the last execution. It is raised after any partial changes are committed."""
+
+
+class TransactionState:
+    """The state of one connection's current transaction. It is reset between transactions."""
+
+    def __init__(self, local: LocalTransaction) -> None:
+        self._local = local
+        self.phase = Phase.IDLE
+        self.mutex = threading.RLock()
+        self.idle_since = 0.0
+        """The monotonic time at which the connection's thread last left an `exclusive` method."""
+        self.rejects_writes = False
+        """Whether the running call is acquiring the lock, replaying, committing or rolling back."""
+        self.is_detached = False
+        """Whether the SQLite connection has been closed, or now belongs to another request."""
+        self._reset(Mode())
+
+    def _reset(self, mode: Mode) -> None:
+        self.history = History()
+        self.keys = KeyTracker(self._local)
+        self.mode = mode
+        self.is_suspended = True
+        """Whether a new local transaction must replay the history before the next statement."""
+        self.lock_at_next_query = mode.name != DEFERRED
+        """Whether the next query tries to acquire the write lock."""
+        self.autocommit_write: AutocommitWrite | None = None
+        self.had_outage = False
+        """Whether the transaction ran without the lock because of a leader or raftnode outage."""
+        self.was_sent_in_chunks = False
+        self.sqlite_lock_wait_s = 0.0
+        """Total time spent waiting for another connection to release SQLite's own write lock."""
+        self._blind_plan: BlindPlan | None = None
+        self._abort_error: ReplicationError | None = None
+
+    # -- Phases -----------------------------------------------------------------------------------
+
+    def begin(self, mode: Mode, autocommit_write: AutocommitWrite | None = None) -> None:
+        """Become ACTIVE. The transaction is suspended until a local transaction has been opened."""
+        self._reset(mode)
+        self.autocommit_write = autocommit_write
+        self.history.has_writes = autocommit_write is not None
+        self.phase = Phase.ACTIVE
+
+    def abort(self, error: ReplicationError) -> None:
+        """Become ABORTED. The caller must then roll back locally and release the locks."""
+        self._abort_error = error
+        self.is_suspended = True
+        self.phase = Phase.ABORTED
+
+    def raise_if_aborted(self) -> None:
+        """Raise the error that aborted the transaction, if any."""
+        error = self._abort_error
+        if error is not None and self.phase is Phase.ABORTED:
+            raise copy.copy(error) from error.__cause__
+
+    def start_commit(self) -> bool:
+        """Go from ACTIVE to ENDING, and return whether the caller must propose the changes.
+
+        This returns True at most once, so repeating an interrupted commit cannot write twice.
+        """
+        self.rejects_writes = True
+        if self.phase is not Phase.ACTIVE:
+            return False
+        self.phase = Phase.ENDING
+        return self.history.has_writes
+
+    def start_rollback(self) -> None:
+        """Become ENDING, unless no transaction is open."""
+        self.rejects_writes = True
+        self.is_suspended = True
+        if self.phase is not Phase.IDLE:
+            self.phase = Phase.ENDING
+
+    def finish(self) -> None:
+        """Become IDLE, after the caller has rolled back locally and released the locks."""
+        self._reset(Mode())
+        self.phase = Phase.IDLE
+
+    def detach(self) -> None:
+        """Become IDLE because the connection is being closed.
+
+        The history is kept, because a signal handler may close the connection during a commit.
+        """
+        self.is_detached = True
+        self.phase = Phase.IDLE
+
+    def after_fork(self) -> None:
+        """Replace the mutex, which may be held by a thread that does not exist in the child."""
+        self.mutex = threading.RLock()
+
+    # -- The local transaction --------------------------------------------------------------------
+
+    def suspend(self) -> None:
+        """Save what a replay needs from the local transaction, which is about to be rolled back."""
+        if self.is_suspended:
+            return
+        local = self._local
+        history = self.history
+        if local.state is LocalState.WRITING:
+            self.keys.record_used_keys()
+        elif local.state is LocalState.READING and history.count and not history.snapshot.index:
+            history.snapshot = local.snapshot()  # The snapshot was not known to `resume`.
+        self.is_suspended = True
+
+    def resume(self, snapshot: Snapshot | None) -> None:
+        """Record that the local transaction has executed the whole history on `snapshot`.
+
+        The snapshot is None directly after BEGIN, because SQLite only takes it at the first read.
+        """
+        if snapshot is not None:
+            self.history.snapshot = snapshot
+        self.is_suspended = False
+
+    def start_preparing(self) -> None:
+        """Reject writes from signal handlers during lock acquisition and the replay."""
+        self.rejects_writes = True
+
+    def finish_preparing(self) -> None:
+        """Accept writes again, unless the preparation was part of a commit."""
+        self.rejects_writes = self.phase is Phase.ENDING
+
+    # -- Writes -----------------------------------------------------------------------------------
+
+    def record_write(self, statement: UserStatement) -> None:
+        """Record an attempt to write. From now on, every statement needs the write lock."""
+        self.history.has_writes = True
+        if statement.kind is StatementKind.SCHEMA or statement.as_statement:
+            self.history.changes_schema = True
+
+    def defer_blind_write(self, plan: BlindPlan) -> None:
+        """Keep the plan for the transaction's only statement until the commit or a replay."""
+        self.history.has_writes = True
+        self._blind_plan = plan
+
+    def pop_blind_plan(self) -> BlindPlan | None:
+        """Remove and return the deferred plan, if any. It is only valid for one snapshot."""
+        plan = self._blind_plan
+        self._blind_plan = None
+        return plan
+
+    def record_chunked_attempt(self) -> None:
+        """Make any further attempt to commit send a single entry while holding the write lock."""
+        self.was_sent_in_chunks = True
+
+    # -- Locks ------------------------------------------------------------------------------------
+
+    def stop_locking_for_queries(self) -> None:
+        """Let later queries run without the write lock, so that a reader stays on its snapshot."""
+        self.lock_at_next_query = False
+
+    def record_outage(self) -> None:
+        """Record that the write lock was unavailable, so that a conflict can name the cause."""
+        self.had_outage = True
+
+    def record_sqlite_lock_wait(self, waited_s: float) -> None:
+        """Record an unsuccessful wait for SQLite's own write lock."""
+        self.sqlite_lock_wait_s += waited_s
+
+
+class _HasState(Protocol):
+    state: TransactionState
+
+
+T = TypeVar("T", bound=_HasState)
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def exclusive(method: Callable[Concatenate[T, P], R]) -> Callable[Concatenate[T, P], R]:
+    """Prevent the watchdog from modifying `self.state` while the decorated method runs.
+
+    When the method returns or raises, restore `rejects_writes` and reset the idle timer.
+    """
+
+    @functools.wraps(method)
+    def wrapper(self: T, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        state = self.state
+        with state.mutex:
+            was_rejecting_writes = state.rejects_writes
+            try:
+                return method(self, *args, **kwargs)
+            finally:
+                # Don't move this into a method or a context manager. Python runs signal handlers on
+                # entry to a function, and an exception there would leave writes rejected forever.
+                state.rejects_writes = was_rejecting_writes
+                state.idle_since = time.monotonic()
+
+    return wrapper

@@ -74,7 +74,7 @@ class Settings:
     lock_yield_ms: int = 200
     """How long a transaction may be idle before it yields the write lock to waiting transactions.
 
-    See `backends/sqlite3/write_lock.py` for the exact rules.
+    See `backends/sqlite3/lock_hold.py` for the exact rules.
     """
     default_consistency: str = "local"
     """The consistency level for reads that do not specify one. See `raftdjango.consistency`."""

@@ -186,7 +186,7 @@ class Executor:
         statement.cursor.recorded_result = result
         self.state.history.add(statement.step(result))
         if self.lock.hold is not None:
-            self.lock.hold.has_progressed = True
+            self.lock.hold.record_progress()
 
     # -- Locks ------------------------------------------------------------------------------------
 
@@ -235,14 +235,14 @@ class Executor:
             if not optional:
                 self._abort_and_raise(error)
 
-    def yield_lock(self) -> None:
+    def yield_lock(self, *, was_idle: bool = False) -> None:
         """Release the write lock. A transaction that has only read keeps its snapshot."""
         try:
             if self.local.state is LocalState.WRITING:
                 self.close_local()
             self.reserve_keys()
         finally:
-            self.lock.release_write_lock()
+            self.lock.release_write_lock(was_idle=was_idle)
 
     def reserve_keys(self) -> None:
         """Lease the primary keys that the transaction has used, if it still holds the lock."""

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement
     from raftdjango.backends.sqlite3.history import HistoryStep, StatementResult
     from raftdjango.backends.sqlite3.keys import ReturnedKeys
+    from raftdjango.backends.sqlite3.lock_hold import LockHold
     from raftdjango.backends.sqlite3.routing import StatementRouter
-    from raftdjango.backends.sqlite3.write_lock import LockHold
     from raftdjango.entries import LockedRow
 
 R = TypeVar("R")
@@ -228,14 +228,13 @@ class Transaction:
         if hold is None or hold is not self.lock.hold:
             return
         if idle_s is None:
-            hold.must_yield = True
+            hold.request_yield()
             self.local.interrupt()
         if self.state.mutex.acquire(blocking=False):
             try:
                 is_idle = time.monotonic() - self.state.idle_since >= (idle_s or 0)
                 if hold is self.lock.hold and is_idle:
-                    hold.was_idle = idle_s is not None
-                    self.executor.yield_lock()
+                    self.executor.yield_lock(was_idle=idle_s is not None)
             finally:
                 self.state.mutex.release()
 

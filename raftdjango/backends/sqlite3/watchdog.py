@@ -3,6 +3,8 @@
 The thread polls the raftnode to find out whether other transactions are waiting. These requests
 also serve as a heartbeat, so a paused process loses the lock. Each database has its own thread,
 because the raftnode may be slow to respond.
+
+`lock_hold.py` and `transaction_state.py` describe what this thread may change, and when.
 """
 
 from __future__ import annotations
@@ -19,8 +21,8 @@ from django.db import OperationalError
 from raftdjango.wire.application_pb2 import LockEvent, LockState
 
 if TYPE_CHECKING:
-    from raftdjango.backends.sqlite3.write_lock import LockHold, WriteLock
-    from raftdjango.client import NodeClient
+    from raftdjango.backends.sqlite3.lock_hold import LockHold
+    from raftdjango.backends.sqlite3.write_lock import WriteLock
 
 logger = logging.getLogger("raftdjango.client")
 
@@ -78,9 +80,8 @@ def _run(alias: str) -> None:
                 if not isinstance(error, ReferenceError):
                     logger.exception("Failed to make a transaction yield the write lock.")
     _thread_by_alias.pop(alias, None)
-    if _holds_for_alias(
-        alias
-    ):  # A transaction acquired the lock just before this thread unregistered.
+    # A transaction may have acquired the lock just before this thread unregistered.
+    if _holds_for_alias(alias):
         _start(alias)
 
 
@@ -97,13 +98,12 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
             idle_ms = int(1000 * min(idle_s, held_s - hold.last_check_s))
             client.queue_lock_event(LockEvent(caller=hold.caller, idle_ms=idle_ms))
         state = client.keep_alive(hold.token)
-        hold.is_lost = not state.granted
-        if state.should_yield and _release_reader(hold, client, idle_s):
+        hold.record_heartbeat(is_granted=state.granted)
+        if state.should_yield and hold.release_overdue_reader(client, idle_s):
             unwatch(hold)
             holder.ask_to_yield(hold, None if hold.reader_time_expired(time.monotonic()) else 0)
             return
-    hold.last_check_s = held_s
-    hold.has_waiters = state.should_yield
+    hold.record_check(held_s, has_waiters=state.should_yield)
     _enforce_limits(hold, holder, state, held_s)
 
 
@@ -114,22 +114,6 @@ def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s:
         holder.ask_to_yield(hold, None)
     elif state.should_yield:
         holder.ask_to_yield(hold, hold.limits.idle_s)
-
-
-def _release_reader(hold: LockHold, client: NodeClient, idle_s: float) -> bool:
-    """Release the write lock if its holder has not written and has exceeded the reader limits.
-
-    The watchdog does this itself because the transaction's thread may be busy with a long query.
-    Return whether the lock was released.
-    """
-    with hold.mutex:
-        reader_idle_s = hold.limits.reader_idle_s
-        if hold.must_yield or reader_idle_s is None:
-            return False
-        if idle_s >= reader_idle_s or hold.reader_time_expired(time.monotonic()):
-            hold.must_yield = True
-            client.unlock(hold.token, keep_rows=True)
-        return hold.must_yield
 
 
 if hasattr(os, "register_at_fork"):

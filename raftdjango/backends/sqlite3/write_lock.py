@@ -1,8 +1,6 @@
 """Acquires and releases the cluster's write lock and row locks through the local raftnode.
 
-The time limits mimic stock SQLite. A transaction that would hold the write lock on stock SQLite may
-keep the cluster's write lock for the length of the busy timeout. Such a lock is called "firm". Any
-other transaction would not block writers on stock SQLite, so it must yield quickly.
+Each grant of the write lock creates a `LockHold`. See `lock_hold.py` for its phases and limits.
 """
 
 from __future__ import annotations
@@ -11,12 +9,12 @@ import os
 import threading
 import time
 import weakref
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from django.conf import settings as django_settings
 
 from raftdjango.backends.sqlite3 import watchdog
+from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
 from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, IMMEDIATE, READER_HOLD_LIMIT_S
 from raftdjango.client import callers, proposal_ids
 from raftdjango.conf import get_settings
@@ -45,82 +43,6 @@ _unreachable_aliases: set[str] = set()
 
 Optional lock requests for these databases do not wait.
 """
-
-
-@dataclass(slots=True, kw_only=True)
-class HoldLimits:
-    """Limits on how long a transaction may hold the write lock while others are waiting."""
-
-    idle_s: float
-    """Maximum time between statements."""
-    total_s: float
-    """Maximum total time since the lock was granted."""
-    is_firm: bool
-    """Whether the lock is kept while the thread waits for another database, as on stock SQLite."""
-    reader_idle_s: float | None
-    """Maximum idle time before the first write, or None if no reader limits apply."""
-    reader_deadline: float | None = None
-    """The time at which the transaction must yield the lock, unless it has written by then.
-
-    If the lock request was not optional, this is None until the replay and the first query have
-    finished.
-    """
-
-
-@dataclass(slots=True, eq=False, kw_only=True)
-class LockHold:
-    """The state of one continuous period during which a transaction holds the write lock."""
-
-    token: bytes
-    """The id that identifies the transaction to the leader."""
-    alias: str
-    holder: WriteLock
-    """A weak proxy to the `WriteLock`, so that a thread's locks are released when it exits."""
-    thread_id: int
-    caller: str
-    """The view, task or command that holds the lock. Other threads need this to report events."""
-    granted_at: float
-    """The monotonic time at which the lock was granted."""
-    limits: HoldLimits
-    locked_tables: frozenset[str]
-    """The tables in which other transactions held row locks when the write lock was granted."""
-    mutex: threading.RLock = field(default_factory=threading.RLock)
-    """Prevents the watchdog from releasing a reader's lock just as the reader starts to write."""
-    waits_out_of_order: bool = False
-    """Whether the thread is waiting for the lock of a database listed earlier in `DATABASES`."""
-    has_waiters: bool = False
-    """Whether other transactions were waiting at the watchdog's last check."""
-    must_yield: bool = False
-    """Whether the transaction must yield the lock as soon as possible."""
-    is_lost: bool = False
-    """Whether the leader has already revoked the lock."""
-    has_progressed: bool = False
-    """Whether the transaction has completed a new statement since it acquired the lock."""
-    last_check_s: float = 0.0
-    """The time of the watchdog's last check, in seconds since `granted_at`."""
-    was_idle: bool = False
-    """Whether the transaction is yielding because it was idle."""
-
-    @property
-    def yield_reason(self) -> LockEvent.Event:
-        """The reason why the transaction is releasing the lock before it has finished."""
-        if self.is_lost:
-            return LockEvent.LOST_OUTAGE
-        if self.was_idle:
-            return LockEvent.LOST_IDLE
-        now = time.monotonic()
-        if now - self.granted_at >= self.limits.total_s or self.reader_time_expired(now):
-            return LockEvent.LOST_BUSY
-        return LockEvent.LOST_WAITING
-
-    def reader_time_expired(self, now: float) -> bool:
-        """Return whether the transaction has exceeded the time limit for read-only lock holders."""
-        limits = self.limits
-        if limits.reader_idle_s is None:
-            return False
-        if limits.reader_deadline is None and self.has_progressed:
-            limits.reader_deadline = now + READER_HOLD_LIMIT_S
-        return limits.reader_deadline is not None and now >= limits.reader_deadline
 
 
 class WriteLock:
@@ -159,7 +81,8 @@ class WriteLock:
         or the raftnode does not respond, return False within one election timeout instead.
         """
         settings = get_settings()
-        limits = self._limits_for(mode, yield_timeout_s=settings.lock_yield_ms / 1000)
+        phase = _initial_phase(mode)
+        limits = self._limits_for(mode, phase, yield_timeout_s=settings.lock_yield_ms / 1000)
         timeout_s = settings.election_timeout_ms / 1000 if optional else settings.commit_timeout_s
         self._drop_hold()
         request = self._build_request(limits, timeout_s, optional=optional)
@@ -167,7 +90,7 @@ class WriteLock:
         deadline = requested_at + max(ACQUIRE_TIMEOUT_S, self.timeout_s)
         if optional and self._alias in _unreachable_aliases:
             timeout_s = 0
-        is_query = optional and not limits.is_firm
+        is_query = optional and phase is not HoldPhase.FIRM
         try:
             state = self._wait(request, timeout_s, deadline, is_query=is_query)
         except ClusterUnavailable:
@@ -178,24 +101,20 @@ class WriteLock:
         _unreachable_aliases.discard(self._alias)
         if state.granted:
             self._waited_s = 0.0
-            self._start_hold(request, state, limits)
+            self._start_hold(request, state, phase, limits)
             return True
         self._waited_s = time.monotonic() - requested_at
         self._give_up(state, deadline, optional=optional)
         return False
 
-    def _limits_for(self, mode: Mode, *, yield_timeout_s: float) -> HoldLimits:
-        is_firm = mode.name == IMMEDIATE
-        reader_idle_s = yield_timeout_s if mode.has_reader_limits else None
+    def _limits_for(self, mode: Mode, phase: HoldPhase, *, yield_timeout_s: float) -> HoldLimits:
         if mode.idle_s is not None:
             idle_s = mode.idle_s
-        elif is_firm or reader_idle_s:
-            idle_s = self.timeout_s
-        else:
+        elif phase is HoldPhase.SOFT:
             idle_s = yield_timeout_s
-        return HoldLimits(
-            idle_s=idle_s, total_s=mode.limit_s, is_firm=is_firm, reader_idle_s=reader_idle_s
-        )
+        else:
+            idle_s = self.timeout_s
+        return HoldLimits(idle_s=idle_s, total_s=mode.limit_s, reader_idle_s=yield_timeout_s)
 
     def _build_request(
         self, limits: HoldLimits, timeout_s: float, *, optional: bool
@@ -213,11 +132,11 @@ class WriteLock:
             caller=callers.current(),
         )
 
-    def _start_hold(self, request: LockRequest, state: LockState, limits: HoldLimits) -> None:
+    def _start_hold(
+        self, request: LockRequest, state: LockState, phase: HoldPhase, limits: HoldLimits
+    ) -> None:
         """Record that the write lock was granted, and register the `LockHold` with the watchdog."""
         now = time.monotonic()
-        if request.optional:
-            limits.reader_deadline = now + READER_HOLD_LIMIT_S
         self.hold = LockHold(
             token=self.token,
             alias=self._alias,
@@ -227,6 +146,8 @@ class WriteLock:
             granted_at=now,
             limits=limits,
             locked_tables=frozenset(state.locked_tables),
+            phase=phase,
+            reader_deadline=now + READER_HOLD_LIMIT_S if request.optional else None,
         )
         watchdog.watch(self.hold)
 
@@ -262,12 +183,13 @@ class WriteLock:
         """
         own_holds = watchdog.holds_for_thread(threading.get_ident())
         later_holds = self._holds_on_later_databases(own_holds)
-        holds_to_yield = [hold for hold in later_holds if not hold.limits.is_firm]
+        holds_to_yield = [hold for hold in later_holds if hold.phase is not HoldPhase.FIRM]
         request.wait_policy = (WaitPolicy.NOWAIT if holds_to_yield else WaitPolicy.WAIT).value
         request.holds_other_write_lock = not is_query and _keeps_a_lock(own_holds, holds_to_yield)
         try:
-            for hold in later_holds:
-                hold.waits_out_of_order = not is_query
+            if not is_query:
+                for hold in later_holds:
+                    hold.start_waiting_out_of_order()
             return self._poll(
                 request,
                 timeout_s,
@@ -277,7 +199,7 @@ class WriteLock:
             )
         finally:
             for hold in later_holds:
-                hold.waits_out_of_order = False
+                hold.stop_waiting_out_of_order()
 
     def _holds_on_later_databases(self, holds: list[LockHold]) -> list[LockHold]:
         """Return the holds on databases that are listed after this database in `DATABASES`."""
@@ -304,7 +226,7 @@ class WriteLock:
         while True:
             state = self._client().lock(request, timeout_s=timeout_s)
             blocks_others = any(
-                hold.limits.is_firm and hold.has_waiters for hold in holds_to_monitor
+                hold.phase is HoldPhase.FIRM and hold.has_waiters for hold in holds_to_monitor
             )
             if holds_to_yield and not state.granted:
                 for hold in holds_to_yield:
@@ -320,13 +242,7 @@ class WriteLock:
         Return False if the lock must be yielded instead.
         """
         hold = self.hold
-        if hold is None or hold.limits.reader_idle_s is None:
-            return True
-        with hold.mutex:
-            if not hold.must_yield:
-                hold.limits.reader_idle_s = None
-                hold.limits.is_firm = True
-            return not hold.must_yield
+        return hold is None or hold.begin_writing()
 
     def must_yield(self) -> bool:
         """Return whether the transaction holds the write lock and has been asked to yield it."""
@@ -367,14 +283,13 @@ class WriteLock:
             self._locked_rows.update(set(new_rows).difference(unavailable_rows))
         return state.index, unavailable_rows
 
-    def release_write_lock(self) -> None:
-        """Release the write lock, but keep the row locks."""
+    def release_write_lock(self, *, was_idle: bool = False) -> None:
+        """Release the write lock, but keep the row locks. `was_idle` is used for reporting."""
         hold = self.hold
         if hold is not None:
-            # If the watchdog is releasing the lock, wait so that it cannot cancel the next request.
-            with hold.mutex:
-                hold.must_yield = True
-            self._client().queue_lock_event(LockEvent(caller=hold.caller, event=hold.yield_reason))
+            hold.start_release()
+            reason = hold.yield_reason(was_idle=was_idle)
+            self._client().queue_lock_event(LockEvent(caller=hold.caller, event=reason))
         self._drop_hold()
         if self.token:
             self._client().unlock(self.token, keep_rows=True)
@@ -403,12 +318,18 @@ class WriteLock:
         watchdog.unwatch(hold)
 
 
+def _initial_phase(mode: Mode) -> HoldPhase:
+    if mode.name == IMMEDIATE:
+        return HoldPhase.FIRM
+    return HoldPhase.READER if mode.has_reader_limits else HoldPhase.SOFT
+
+
 def _keeps_a_lock(holds: list[LockHold], holds_to_yield: list[LockHold]) -> bool:
     """Return whether the thread will still hold a write lock while it waits.
 
     Locks that are subject to the time limits for read-only holders do not count.
     """
-    return any(hold.limits.reader_idle_s is None and hold not in holds_to_yield for hold in holds)
+    return any(hold.phase is not HoldPhase.READER and hold not in holds_to_yield for hold in holds)
 
 
 def _milliseconds(seconds: float) -> int:

@@ -49,6 +49,7 @@ class TestSignals(TransactionTestCase):
         "keys.py",
         "replication.py",
         "write_lock.py",
+        "lock_hold.py",
         "django_state.py",
     )
 

@@ -17,6 +17,7 @@ from django.db.models import Count, F, Max
 from django.test.utils import isolate_apps
 
 from raftdjango.backends.sqlite3 import history, modes, write_lock
+from raftdjango.backends.sqlite3.lock_hold import HoldPhase
 from raftdjango.exceptions import ClusterUnavailable, NotReplicable, TransactionConflict
 from raftdjango.transaction import atomic_retry, transaction_mode
 from raftdjango.wire.application_pb2 import LockState
@@ -106,25 +107,25 @@ def test_the_mode_says_when_the_lock_is_taken(mode):
                 assert locked_after() == LOCKED_AFTER[chosen]
 
 
-def limits_after_a_write() -> tuple[float, float | None, float]:
+def limits_after_a_write() -> tuple[float, HoldPhase, float]:
     with transaction.atomic():
         create("bob")
         hold = connection.replication.transaction.lock.hold
         transaction.set_rollback(True)
-        return hold.limits.idle_s, hold.limits.reader_idle_s, hold.limits.total_s
+        return hold.limits.idle_s, hold.phase, hold.limits.total_s
 
 
 @pytest.mark.parametrize("mode", ["IMMEDIATE", None, "DEFERRED"])
 def test_a_holder_that_has_written_may_be_idle_for_as_long_as_on_sqlite(mode):
     with options(transaction_mode=mode, timeout=7):
-        assert limits_after_a_write() == (7, None, 30)
+        assert limits_after_a_write() == (7, HoldPhase.FIRM, 30)
 
 
 def test_explicit_mode_or_yield_setting_overrides_the_default_limits(settings):
     with transaction_mode("DEFERRED"):
-        assert limits_after_a_write() == (0.2, None, math.inf)
+        assert limits_after_a_write() == (0.2, HoldPhase.SOFT, math.inf)
     settings.RAFTDJANGO = {"LOCK_YIELD_MS": 200}
-    assert limits_after_a_write() == (0.2, None, 30)
+    assert limits_after_a_write() == (0.2, HoldPhase.SOFT, 30)
 
 
 def add_one() -> None:

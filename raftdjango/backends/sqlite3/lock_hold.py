@@ -1,0 +1,181 @@
+"""The state of one period during which a transaction holds the write lock, and its time limits.
+
+The limits mimic stock SQLite. A transaction that would hold the write lock on stock SQLite may keep
+the cluster's write lock for the length of the busy timeout. Any other transaction would not block
+writers on stock SQLite, so it must yield quickly. `HoldPhase` names these cases.
+
+The transaction's thread and the watchdog thread share each `LockHold`, under these rules:
+
+* Both threads may read every attribute, but only this module assigns them. The methods are grouped
+  by the thread that calls them.
+* `must_yield` is never cleared, so either thread may set it without a mutex. A transaction that
+  acquires the lock again gets a new `LockHold`, which a late request to yield cannot affect.
+* The watchdog may release a READER's lock even while a statement is running. The hold's mutex keeps
+  that release from overlapping with the transaction's first write or its next lock request.
+* Every other yield requires `TransactionState.mutex`. A thread that needs both mutexes acquires the
+  transaction's mutex first.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import TYPE_CHECKING
+
+from raftdjango.backends.sqlite3.modes import READER_HOLD_LIMIT_S
+from raftdjango.wire.application_pb2 import LockEvent
+
+if TYPE_CHECKING:
+    from raftdjango.backends.sqlite3.write_lock import WriteLock
+    from raftdjango.client import NodeClient
+
+
+class HoldPhase(Enum):
+    """How readily a transaction yields the lock. The only transition is from READER to FIRM."""
+
+    READER = "reader"
+    """The transaction has a default mode and has not written, so the short reader limits apply."""
+    FIRM = "firm"
+    """As on stock SQLite, the lock is kept even while the thread waits for another database."""
+    SOFT = "soft"
+    """The mode is not IMMEDIATE, and the project's own limits apply before and after a write."""
+
+
+@dataclass(slots=True, kw_only=True)
+class HoldLimits:
+    """Limits on how long a transaction may hold the write lock while others are waiting."""
+
+    idle_s: float
+    """Maximum time between statements."""
+    total_s: float
+    """Maximum total time since the lock was granted."""
+    reader_idle_s: float
+    """Maximum time between statements in the READER phase."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class LockHold:
+    """The state of one continuous period during which a transaction holds the write lock."""
+
+    # These attributes never change.
+    token: bytes
+    """The id that identifies the transaction to the leader."""
+    alias: str
+    holder: WriteLock
+    """A weak proxy to the `WriteLock`, so that a thread's locks are released when it exits."""
+    thread_id: int
+    caller: str
+    """The view, task or command that holds the lock. Other threads need this to report events."""
+    granted_at: float
+    """The monotonic time at which the lock was granted."""
+    limits: HoldLimits
+    locked_tables: frozenset[str]
+    """The tables in which other transactions held row locks when the write lock was granted."""
+    _mutex: threading.RLock = field(default_factory=threading.RLock)
+
+    # Only the transaction's thread changes these attributes.
+    phase: HoldPhase
+    has_progressed: bool = False
+    """Whether the transaction has completed a new statement since it acquired the lock."""
+    waits_out_of_order: bool = False
+    """Whether the thread is waiting for the lock of a database listed earlier in `DATABASES`."""
+
+    # Only the watchdog changes these attributes.
+    is_lost: bool = False
+    """Whether the leader has already revoked the lock."""
+    has_waiters: bool = False
+    """Whether other transactions were waiting at the watchdog's last check."""
+    last_check_s: float = 0.0
+    """The time of the watchdog's last check, in seconds since `granted_at`."""
+
+    # Either thread may set these attributes.
+    must_yield: bool = False
+    """Whether the transaction must yield the lock as soon as possible."""
+    reader_deadline: float | None
+    """The time at which a READER must yield the lock.
+
+    If the lock request was not optional, this is None until the replay and the first query have
+    finished.
+    """
+
+    # -- The transaction's thread -----------------------------------------------------------------
+
+    def begin_writing(self) -> bool:
+        """Turn a READER's hold into a FIRM hold. Return False if the reader must yield instead."""
+        if self.phase is not HoldPhase.READER:
+            return True
+        with self._mutex:
+            if not self.must_yield:
+                self.phase = HoldPhase.FIRM
+            return not self.must_yield
+
+    def record_progress(self) -> None:
+        """Record that a statement has finished, other than in a replay."""
+        self.has_progressed = True
+
+    def start_waiting_out_of_order(self) -> None:
+        """Allow the watchdog to break a deadlock between databases by yielding this lock."""
+        self.waits_out_of_order = True
+
+    def stop_waiting_out_of_order(self) -> None:
+        self.waits_out_of_order = False
+
+    # -- The watchdog thread ----------------------------------------------------------------------
+
+    def record_heartbeat(self, *, is_granted: bool) -> None:
+        """Record whether the leader still regards this transaction as the lock holder."""
+        self.is_lost = not is_granted
+
+    def record_check(self, held_s: float, *, has_waiters: bool) -> None:
+        """Record the result of a check, even if its heartbeat got no response."""
+        self.last_check_s = held_s
+        self.has_waiters = has_waiters
+
+    def release_overdue_reader(self, client: NodeClient, idle_s: float) -> bool:
+        """Release the lock if a READER has exceeded its limits, and return whether it has.
+
+        The watchdog does this itself because the transaction may be busy with a long query.
+        """
+        with self._mutex:
+            if self.must_yield or self.phase is not HoldPhase.READER:
+                return False
+            if idle_s >= self.limits.reader_idle_s or self.reader_time_expired(time.monotonic()):
+                self.must_yield = True
+                client.unlock(self.token, keep_rows=True)
+            return self.must_yield
+
+    # -- Either thread ----------------------------------------------------------------------------
+
+    def request_yield(self) -> None:
+        """Make the transaction yield the lock at its next opportunity."""
+        self.must_yield = True
+
+    def start_release(self) -> None:
+        """Take over the release of the lock from the watchdog.
+
+        If the watchdog is already releasing the lock, wait for it. Otherwise, its message could
+        cancel the transaction's next lock request, which has the same token.
+        """
+        with self._mutex:
+            self.must_yield = True
+
+    def yield_reason(self, *, was_idle: bool) -> LockEvent.Event:
+        """Return the reason why the transaction is releasing the lock before it has finished."""
+        if self.is_lost:
+            return LockEvent.LOST_OUTAGE
+        if was_idle:
+            return LockEvent.LOST_IDLE
+        now = time.monotonic()
+        if now - self.granted_at >= self.limits.total_s or self.reader_time_expired(now):
+            return LockEvent.LOST_BUSY
+        return LockEvent.LOST_WAITING
+
+    def reader_time_expired(self, now: float) -> bool:
+        """Return whether a READER is past its deadline. Set the deadline first if that is due."""
+        if self.phase is not HoldPhase.READER:
+            return False
+        if self.reader_deadline is None and self.has_progressed:
+            self.reader_deadline = now + READER_HOLD_LIMIT_S
+        return self.reader_deadline is not None and now >= self.reader_deadline

@@ -4,13 +4,25 @@ from __future__ import annotations
 
 import io
 import json
+import os
 from unittest import mock
 
+import pytest
 from django.contrib.auth.models import Group, Permission
 from django.core.management import call_command
 from django.test import TestCase, override_settings
 
 from raftdjango.routers import ReplicatedRouter
+
+
+@pytest.mark.filterwarnings("ignore:Unsupported file extension")
+@pytest.mark.parametrize("name", ["dump.json", "dump.json.gz", "dump.json.zip"])
+def test_output_file_is_synced(db, tmp_path, monkeypatch, name):
+    synced_inodes = set()
+    monkeypatch.setattr(os, "fsync", lambda fd: synced_inodes.add(os.fstat(fd).st_ino))
+    call_command("dumpdata", "auth.Group", output=str(tmp_path / name))
+    (dump,) = tmp_path.iterdir()
+    assert {dump.stat().st_ino, tmp_path.stat().st_ino} <= synced_inodes
 
 
 class TestDumpdata(TestCase):

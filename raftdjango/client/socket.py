@@ -498,21 +498,21 @@ class SocketClient:
         reason = rejection.reason
         message = rejection.message
         if reason == ErrorResponse.BUSY:
-            return f"The raftnode is busy. {sentence(message, capitalize=True)}"
+            return f"The raftnode is busy. {sentence(message)}"
         if reason == ErrorResponse.LOCKED:
             if not maybe_accepted:
                 raise LockedOut
-            return sentence(message, capitalize=True)
+            return sentence(message)
         if reason == ErrorResponse.STOPPING:
             self._disconnect()
-            return sentence(message, capitalize=True)
+            return sentence(message)
         if reason == ErrorResponse.TOO_LARGE and not maybe_accepted:
             raise TransactionTooLarge(message)
         if reason == ErrorResponse.NOT_POSSIBLE:
             raise OperationalError(message)
         if reason == ErrorResponse.UNCERTAIN or maybe_accepted:
             # "Nothing was written" applies only to this attempt, not to earlier attempts.
-            raise UnknownOutcome(sentence(message.removeprefix(NOTHING_WRITTEN), capitalize=True))
+            raise UnknownOutcome(sentence(message.removeprefix(NOTHING_WRITTEN)))
         raise ClusterUnavailable(message)
 
     @property

@@ -3,15 +3,9 @@
 from __future__ import annotations
 
 
-def sentence(text: object, *, capitalize: bool = False) -> str:
-    """Return the text with exactly one period at its end, unless it is empty or ends in ? or !.
-
-    Set `capitalize` for text from a raftnode, because release 0.4 sends lowercase clauses. It is
-    off by default because a sentence may begin with a name, such as that of a machine or a file.
-    """
+def sentence(text: object) -> str:
+    """Return the text with exactly one final period, unless it is empty or ends in ? or !."""
     result = f"{text}".rstrip(".")
-    if capitalize:
-        result = result[:1].upper() + result[1:]
     if result and not result.endswith(("?", "!")):
         return f"{result}."
     return result

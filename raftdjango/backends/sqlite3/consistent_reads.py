@@ -165,7 +165,7 @@ class ConsistencyTracker:
         try:
             return self.refresh(timeout_s)
         except ClusterUnavailable as error:
-            reason = sentence(str(error).removeprefix(NOTHING_WRITTEN), capitalize=True)
+            reason = sentence(str(error).removeprefix(NOTHING_WRITTEN))
             raise ClusterUnavailable(
                 f"This machine could not serve a consistent read ({level}). {reason} To read the "
                 "local data, which may be stale, use raftdjango.consistency.local()."

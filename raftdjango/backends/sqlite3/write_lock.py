@@ -161,9 +161,7 @@ class WriteLock:
         self.release_write_lock()
         if optional and not state.waiting:
             return
-        reason = sentence(
-            state.reason or "The leader did not grant the write lock.", capitalize=True
-        )
+        reason = sentence(state.reason or "The leader did not grant the write lock.")
         raise ClusterUnavailable(f"Nothing was written: {reason}")
 
     def _wait(

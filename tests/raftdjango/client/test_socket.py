@@ -90,7 +90,7 @@ def test_rejection_of_a_possibly_accepted_proposal_omits_nothing_was_written(clu
     """A restarted node cannot know whether the proposal was written before the restart."""
     rejection = application_pb2.ErrorResponse(
         reason=application_pb2.ErrorResponse.UNAVAILABLE,
-        message="Nothing was written: no leader is known.",
+        message="Nothing was written: No leader is known.",
     )
     with pytest.raises(UnknownOutcome, match=r"^No leader is known\.$"):
         cluster.client("n1")._handle_rejection(rejection, maybe_accepted=True)

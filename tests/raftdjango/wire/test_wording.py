@@ -18,7 +18,3 @@ from raftdjango.wire.wording import sentence
 )
 def test_a_sentence_ends_with_one_punctuation_mark(text, expected):
     assert sentence(text) == expected
-
-
-def test_a_clause_from_an_older_raftnode_can_be_capitalized():
-    assert sentence("there is no leader", capitalize=True) == "There is no leader."

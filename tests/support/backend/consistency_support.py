@@ -55,7 +55,7 @@ class Node:
 
     def _catch_up(self) -> None:
         if self.down:
-            raise ClusterUnavailable("Nothing was written: no raftnode answers.")
+            raise ClusterUnavailable("Nothing was written: No raftnode answers.")
         meanwhile, self.meanwhile = self.meanwhile, []
         for change in meanwhile:
             elsewhere(change)

@@ -574,7 +574,7 @@ def test_a_query_and_a_write_wait_for_the_lock_only_once(monkeypatch):
 
     def wait_a_second(take, *, timeout_s):
         clock.now += 1
-        return LockState(waiting=True, reason="another has it")
+        return LockState(waiting=True, reason="Another has it.")
 
     monkeypatch.setattr(write_lock, "time", clock)
     with mock.patch.object(connection.replication.client, "lock", wait_a_second):

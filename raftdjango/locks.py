@@ -317,6 +317,7 @@ class _LeaseRenewer:
 
     def __init__(self, held: HeldLock) -> None:
         self._held_lock = held
+        self._pid = os.getpid()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
         # Don't start the thread inside a transaction, which would block the thread's renewals.
@@ -326,6 +327,8 @@ class _LeaseRenewer:
 
     def stop_and_release(self) -> None:
         """Stop renewing the lease and leave the queue. If leaving fails, the lease will expire."""
+        if os.getpid() != self._pid:
+            return  # A forked child is leaving the block, but its parent still holds the lock.
         self._stopped.set()
         if self._thread is not None:
             self._thread.join()

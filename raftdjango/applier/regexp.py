@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import atexit
 import marshal
-import os
 import re
 import subprocess
 import sys
 import threading
 from contextlib import suppress
 from functools import lru_cache
+
+from raftdjango.fileio.forks import PerProcess
 
 STEPS_MAX = 10**8
 """Maximum number of steps for an in-process search. Such a search takes under a second."""
@@ -43,7 +44,7 @@ def regexp(pattern: str | None, text: object) -> bool | None:
     compiled = re.compile(pattern)
     text = str(text)
     if len(text) >= _safe_text_length(pattern):
-        is_match = _search_process.search(pattern, text)
+        is_match = _search_process.get().search(pattern, text)
         if is_match is not None:
             return is_match
     return compiled.search(text) is not None
@@ -68,7 +69,6 @@ class _SearchProcess:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
-        self._owner_pid = os.getpid()
 
     def search(self, pattern: str, text: str) -> bool | None:
         """Return whether the pattern matches, or None if the child process failed.
@@ -77,7 +77,6 @@ class _SearchProcess:
         """
         request = marshal.dumps((pattern, text))
         with self._lock:
-            self._discard_inherited_process()
             with suppress(OSError):
                 process = self._process
                 if process is None:
@@ -99,20 +98,13 @@ class _SearchProcess:
 
     def stop(self) -> None:
         """Kill the child process, if it is running."""
-        self._discard_inherited_process()
         if (process := self._process) is not None:
             self._process = None
             process.kill()
             with suppress(OSError), process:
                 pass  # Exiting the block closes the pipes and waits for the process.
 
-    def _discard_inherited_process(self) -> None:
-        # A forked process must start its own child. If it shared the pipes with its parent, the two
-        # processes would read each other's responses.
-        if self._owner_pid != os.getpid():
-            self._process = None
-            self._owner_pid = os.getpid()
 
-
-_search_process = _SearchProcess()
-atexit.register(_search_process.stop)
+# If a forked process shared the pipes with its parent, the two would read each other's responses.
+_search_process = PerProcess(_SearchProcess)
+atexit.register(lambda: _search_process.get().stop())

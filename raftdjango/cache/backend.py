@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import logging
 import pickle
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.utils.functional import cached_property
 
 from raftdjango.cache import tables
 from raftdjango.cache.database import CacheDatabase

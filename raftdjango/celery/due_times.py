@@ -10,10 +10,10 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from celery import schedules
+from django.utils.functional import cached_property
 from django_celery_beat.clockedschedule import clocked
 from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import ModelEntry

@@ -10,6 +10,7 @@ import zlib
 from django.conf import settings
 
 from raftdjango.conf import get_settings
+from raftdjango.fileio.forks import PerProcess
 
 MACHINE_HASH_SLICE = slice(8, 12)
 """The bytes of a proposal id that identify the machine."""
@@ -31,14 +32,14 @@ class ProposalIds:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = PerProcess(threading.Lock)
         self._pid = -1
         self._suffix = b""
         self._counter = 0
 
     def next(self) -> bytes:
         """Return a new 24-byte id."""
-        with self._lock:
+        with self._lock.get():
             if self._pid != os.getpid():
                 machine_id = machine_hash(get_settings().node_id if settings.configured else "")
                 self._suffix = machine_id + os.urandom(12)

@@ -20,6 +20,8 @@ from urllib.parse import urlsplit
 
 import certifi
 
+from raftdjango.fileio.forks import PerProcess
+
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
 
@@ -67,20 +69,21 @@ class PeerProbes:
     """
 
     def __init__(self) -> None:
-        self._probes: dict[str, _Probe] = {}
+        self._probes: PerProcess[dict[str, _Probe]] = PerProcess(dict)
         self._silent_until: dict[str, float] = {}
 
     def any_peer_passes(self, check: str, settings: Settings) -> bool:
         """Return whether another machine in `NODES` is known to pass `health/<check>`."""
+        probes = self._probes.get()
         results: dict[Future[bool], str] = {}
         for node_id, address in settings.nodes.items():
             if node_id == settings.node_id:
                 continue
             url = f"{address.rstrip('/')}/raft/v1/health/{check}"
-            probe = self._probes.get(url)
+            probe = probes.get(url)
             if probe is None or not probe.is_current():
                 probe = _Probe(url, settings.ca_file)
-                self._probes[url] = probe
+                probes[url] = probe
             if probe.passed.done() or time.monotonic() >= self._silent_until.get(url, 0.0):
                 results[probe.passed] = url
 

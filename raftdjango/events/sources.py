@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from django.core.exceptions import ImproperlyConfigured, ValidationError
 from django.db import OperationalError, connections, router
 from django.db.models import Model
+from django.utils.functional import cached_property
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.client import proposal_ids

@@ -29,6 +29,7 @@ from raftdjango.client.stream import ConnectionLost
 from raftdjango.client.wakeups import WakeupConnection
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.events.polling import TablePoller
+from raftdjango.fileio.forks import fork_barrier
 from raftdjango.sql.schema import fold_case
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ RECONNECT_INTERVAL_S = 1.0
 LINGER_S = 1.0
 """How long a table is still tracked without listeners, so that waiting for it again is free."""
 
-_fork_lock = threading.RLock()
+_fork_lock = fork_barrier()
 """Prevents forking during the thread's SQLite calls, after which a child cannot open the file."""
 
 
@@ -299,15 +300,10 @@ _registry = _Registry()
 def _after_fork_in_child() -> None:
     """Discard the parent's listeners and sockets. Under gevent, this also ends the dispatcher."""
     global _registry
-    _fork_lock.release()
     if _registry.dispatcher is not None:
         _registry.dispatcher.close()
     _registry = _Registry()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_fork_lock.acquire,
-        after_in_parent=_fork_lock.release,
-        after_in_child=_after_fork_in_child,
-    )
+    os.register_at_fork(after_in_child=_after_fork_in_child)

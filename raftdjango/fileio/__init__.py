@@ -1,4 +1,4 @@
-"""Low-level file handling: durable writes, permissions, free space, transfers and backup locations.
+"""Low-level helpers: durable writes, permissions, free space, transfers, locations and forks.
 
 For the Django storage backend that replicates uploaded files, see `raftdjango.storage`.
 """

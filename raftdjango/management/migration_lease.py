@@ -64,10 +64,16 @@ class MigrationLease:
 
     def __init__(self, replication: Replication) -> None:
         self.replication = replication
-        name = f"{get_settings().node_id} (process {os.getpid()})"
+        self._pid = os.getpid()
+        name = f"{get_settings().node_id} (process {self._pid})"
         self.holder = os.urandom(HOLDER_NONCE_BYTES) + name.encode()
         self.is_lost = False
         """Whether another command has taken over the lock. A lost lease cannot be renewed."""
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a forked child of the process that owns the lease."""
+        return os.getpid() != self._pid
 
     def acquire(self, *, renew: bool = False, wait_while_applying: bool = False) -> bool:
         """Acquire or renew the lock. Return False if another command holds it or took it over."""
@@ -85,8 +91,9 @@ class MigrationLease:
             raise MigrationLockLost(MIGRATION_LOCK_LOST)
 
     def release(self) -> None:
-        """Release the lock."""
-        self._propose(MigrationLock(self.holder, 0, release=True), wait_while_applying=False)
+        """Release the lock, unless it belongs to the parent process."""
+        if not self.is_inherited:
+            self._propose(MigrationLock(self.holder, 0, release=True), wait_while_applying=False)
 
     def _propose(self, body: MigrationLock, *, wait_while_applying: bool) -> bool:
         outcome = self.replication.proposer.propose(
@@ -216,5 +223,6 @@ def _renew_in_background(lock: MigrationLease) -> Iterator[None]:
     try:
         yield
     finally:
-        stopped.set()
-        thread.join()
+        if not lock.is_inherited:
+            stopped.set()
+            thread.join()

@@ -9,10 +9,13 @@ an application process sends to the cluster without executing them locally.
 from __future__ import annotations
 
 import atexit
+import os
 import re
 import sqlite3
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
+
+from raftdjango.fileio.forks import PerProcess
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -181,17 +184,26 @@ def _text_to_number(text: str) -> Value:
 
 def evaluate(expression: str, parameters: Sequence[Any] = ()) -> Value:
     """Evaluate an SQL expression on a connection that has SQLite's original built-in functions."""
-    value: Value = _scratch_connection().execute(f"SELECT {expression}", parameters).fetchone()[0]
+    connection = _scratch_connection.get()
+    value: Value = connection.execute(f"SELECT {expression}", parameters).fetchone()[0]
     return value
 
 
-@lru_cache(maxsize=1)
-def _scratch_connection() -> sqlite3.Connection:
+def _open_scratch_connection() -> sqlite3.Connection:
     # This connection is shared by all threads, so disable its statement cache. Since Python 3.12,
     # threads that use the same cached statement can receive each other's results. See
     # https://github.com/python/cpython/issues/118172.
     connection = sqlite3.connect(
         ":memory:", isolation_level=None, check_same_thread=False, cached_statements=0
     )
-    atexit.register(connection.close)
+    atexit.register(_close_unless_inherited, connection, os.getpid())
     return connection
+
+
+def _close_unless_inherited(connection: sqlite3.Connection, owner_pid: int) -> None:
+    # Another thread may have held the connection's mutex when this process was forked.
+    if os.getpid() == owner_pid:
+        connection.close()
+
+
+_scratch_connection = PerProcess(_open_scratch_connection)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -35,6 +35,7 @@ from raftdjango.entries import (
     encode_command,
 )
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.fileio.forks import acquire_barriers
 from raftdjango.sql.schema import has_table
 from raftdjango.system_tables.events import WATCHERS
 from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
@@ -227,9 +228,10 @@ class _ForkHooks:
     """Fork handlers that replace each cluster in the child with a proxy to the parent."""
 
     def before(self) -> None:
-        InProcessCluster._lock.acquire()
-        self._locks = ExitStack()
-        self._locks.callback(InProcessCluster._lock.release)
+        # A thread that holds a barrier may have to write before it can release that barrier.
+        locks = acquire_barriers()
+        locks.enter_context(InProcessCluster._lock)
+        self._locks = locks
         self._local_clusters = [
             cluster
             for cluster in InProcessCluster._cluster_by_path.values()

@@ -25,6 +25,7 @@ from raftdjango.entries import (
     decode_command,
 )
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
+from raftdjango.fileio.forks import PerProcess
 from raftdjango.wire.commit_token import CommitToken
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ class Injection:
         )
 
 
-_lock = threading.Lock()
+_lock = PerProcess(threading.Lock)
 _thread_state = threading.local()
 """Marks threads that run an injection's `before` callback. Their commits never trigger a fault."""
 _injections_by_alias: dict[str, list[Injection]] = {}
@@ -129,13 +130,13 @@ _injections_by_alias: dict[str, list[Injection]] = {}
 
 def activate(using: str, injection: Injection) -> None:
     """Queue an injection, which takes effect once all earlier injections are exhausted."""
-    with _lock:
+    with _lock.get():
         _injections_by_alias.setdefault(using, []).append(injection)
 
 
 def deactivate(using: str, injection: Injection) -> None:
     """Remove an injection that was added by `activate()`."""
-    with _lock:
+    with _lock.get():
         _injections_by_alias[using].remove(injection)
         if not _injections_by_alias[using]:
             del _injections_by_alias[using]
@@ -169,7 +170,7 @@ def has_injections(using: str) -> bool:
 
 def _claim_next_injection(using: str) -> Injection | None:
     """Find the first injection that is not exhausted, increment its counter and return it."""
-    with _lock:
+    with _lock.get():
         for injection in _injections_by_alias.get(using, ()):
             if not injection.is_exhausted:
                 injection.happened += 1

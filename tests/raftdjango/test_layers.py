@@ -25,8 +25,9 @@ LAYERS = [
     "applier archive client write_lock",
     "conf exceptions system_tables",
     "data_dir",
-    "entries fileio wire",
+    "entries wire",
     "sql",
+    "fileio",
 ]
 NODE_LAYERS = [
     "on_demand",

@@ -41,6 +41,7 @@ from raftdjango.celery.broker.poison_check import PoisonCheck
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.events.wakeups import on_table_change
 from raftdjango.exceptions import TransactionTooLarge
+from raftdjango.fileio.forks import fork_barrier
 from raftdjango.transaction import transaction_mode
 
 if TYPE_CHECKING:
@@ -75,17 +76,11 @@ An exception can contain any amount of data, and an oversized transaction would 
 NOTICES_MAX = 10_000
 """Maximum number of events and replies to buffer during an outage. The oldest are dropped first."""
 
-_fork_lock = threading.RLock()
+_fork_lock = fork_barrier()
 """Prevents forking during a holder's SQLite calls.
 
 A child process that is forked while another thread is using SQLite cannot open the database.
 """
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_fork_lock.acquire,
-        after_in_parent=_fork_lock.release,
-        after_in_child=_fork_lock.release,
-    )
 
 
 class Disposition(Enum):

@@ -19,7 +19,7 @@ import threading
 import time
 from collections import deque
 from contextlib import ExitStack, suppress
-from functools import cached_property, partial
+from functools import partial
 from queue import Empty
 from typing import TYPE_CHECKING, Any
 
@@ -27,6 +27,7 @@ from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from celery import current_app
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, transaction
+from django.utils.functional import cached_property
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.json import loads

@@ -46,32 +46,31 @@ def test_potentially_slow_searches_are_not_run_in_process(pattern, length):
 
 def test_a_child_that_is_killed_changes_no_result():
     assert regexp(WORDS, "two words")
-    module._search_process._process.kill()
+    module._search_process.get()._process.kill()
     assert (regexp(WORDS, "two words"), regexp(WORDS, "no!")) == (True, False)
 
 
 def test_a_forked_process_does_not_share_the_child(monkeypatch):
     """Django's parallel tests fork after they have migrated."""
     assert regexp(WORDS, "before")
-    inherited = module._search_process._process
-    monkeypatch.setattr(module.os, "getpid", lambda: -1)
+    inherited = module._search_process.get()._process
+    monkeypatch.setattr("os.getpid", lambda: -1)
     assert regexp(WORDS, "after")
-    assert module._search_process._process is not inherited
-    module._search_process.stop()
-    with inherited:
-        assert inherited.poll() is None
+    assert module._search_process.get()._process is not inherited
+    module._search_process.get().stop()
+    assert inherited.poll() is None
 
 
 def test_other_threads_run_during_a_search():
     """The search is over only when this thread has ended it, by killing the child."""
     regexp(WORDS, "start")
-    child, results = module._search_process._process, []
+    child, results = module._search_process.get()._process, []
     thread = threading.Thread(
-        target=lambda: results.append(module._search_process.search(WORDS, "a" * 60 + "!")),
+        target=lambda: results.append(module._search_process.get().search(WORDS, "a" * 60 + "!")),
         daemon=True,
     )
     thread.start()
-    wait_until(module._search_process._lock.locked, "the search to begin")
+    wait_until(module._search_process.get()._lock.locked, "the search to begin")
     child.kill()
     thread.join()
     assert results == [None]
@@ -79,7 +78,9 @@ def test_other_threads_run_during_a_search():
 
 def test_regexp_constraint_is_checked_in_the_child_and_never_inline(replica, monkeypatch):
     searched = []
-    monkeypatch.setattr(module._search_process, "search", lambda *asked: searched.append(asked))
+    monkeypatch.setattr(
+        module._search_process.get(), "search", lambda *asked: searched.append(asked)
+    )
     node = replica(f"CREATE TABLE t (id integer PRIMARY KEY, v CHECK (v REGEXP '{WORDS}'))")
     table = Table("t", ("id", "v"), (0,))
     assert node.apply(Insert(table, (1, "no!"))).kind is ApplyResultKind.CONSTRAINT_CONFLICT

@@ -172,6 +172,7 @@ class Group:
     def on_applied(self, batch: AppliedBatch) -> None:
         state = self.state
         state.applied_index = batch.last_index
+        state.applied_term = batch.last_term
         state.opened.watermarks.record_applied_index(batch.last_index)
         self.database.background_sync.request()
         self._reapplying.on_applied()

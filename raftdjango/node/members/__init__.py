@@ -12,6 +12,7 @@ On the existing members:
     admission.py       defines the rules for admitting or rejecting a machine
     join_requests.py   handles join requests according to those rules
     changes.py         keeps the Raft membership in sync with the members table
+    change_order.py    chooses the order of those changes
     info_exchange.py   exchanges replication progress, addresses and format versions
     versions.py        compares the software versions of the machines
     majority.py        determines from a comparison whether the local database has diverged

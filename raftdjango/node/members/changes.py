@@ -3,8 +3,7 @@
 Join requests (`join_requests.py`) and operators modify that table through ordinary log entries
 (`ChangeMember`). About once per second, the leader compares the table with the Raft membership and
 makes at most one change. A new machine receives the log as a learner and is promoted to a voter
-once it has caught up. A voter that is leaving is removed as soon as the other voters can form a
-majority without it.
+once it has caught up. `change_order.py` decides which change comes next.
 """
 
 from __future__ import annotations
@@ -12,19 +11,17 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from raftcore.changes import AddLearner, Demote, Promote, Remove
+from raftcore.changes import Promote
 from raftcore.errors import ChangeRefused, NotLeader
-from raftcore.quorum import majority
 from raftcore.types import Role
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, ChangeMember, MemberRole, member_name
 from raftdjango.node.context import Component
+from raftdjango.node.members.change_order import LeaderView
 from raftdjango.node.raft.loop import monotonic_ms
 from raftdjango.node.tasks import run_periodically
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from raftcore import Status
+    from raftcore import MemberStatus, Status
     from raftcore.changes import Change
     from raftdjango.conf import Settings
     from raftdjango.node.raft.replication import Replication
@@ -55,20 +52,27 @@ class MembershipChanges(Component):
 
     def _reconcile(self) -> None:
         """If this node is the leader, make the next change that the members table requires."""
-        state = self._state
-        if (
-            state.role is not Role.LEADER
-            or state.stopping
-            or state.format_version < MEMBERS_FORMAT_VERSION
-        ):
+        if not self._may_change_membership():
             return
         status = self._core.status(monotonic_ms())
         if status.membership_pending or status.transferring or not self._roster.is_bound:
             return
         self._log_completed_promotion(status)
-        for change in self._needed_changes(status):
+        self._delete_rows_of_removed_members(status)
+        for change in self._build_view(status).safe_changes():
             if self._try_change(change):
                 return
+
+    def _may_change_membership(self) -> bool:
+        state = self._state
+        return (
+            state.role is Role.LEADER
+            and not state.stopping
+            and state.format_version >= MEMBERS_FORMAT_VERSION
+            # Until a new leader has applied an entry of its own term, its members table may be
+            # older than the Raft membership, and it would undo the previous leader's changes.
+            and state.applied_term == state.term
+        )
 
     def _log_completed_promotion(self, status: Status) -> None:
         member_id = self._pending_promotion
@@ -89,49 +93,31 @@ class MembershipChanges(Component):
         self._pending_promotion = change.id if isinstance(change, Promote) else None
         return True
 
-    def _needed_changes(self, status: Status) -> Iterator[Change]:
-        """Yield the changes that would bring the Raft membership in line with the members table.
-
-        As a side effect, propose deleting the row of any member that Raft has already removed.
-        """
-        membership = status.membership
+    def _delete_rows_of_removed_members(self, status: Status) -> None:
         for row in self._roster.rows.values():
-            member_id = row.node_id
-            if row.role is MemberRole.LEAVING:
-                if member_id not in membership.members:
-                    self._proposals.submit_internal(ChangeMember(member_id, role=MemberRole.GONE))
-                elif member_id in membership.learners or self._has_majority_without(
-                    status, member_id
-                ):
-                    yield Remove(member_id)
-            elif row.role is not MemberRole.EXPECTED:
-                change = self._change_for_role(status, member_id, row.role)
-                if change is not None:
-                    yield change
+            if row.role is MemberRole.LEAVING and row.node_id not in status.membership.members:
+                self._proposals.submit_internal(ChangeMember(row.node_id, role=MemberRole.GONE))
 
-    def _change_for_role(self, status: Status, member_id: str, role: MemberRole) -> Change | None:
-        """Return the next change needed to give a member its role, or None if there is none."""
-        membership = status.membership
-        if member_id not in membership.members:
-            return AddLearner(member_id)
-        if role is MemberRole.OBSERVER and member_id in membership.voters:
-            return Demote(member_id) if self._has_majority_without(status, member_id) else None
-        if role is MemberRole.VOTER and member_id in membership.learners:
-            return Promote(member_id)
-        return None
+    def _build_view(self, status: Status) -> LeaderView:
+        lost_ids = frozenset(member.id for member in status.members if self._is_lost(member))
+        # A member is responsive only if it has stored the entry that requests the change. Recent
+        # contact is not enough, because it may have crashed just before that entry was sent.
+        informed_ids = frozenset(
+            member.id for member in status.members if member.match_index >= self._roster.rows_index
+        )
+        return LeaderView(
+            membership=status.membership,
+            wanted_roles={row.node_id: row.role for row in self._roster.rows.values()},
+            responsive_ids=informed_ids - lost_ids,
+            lost_ids=lost_ids,
+        )
 
-    def _has_majority_without(self, status: Status, voter: str) -> bool:
-        """Return whether the responsive voters would still form a majority without `voter`.
-
-        A voter counts only if it has stored the entry that requests the change. Recent contact is
-        not enough, because the voter may have crashed just before that entry was sent.
-        """
-        other_voters = [member for member in status.members if member.voter and member.id != voter]
-        responsive_voters = [
-            member
-            for member in other_voters
-            if member.last_contact_ms is not None
-            and member.last_contact_ms < contact_timeout_ms(self._state.settings)
-            and member.match_index >= self._roster.rows_index
-        ]
-        return bool(other_voters) and len(responsive_voters) >= majority(len(other_voters))
+    def _is_lost(self, member: MemberStatus) -> bool:
+        """Return whether a member has been replaced or has stopped responding to this leader."""
+        current_row = self._roster.members.get(member_name(member.id))
+        if current_row is not None and current_row.node_id != member.id:
+            return True
+        silence_ms = member.last_contact_ms
+        if silence_ms is None:
+            silence_ms = self._state.role_age_ms
+        return silence_ms >= contact_timeout_ms(self._state.settings)

@@ -47,6 +47,7 @@ class GroupState(MemberContext):
         self.peers = Peers()
         self.history = opened.history
         self.applied_index = opened.applier.state.applied_index
+        self.applied_term = opened.applier.state.applied_term
         self.format_version = opened.applier.state.format_version
         self.term = opened.store.hard_state.current_term
         self.role = Role.FOLLOWER

@@ -121,7 +121,9 @@ class _Cluster:
         """Say that a degraded cluster accepts writes, and what the next failure would do."""
         if tolerated_failures:
             return f"Writes still work. {self._describe_fault_tolerance(tolerated_failures)}"
-        running = [member["id"] for member in self._voters if member["state"] != MemberState.DOWN]
+        running = self._labels(
+            member for member in self._voters if member["state"] != MemberState.DOWN
+        )
         if len(running) == self._quorum:
             return f"Writes still work, but they will stop if {' or '.join(running)} fails."
         # A voter that is running but not in sync may or may not be able to store new entries.
@@ -147,6 +149,19 @@ class _Cluster:
     ) -> Problem:
         return Problem.create(kind, detail, machine=machine, peer=peer, database=self._database)
 
+    def _is_replaced(self, member: MemberStatus) -> bool:
+        """Return whether a leaving member shares its name with another member."""
+        return member.get("wanted") == "leaving" and any(
+            other is not member and other["id"] == member["id"] for other in self._members
+        )
+
+    def _label(self, member: MemberStatus) -> str:
+        """Return a name that distinguishes a replaced member from its replacement."""
+        return f"the former {member['id']}" if self._is_replaced(member) else member["id"]
+
+    def _labels(self, members: Iterable[MemberStatus]) -> list[str]:
+        return list(dict.fromkeys(map(self._label, sorted(members, key=self._is_replaced))))
+
     def _reported_by(self, member: MemberStatus) -> list[Problem]:
         return [
             Problem.from_member_json(data, member["id"], self._database)
@@ -168,15 +183,15 @@ class _Cluster:
 
     def _lost_quorum(self) -> Problem | None:
         """Return a problem if too few voters are running and able to write to disk."""
-        missing = [member["id"] for member in self._voters if member["state"] == MemberState.DOWN]
+        missing = [member for member in self._voters if member["state"] == MemberState.DOWN]
         running_count = len(self._voters) - len(missing)
         if running_count < self._quorum:
-            return self._no_majority(missing)
+            return self._no_majority(self._labels(missing))
 
         # A member whose disk hangs still responds to heartbeats, so the leader keeps its role even
         # though it cannot commit anything.
         hung = [
-            member["id"]
+            self._label(member)
             for member in self._voters
             if _reason_kind(member) is ProblemKind.DISK_HANGS
         ]
@@ -189,7 +204,9 @@ class _Cluster:
         verb = "are" if len(missing) > 1 else "is"
         detail = f"{join_names(missing)} {verb} down or unreachable. {self._describe_quorum()}"
         problem = self._create_problem(ProblemKind.NO_MAJORITY, detail)
-        unresponsive = [member["id"] for member in self._voters if member.get("is_unresponsive")]
+        unresponsive = sorted(
+            {member["id"] for member in self._voters if member.get("is_unresponsive")}
+        )
         if unresponsive:
             return replace(
                 problem, next_step=f"{_overload_advice(unresponsive)} {problem.next_step}"
@@ -257,6 +274,11 @@ class _Cluster:
         state = member["state"]
         wanted_role = member.get("wanted")
 
+        if self._is_replaced(member):
+            # Any other problem would be mistaken for a problem of the replacement.
+            problem = self._create_problem(ProblemKind.LEAVING, machine=name)
+            yield replace(problem, text=f"The former {name} is being removed.")
+            return
         if state == MemberState.DOWN and wanted_role != "leaving":
             yield self._member_down(member, can_commit=can_commit)
         if state == MemberState.UNKNOWN and not member.get("is_unreached"):
@@ -266,9 +288,38 @@ class _Cluster:
         yield from self._replication_problems(member)
 
         if wanted_role == "leaving":
-            yield self._create_problem(ProblemKind.LEAVING, machine=name)
-        if wanted_role == "voter" and not member.get("voter", True):
-            yield self._create_problem(ProblemKind.AWAITS_VOTE, machine=name)
+            yield self._leaving(member)
+        if _awaits_vote(member):
+            yield self._awaiting_vote(name, can_commit=can_commit)
+
+    def _leaving(self, member: MemberStatus) -> Problem:
+        """Describe a removal, including any promotion that it is waiting for."""
+        name = member["id"]
+        problem = self._create_problem(ProblemKind.LEAVING, machine=name)
+        incoming = self._labels(filter(_awaits_vote, self._members))
+        if not incoming or member not in self._voters or member["state"] in SILENT_STATES:
+            return problem
+        return replace(
+            problem,
+            text=f"{name} will be removed as soon as {join_names(incoming)} can vote.",
+            next_step=f"To remove {name} without waiting, stop its raftnode.",
+        )
+
+    def _awaiting_vote(self, name: str, *, can_commit: bool) -> Problem:
+        """Describe a promotion, including any missing voter that it is waiting for."""
+        problem = self._create_problem(ProblemKind.AWAITS_VOTE, machine=name)
+        staying = [member for member in self._voters if member.get("wanted") != "leaving"]
+        down = [member["id"] for member in staying if member["state"] == MemberState.DOWN]
+        # The leader applies the same rule (see `members/change_order.py`).
+        is_safe = len(staying) - len(down) >= majority(len(staying) + 1)
+        if is_safe or not down or not can_commit:
+            return problem
+        return replace(
+            problem,
+            text=f"{name} will not become a voter while {down[0]} is down.",
+            next_step=f"If {name} is meant to replace {down[0]}, run "
+            f"'manage.py raftctl remove {down[0]}'.",
+        )
 
     def _replication_problems(self, member: MemberStatus) -> Iterator[Problem]:
         """Yield a problem if a member has lost contact with the leader or is behind.
@@ -307,6 +358,10 @@ class _Cluster:
             f"If the machine is permanently lost, run 'manage.py raftctl {subcommand} {name}'."
         )
         return replace(problem, next_step=f"{problem.next_step} {last_resort}")
+
+
+def _awaits_vote(member: MemberStatus) -> bool:
+    return member.get("wanted") == "voter" and not member.get("voter", True)
 
 
 def _reason_kind(member: MemberStatus) -> ProblemKind:

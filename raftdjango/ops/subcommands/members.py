@@ -286,12 +286,15 @@ class Replace(MemberChange):
         if address is None:
             address = _member_row(status, name)["address"]
             self._check_not_up(alias, status, name)
+        message = gettext(
+            "A new machine may now join as %(name)s. Start its raftnode with an empty "
+            "DATA_DIR and no database file."
+        )
+        if any(row["id"] == name and row["wanted"] == "observer" for row in status["members"]):
+            # The members table does not record the role of a machine that is only expected.
+            message += " " + gettext("Use --join --observer, or the machine will become a voter.")
         return PlannedChange(
-            ChangeMember(member_id(name, b""), address, role=MemberRole.EXPECTED),
-            lambda: gettext(
-                "A new machine may now join as %(name)s. Start its raftnode with an empty "
-                "DATA_DIR and no database file."
-            ),
+            ChangeMember(member_id(name, b""), address, role=MemberRole.EXPECTED), lambda: message
         )
 
     def _check_not_up(self, alias: str, status: Status, name: str) -> None:
@@ -338,7 +341,10 @@ class Promote(MemberChange):
         def await_result() -> str:
             if self.wait_for_status(alias, lambda current: _member_row(current, name)["voter"]):
                 return gettext("Node %(name)s is now a voter.")
-            return gettext("Node %(name)s will become a voter as soon as it has caught up.")
+            return gettext(
+                "Node %(name)s will become a voter as soon as it has caught up and enough other "
+                "voters are running. To follow its progress, run 'manage.py raftctl status'."
+            )
 
         return PlannedChange(ChangeMember(row["member"], role=MemberRole.VOTER), await_result)
 
@@ -431,12 +437,11 @@ def _member_row(status: Status, name: str) -> MemberStatus:
 def _removal_problem(status: Status, name: str) -> str | None:
     """Return an error message if removing the member would leave no working majority, or None."""
     members = status["members"]
-    other_voters = sorted(row["id"] for row in members if row["voter"] and row["id"] != name)
+    other_voters = [row for row in members if row["voter"] and row["id"] != name]
     if not other_voters:
         message = gettext("Node %(name)s is the only voter. Add another voter first.")
         return message % {"name": name}
-    rows = {row["id"]: row for row in members}
-    unavailable = [voter for voter in other_voters if not _can_acknowledge_entries(rows[voter])]
+    unavailable = [row["id"] for row in other_voters if not _can_acknowledge_entries(row)]
     available_count = len(other_voters) - len(unavailable)
     if 2 * available_count > len(other_voters):
         return None
@@ -444,7 +449,7 @@ def _removal_problem(status: Status, name: str) -> str | None:
         "Removing %(name)s would leave the cluster without a majority, because these voters are "
         "unreachable or behind: %(unavailable)s. Start or replace them first, or wait until "
         "'manage.py raftctl status' shows that they are in sync."
-    ) % {"name": name, "unavailable": ", ".join(unavailable)}
+    ) % {"name": name, "unavailable": ", ".join(sorted(set(unavailable)))}
 
 
 def _can_acknowledge_entries(row: MemberStatus) -> bool:

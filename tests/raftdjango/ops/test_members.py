@@ -80,6 +80,18 @@ def test_a_machine_that_is_gone_is_replaced(proposed: list[Any]) -> None:
     assert proposed == [ChangeMember("n3@", "http://127.0.0.1:7003", role=MemberRole.EXPECTED)]
 
 
+def test_replace_explains_how_to_keep_an_observer_from_voting() -> None:
+    observer = SILENT | {"voter": False, "wanted": "observer"}
+    assert "--join --observer" in raftctl(cluster(n3=observer), "replace", "n3")
+    assert "--observer" not in raftctl(cluster(n3=SILENT), "replace", "n3")
+
+
+def test_remove_does_not_count_a_replaced_voter_as_running() -> None:
+    status = cluster(n3=SILENT | {"wanted": "leaving"})
+    status["members"].append(cluster(n3={"member": "n3@1234abcd", "voter": False})["members"][2])
+    assert "unreachable or behind: n3." in error_message(status, "remove", "n2")
+
+
 def test_replace_waits_until_a_stopped_member_is_seen_as_down(proposed: list[Any]) -> None:
     statuses = [cluster(), cluster(), cluster(n3=SILENT)]
     with mock.patch.object(FakeClient, "status", side_effect=map(with_health, statuses)):

@@ -68,6 +68,13 @@ MISTAKES = (
         "return Probe(member, failure=None)",
     ),
     Mistake(
+        "a lost voter stays until its replacement has been promoted",
+        NODE + "members/change_order.py",
+        "        yield from self._retire(outgoing & self.lost_ids)\n",
+        "        yield from map(Promote, sorted(incoming & learners))\n"
+        "        yield from self._retire(set() if incoming else outgoing & self.lost_ids)\n",
+    ),
+    Mistake(
         "a cluster of one serves before it has met the others",
         NODE + "guards/split_brain.py",
         "if state.cluster_id and state.is_alone:",

@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from unittest import mock
 
+from raftcore import RaftCore
 from raftdjango.applier import statements
 from raftdjango.applier.digests import tables_digest
 from raftdjango.applier.state_machine import StateMachine
@@ -28,7 +29,14 @@ from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.group import Group
 from raftdjango.node.raft import compaction, log_writer
 from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S
-from tests.support.simulated_nodes import damage, files, slow_entries, strays, stuck_entries
+from tests.support.simulated_nodes import (
+    damage,
+    files,
+    replacements,
+    slow_entries,
+    strays,
+    stuck_entries,
+)
 from tests.support.simulated_nodes.clockwork import PROCESS, Event, Thread, Violation, sleep
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.damage import COMPARE_S
@@ -114,6 +122,9 @@ class World(Cluster):
             # The name of a member that has left is free for anyone.
             kept = [fault for fault in self.faults if fault is not World._remove_a_machine]
             self.faults = [*kept, World._kill]
+        if seed % 11 in {2, 6} and not (self.is_gentle or self.has_strays):
+            # This fault needs a settled cluster, which other faults make rare.
+            self.faults += [replacements.interrupt_a_replacement] * len(self.faults)
         self.is_damaged = False
         """Whether a machine has yet to heal."""
         self.promises = None
@@ -131,6 +142,7 @@ class World(Cluster):
             (compaction, "LOG_RETAINED_BYTES_MAX"): 400_000,
             (compaction, "ABSENCE_TIMEOUT_MS"): 2000,
             (UploadedFiles, "find"): files.found,
+            (RaftCore, "change_membership"): replacements.checked_change_membership,
             (Group, "on_applied"): _watching(self.on_applied, "on_applied"),
             (Group, "on_leader"): _watching(self.on_leader, "on_leader"),
         }

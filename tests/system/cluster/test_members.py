@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from raftdjango.entries import TransferLeadership
 from tests.support.harness import STEADY, Cluster, free_ports
 from tests.support.node.nodes import command, member
@@ -64,6 +66,32 @@ def test_cluster_grows_replaces_a_member_and_shrinks_without_losing_writes(tmp_p
         worker.call("create_item", "alone")
         assert {*acknowledged, "alone"} == set(worker.call("items"))
         cluster.assert_quiet_logs()
+
+
+@pytest.mark.slow
+def test_writes_continue_when_a_replacement_is_killed_as_soon_as_it_is_ready(
+    tmp_path: Path,
+) -> None:
+    with Cluster(tmp_path, COMMIT_TIMEOUT_S=120) as cluster:
+        cluster.start_and_migrate()
+        cluster.await_level("n1")
+        worker = cluster.worker("n1")
+        # Repeat the replacement, because the outcome must not depend on the random member ids.
+        for number in range(4):
+            cluster.settle()
+            former = member(cluster.await_status("n1"), "n3")["member"]
+            cluster.kill("n3")
+            cluster.lose_disk("n3")
+            cluster.start("n3")
+            wait_until(lambda: cluster.status("n3").get("ready"), "n3 to be ready")
+            cluster.kill("n3")
+            wait_until(
+                lambda: "n3 is down." in str(cluster.await_status("n1")["health"]), "n3 to be down"
+            )
+            worker.call("create_item", f"item {number}")
+            cluster.start("n3")
+            await_three_voters(cluster, without=former)
+        cluster.assert_equal()
 
 
 def test_member_works_with_only_outgoing_connections(bare_cluster: Cluster) -> None:

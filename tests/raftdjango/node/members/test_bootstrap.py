@@ -142,7 +142,6 @@ def test_a_member_is_replaced_although_the_third_has_never_run(machines):
 def test_machines_join_and_leave_although_a_first_member_has_never_run(machines):
     notes = without_the_third(machines)
     join(machines, "n4")
-    await_voters(machines, "n1", "n2", "n3", "n4")
     remove(machines, "n3")
     await_voters(machines, "n1", "n2", "n4")
     notes.write()

@@ -104,22 +104,20 @@ def test_a_lost_machine_is_replaced_at_another_address_while_no_write_fails(clus
     assert_written(cluster, *writers)
 
 
-@pytest.mark.parametrize("replaces", [False, True], ids=["a new name", "a lost machine's name"])
-def test_a_member_that_missed_a_join_votes_for_the_new_machine(cluster, replaces):
+@pytest.mark.parametrize("new", ["n6", "n2"], ids=["a new name", "a lost machine's name"])
+def test_a_member_that_missed_a_join_votes_for_the_new_machine(new):
     """Only these two members are left, and they form a majority."""
-    cluster.stop("n3")
-    join(cluster, "n4")
-    await_voters(cluster, "n1", "n2", "n3", "n4")
-    remove(cluster, "n2")
-    wipe(cluster, "n2")
-    if replaces:
-        join(cluster, "n2")
-        await_voters(cluster, "n1", "n2", "n3", "n4")
-        remove(cluster, "n4")
-        wipe(cluster, "n4")
-    cluster.stop("n1")
-    cluster.start("n3").await_ready("n3")
-    assert voters(cluster, "n3") == sorted(["n1", "n3", "n2" if replaces else "n4"])
+    with formed(5) as cluster:
+        cluster.stop("n3")
+        wipe(cluster, "n2")
+        remove(cluster, "n2")
+        join(cluster, new)
+        for name in ("n4", "n5"):
+            remove(cluster, name)
+            wipe(cluster, name)
+        cluster.stop("n1")
+        cluster.start("n3").await_ready("n3")
+        assert voters(cluster, "n3") == sorted(["n1", "n3", new])
 
 
 def test_interrupted_join_resumes():

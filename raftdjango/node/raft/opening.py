@@ -25,6 +25,7 @@ from raftdjango.data_dir.database_marker import record_database
 from raftdjango.data_dir.divergence_marker import mark_lost_commits
 from raftdjango.data_dir.identity import open_identity, with_cluster, write_identity
 from raftdjango.data_dir.known_addresses import abandoned_addresses
+from raftdjango.fileio.durable import sync_database
 from raftdjango.node.database.local import APPLIER_LOCK_TIMEOUT_S
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.errors import (
@@ -78,7 +79,9 @@ class OpenedGroup:
         record_database(self.group_dir, self.database)
         if self.identity.cluster_id != cluster_id:
             self.identity = with_cluster(self.identity, cluster_id)
-            # Blocking the event loop is acceptable because this happens only once per cluster.
+            # `raftctl recover` and `clone` need the cluster id in the database, even after a power
+            # failure. Blocking the event loop is acceptable because a cluster forms only once.
+            sync_database(self.database)
             write_identity(self.group_dir, self.identity)
             logger.info("Group %s: Cluster %s has formed.", self.identity.group, cluster_id.hex())
 

@@ -22,9 +22,15 @@ from raftdjango.fileio.space import is_full
 from raftdjango.node.app_socket.sessions import AppSession, ClosedSession
 from raftdjango.node.context import Context
 from raftdjango.node.database.healing_history import HealingHistory
-from raftdjango.node.database.installing import partial_snapshots
+from raftdjango.node.database.installing import partial_snapshots, received_snapshot_path
 from raftdjango.node.database.stored_state import read_stored_state
-from raftdjango.node.errors import DatabaseCorrupt, LogLost, MustJoin, SnapshotNeeded
+from raftdjango.node.errors import (
+    DatabaseCorrupt,
+    DatabaseIncomplete,
+    LogLost,
+    MustJoin,
+    SnapshotNeeded,
+)
 from raftdjango.node.group import Group, RetainedState
 from raftdjango.node.guards.cloned_disks import reject_cloned_disk
 from raftdjango.node.life_cycle import LifeCycle
@@ -240,12 +246,21 @@ class Member(LifeCycle[FetchedSnapshot]):
             if isinstance(snapshot_needed, DatabaseCorrupt):
                 context.corruption = snapshot_needed.reason
             self._plan = self._resync_plan(
-                snapshot_needed, members, corruption=snapshot_needed.reason
+                snapshot_needed, members, corruption=self._describe_corruption(snapshot_needed)
             )
             self._visible_index = watermarks.read_watermarks(context.directory).applied_index
             remedy = _RESYNC_NOTICE
         self._mark_closed(snapshot_needed.reason, remedy)
         self._log_closed(join_sentences(snapshot_needed.reason, remedy))
+
+    def _describe_corruption(self, snapshot_needed: SnapshotNeeded) -> str:
+        """Return the `corruption` value of the plan for a database that cannot be opened."""
+        # A crash during the installation of a snapshot leaves a gap between the database and the
+        # log. Nothing was lost, so the operator must not be led to suspect the disk.
+        was_installing = received_snapshot_path(self.context).exists()
+        if was_installing and isinstance(snapshot_needed, DatabaseIncomplete):
+            return ""
+        return snapshot_needed.reason
 
     def _resync_plan(
         self, snapshot_needed: SnapshotNeeded, members: Iterable[MemberRow], corruption: str

@@ -8,5 +8,8 @@
 * `disk.py` provides an ext4 file system that can lose its unsynced data. It also works on its own.
 * `boot.py` groups the processes of a machine, and gives them a boot id.
 * `cluster.py` gives each machine of the harness's `Cluster` a disk and a boot id.
+* `site.py` adds a load of writes to that cluster, and the checks that follow each power cut.
+* `syncs.py` blocks or skips a machine's syncs, and `steps.py` selects the syncs to cut at.
+* `__main__.py` is the program behind `make power-cuts`.
 * `linux.py` wraps the system calls that Python does not provide.
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any
 
 from tests.support.harness import Cluster, Process, Worker
@@ -34,16 +35,19 @@ class PowerCluster(Cluster):
         for disk in self.disks.values():
             disk.close()
 
-    def cut(self, *names: str) -> None:
+    def cut(self, *names: str, writeback: Random | None = None) -> None:
         """Cut the power of these machines, or of all members and replicas, at the same moment.
 
         When this returns, the machines have booted again, but no process runs on them. The test
-        must not have any file open on their disks.
+        must not have any file open on their disks. With `writeback`, a random part of the unsynced
+        data survives.
         """
         machines = names or self.machines
         for name in machines:
             self.boots[name].freeze()
         for name in machines:
+            if writeback:
+                self.disks[name].write_back_some(writeback)
             self.disks[name].shut_down()
         for name in machines:
             self._kill_processes(name)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.system.power_cuts.cluster import PowerCluster
 from tests.system.power_cuts.disk import Disk
+from tests.system.power_cuts.site import Site
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -39,3 +41,26 @@ def cluster(bare_cluster: PowerCluster) -> PowerCluster:
     """Three running nodes with the project's tables."""
     bare_cluster.start_and_migrate()
     return bare_cluster
+
+
+@pytest.fixture
+def new_site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Site]]:
+    """A function that creates a `Site` with empty machines, and closes the previous site."""
+    with ExitStack() as stack:
+
+        def create(size: int = 3, **options: object) -> Site:
+            stack.close()
+            directory = tmp_path_factory.mktemp("site")
+            print(f"The logs are in {directory / 'logs'}.")
+            return stack.enter_context(Site(directory, size, **options))
+
+        yield create
+
+
+@pytest.fixture
+def site(new_site: Callable[..., Site]) -> Site:
+    """Three running nodes, each with an application process that keeps writing."""
+    site = new_site()
+    site.start_and_migrate()
+    site.write()
+    return site

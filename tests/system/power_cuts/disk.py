@@ -13,8 +13,9 @@ import os
 import struct
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from random import Random
 from typing import Self
 
 from tests.support.needs import find
@@ -29,6 +30,9 @@ MOUNT_OPTIONS = "commit=3600,noauto_da_alloc,noinit_itable"
 EXT4_IOC_SHUTDOWN = 0x8004587D
 EXT4_GOING_FLAGS_NOLOGFLUSH = 2
 EXT4_ROOT_INODE = 2
+
+PAGE_BYTES = 4096
+SYNC_FILE_RANGE_WRITE_AND_WAIT = 7
 
 LOOP_MAJOR = 7
 LOOP_GET_STATUS64 = 0x4C05
@@ -90,6 +94,20 @@ class Disk:
         """
         return self._canary.read_bytes() == b"1"
 
+    def write_back_some(self, random: Random) -> None:
+        """Write a random part of the unsynced data and commit the journal, as the kernel may do.
+
+        A power cut then leaves torn writes, and files that have their names but not their contents.
+        """
+        for path in sorted(self.path.rglob("*")):
+            # A stopped process may still be completing a rename or a deletion.
+            with suppress(FileNotFoundError):
+                if path.is_file():
+                    _write_back_pages(path, random)
+        with _opened(self._canary, os.O_RDONLY) as descriptor:
+            os.utime(descriptor)
+            os.fsync(descriptor)
+
     def cut(self) -> None:
         """Lose all unsynced data. No file on the disk may be open."""
         self.shut_down()
@@ -133,6 +151,16 @@ class Disk:
             lambda: _unless_busy(lambda: os.close(os.open(self.device, os.O_RDONLY | os.O_EXCL))),
             f"the kernel to release {self.device}",
         )
+
+
+def _write_back_pages(path: Path, random: Random) -> None:
+    share = random.choice([0, 0.5, 0.95, 1])
+    with _opened(path, os.O_RDONLY) as file:
+        for offset in range(0, os.fstat(file).st_size, PAGE_BYTES):
+            if random.random() < share:
+                linux.call(
+                    "sync_file_range", file, offset, PAGE_BYTES, SYNC_FILE_RANGE_WRITE_AND_WAIT
+                )
 
 
 def _format(image: int) -> None:

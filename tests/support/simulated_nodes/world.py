@@ -24,7 +24,7 @@ from raftdjango.entries import (
     WriteSet,
 )
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
-from raftdjango.node.database import applier_runner
+from raftdjango.node.database import applier_runner, syncing
 from raftdjango.node.database.uploads import UploadedFiles
 from raftdjango.node.group import Group
 from raftdjango.node.raft import compaction, log_writer
@@ -141,6 +141,8 @@ class World(Cluster):
             (compaction, "LOG_LAG_WARNING_BYTES"): 200_000,
             (compaction, "LOG_RETAINED_BYTES_MAX"): 400_000,
             (compaction, "ABSENCE_TIMEOUT_MS"): 2000,
+            # Durability must not depend on the background sync, so most runs do without it.
+            (syncing, "SYNC_DELAY_S"): 86_400 if self.seed % 4 else syncing.SYNC_DELAY_S,
             (UploadedFiles, "find"): files.found,
             (RaftCore, "change_membership"): replacements.checked_change_membership,
             (Group, "on_applied"): _watching(self.on_applied, "on_applied"),

@@ -182,6 +182,11 @@ class Transaction:
         try:
             if self.state.start_commit():
                 self.committer.commit()
+            elif self.state.is_detached and self.state.history.has_writes:
+                raise OperationalError(
+                    "The transaction was rolled back, because a signal handler closed the database "
+                    "connection before the commit. Run the transaction again."
+                )
         finally:
             self.roll_back()
 
@@ -189,7 +194,10 @@ class Transaction:
     def roll_back(self) -> None:
         """Roll back the transaction, and clear any error that aborted it."""
         self.state.start_rollback()
-        if not self.state.is_detached:  # A signal handler may have closed the connection.
+        if self.state.is_detached:
+            # A signal handler closed the connection, possibly before the lock was requested.
+            self.lock.release_all()
+        else:
             self.executor.roll_back_and_unlock()
         self.state.finish()
         self.router.forget()

@@ -113,6 +113,10 @@ class TransactionState:
 
     def begin(self, mode: Mode, autocommit_write: AutocommitWrite | None = None) -> None:
         """Become ACTIVE. The transaction is suspended until a local transaction has been opened."""
+        if autocommit_write is not None:
+            # Otherwise, a query in a signal handler would mistake this transaction for one whose
+            # commit was interrupted, and roll it back.
+            self.rejects_writes = True
         self._reset(mode)
         self.autocommit_write = autocommit_write
         self.history.has_writes = autocommit_write is not None

@@ -6,12 +6,12 @@ import sys
 from contextlib import suppress
 from itertools import count
 
-from django.db import connection, transaction
+from django.db import Error, connection, connections, transaction
 from django.db.models import F
 from django.test import TransactionTestCase
 
 from tests.support.backend.block_support import give_way, keeper
-from tests.support.backend.helpers import elsewhere
+from tests.support.backend.helpers import elsewhere, raw
 from tests.support.backend.models import Account
 
 
@@ -110,6 +110,28 @@ class TestSignals(TransactionTestCase):
 
         files = "transaction.py", "transaction_state.py"
         assert self.outcomes(work, files, Account.objects.count) == {1}
+
+    def test_a_handler_that_only_reads_loses_no_autocommit_write(self) -> None:
+        def work(arm) -> None:
+            arm()
+            raw("UPDATE backend_account SET balance = balance + 1 WHERE name = 'ada'")
+
+        files = "transaction.py", "transaction_state.py"
+        assert self.outcomes(work, files, Account.objects.count) == {1}
+
+    def test_a_handler_that_closes_the_connection_never_fakes_a_commit(self) -> None:
+        def work(arm) -> None:
+            before = Account.objects.get().balance
+            arm()
+            with suppress(Error):
+                raw("UPDATE backend_account SET balance = balance + 1 WHERE name = 'ada'")
+                sys.setprofile(None)
+                assert Account.objects.get().balance == before + 1
+            sys.setprofile(None)
+            connection.ensure_connection()
+
+        files = "transaction.py", "transaction_state.py"
+        assert self.outcomes(work, files, connections.close_all) == {0, 1}
 
     def test_interrupted_rollback_writes_nothing(self) -> None:
         def work(arm) -> None:

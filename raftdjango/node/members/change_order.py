@@ -8,7 +8,9 @@ the first and the last. Therefore, the changes are made in this order:
    contributing to it.
 2. Add and remove learners, which does not affect the majority.
 3. Promote learners, but only if writes would continue when the new voter fails.
-4. Remove or demote the outgoing voters that are running, once no promotion is outstanding.
+4. Remove or demote the outgoing voters that are running, once no promotion is outstanding. An even
+   number of voters does not wait, because it survives as many failures with one voter fewer.
+   Waiting would make the majority depend on a machine that is about to be shut down.
 
 The order depends only on the current state, so a new leader can continue where any earlier leader
 stopped.
@@ -56,7 +58,7 @@ class LeaderView:
         # A single voter is exempt, because its cluster could otherwise never grow.
         if len(voters) == 1 or len(voters & self.responsive_ids) >= majority(len(voters) + 1):
             yield from map(Promote, sorted(incoming & learners))
-        if not incoming:
+        if not incoming or len(voters) % 2 == 0:
             # A voter that is not responsive may have crashed just now, so it goes first.
             yield from self._retire(outgoing - self.responsive_ids - self.lost_ids)
             yield from self._retire(outgoing & self.responsive_ids)

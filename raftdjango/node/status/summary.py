@@ -299,11 +299,16 @@ class _Cluster:
         incoming = self._labels(filter(_awaits_vote, self._members))
         if not incoming or member not in self._voters or member["state"] in SILENT_STATES:
             return problem
-        return replace(
-            problem,
-            text=f"{name} will be removed as soon as {join_names(incoming)} can vote.",
-            next_step=f"To remove {name} without waiting, stop its raftnode.",
-        )
+        text = f"{name} will be removed as soon as {join_names(incoming)} can vote."
+        if self._has_majority_without_leaving_voters():
+            next_step = f"To remove {name} without waiting, stop its raftnode."
+        else:
+            next_step = f"Keep {name} running until then, because writes may stop without it."
+        return replace(problem, text=text, next_step=next_step)
+
+    def _has_majority_without_leaving_voters(self) -> bool:
+        staying = [member for member in self._voters if member.get("wanted") != "leaving"]
+        return sum(member["state"] == MemberState.UP for member in staying) >= self._quorum
 
     def _awaiting_vote(self, name: str, *, can_commit: bool) -> Problem:
         """Describe a promotion, including any missing voter that it is waiting for."""

@@ -444,12 +444,30 @@ def _removal_problem(status: Status, name: str) -> str | None:
     unavailable = [row["id"] for row in other_voters if not _can_acknowledge_entries(row)]
     available_count = len(other_voters) - len(unavailable)
     if 2 * available_count > len(other_voters):
-        return None
+        return _pending_removal_problem(_member_row(status, name), other_voters)
     return gettext(
         "Removing %(name)s would leave the cluster without a majority, because these voters are "
         "unreachable or behind: %(unavailable)s. Start or replace them first, or wait until "
         "'manage.py raftctl status' shows that they are in sync."
     ) % {"name": name, "unavailable": ", ".join(sorted(set(unavailable)))}
+
+
+def _pending_removal_problem(member: MemberStatus, other_voters: list[MemberStatus]) -> str | None:
+    """Return an error message if the majority would depend on voters that are already leaving.
+
+    Such a voter may stop at any time, because it exits once any of its databases has removed it.
+    """
+    if not member["voter"] or not _can_acknowledge_entries(member):
+        return None
+    available = list(filter(_can_acknowledge_entries, other_voters))
+    leaving = sorted(row["id"] for row in available if row["wanted"] == "leaving")
+    if 2 * (len(available) - len(leaving)) > len(other_voters):
+        return None
+    return gettext(
+        "Removing %(name)s now could leave the cluster without a majority, because these voters "
+        "are still being removed: %(leaving)s. Run this command again when 'manage.py raftctl "
+        "status' no longer lists them."
+    ) % {"name": member["id"], "leaving": ", ".join(leaving)}
 
 
 def _can_acknowledge_entries(row: MemberStatus) -> bool:

@@ -5,14 +5,17 @@ Member ids are random, so each test replaces the same machine repeatedly.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 
 import pytest
 
 from raftcore.changes import AddLearner, Promote
 from raftdjango.entries import Barrier, ChangeMember, MemberRole
+from raftdjango.node.database.installing import Download
 from raftdjango.node.members.changes import MembershipChanges
 from raftdjango.node.raft.loop import monotonic_ms
+from raftdjango.ops.errors import OperationAborted
 from tests.support.harness import damage
 from tests.support.node.members import (
     await_voters,
@@ -184,6 +187,53 @@ def test_running_voter_is_not_removed_before_a_new_machine_can_vote(cluster, wai
         cluster.stop("n3")
         await_voters(cluster, "n1", "n2")
     await_voters(cluster.start("n4"), "n1", "n2", "n4")
+
+
+def test_removal_from_one_database_leaves_the_other_with_a_majority(monkeypatch):
+    """A raftnode exits as soon as any of its databases has removed it."""
+    receive_snapshot = Download.receive_snapshot
+
+    async def receive_slowly(download, node, header):
+        if download._context.name == "large":
+            await asyncio.sleep(15)
+        await receive_snapshot(download, node, header)
+
+    monkeypatch.setattr(Download, "receive_snapshot", receive_slowly)
+    with formed(2, groups=(GROUP, "large")) as cluster:
+        cluster.add("n3", joins=True)
+        await_voters(cluster.start("n3", wait=False), "n1", "n2", "n3")
+        for group in cluster.groups:
+            client = cluster.client("n1", group)
+            removal = ChangeMember("n2", role=MemberRole.LEAVING)
+            client.propose(*command(removal, client=client), timeout_s=10)
+        wait_until(lambda: not cluster["n2"].is_up, "n2 to exit")
+        assert_writable(cluster)
+
+
+def test_waiting_removals_never_add_up_to_a_majority(cluster):
+    cluster.add("n4", joins=True)
+    start_until(cluster, ["n4"], Step.ADMITTED)
+    cluster.kill("n4")
+    change(cluster, "n1", ChangeMember("n3", role=MemberRole.LEAVING))
+    cluster.pass_time(2)
+    with pytest.raises(OperationAborted, match="still being removed: n3"):
+        raftctl(cluster, "n1", "remove", node="n2")
+
+    await_voters(cluster.start("n4"), "n1", "n2", "n4")
+    raftctl(cluster, "n1", "remove", node="n2")
+    await_voters(cluster, "n1", "n4")
+
+
+def test_status_does_not_advise_stopping_a_voter_that_the_majority_needs(cluster):
+    cluster.add("n4", joins=True)
+    start_until(cluster, ["n4"], Step.ADMITTED)
+    cluster.kill("n4")
+    change(cluster, "n1", ChangeMember("n3", role=MemberRole.LEAVING))
+    cluster.kill("n2")
+    cluster.pass_time(6)
+    problems = str(cluster.status("n1")["health"]["problems"])
+    assert "stop its raftnode" not in problems
+    assert "Keep n3 running" in problems
 
 
 def test_announced_replacement_of_an_observer_can_remain_an_observer():

@@ -82,10 +82,11 @@ class EntryMetadataStore:
             self._connection = sqlite3.connect(
                 self._path, isolation_level=None, check_same_thread=False
             )
-            # With synchronous = NORMAL, a power failure can lose the most recent batches. That is
-            # acceptable because the lost apply results can be recovered from the main database.
+            # After a crash, the feed resumes from the last stored batch. Without syncs, a power
+            # failure on all machines could lose every batch, and leave a gap in the archive. The
+            # syncs are cheap, because a background thread stores a batch about once a second.
             self._connection.executescript(
-                "PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
+                "PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;"
                 "PRAGMA wal_autocheckpoint = 100;"
                 "CREATE TABLE IF NOT EXISTS notes (last INTEGER PRIMARY KEY, first, data, crc)"
             )

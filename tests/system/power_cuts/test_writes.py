@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from random import Random
 
 import pytest
 
+from raftdjango.node.archiving.entry_metadata import EntryMetadataStore
 from tests.support.waiting import wait_until
 from tests.system.power_cuts.__main__ import Run
 from tests.system.power_cuts.site import ARCHIVE, LostWrites
@@ -58,10 +60,21 @@ def test_cuts_with_two_databases_an_archive_and_a_replica(new_site):
     site.cut("r1")
     site.assert_recovers()
 
-    wait_until(lambda: any(site.disks[ARCHIVE].path.rglob("*.entries")), "an archived segment")
+    site.assert_archived()
+    site.write()
     site.cut(*site.machines, ARCHIVE)
     site.assert_recovers()
     site.assert_archived()
+
+
+def test_the_metadata_of_unarchived_entries_survives(disk):
+    path = disk.path / "feed.sqlite3"
+    with closing(EntryMetadataStore(path)) as store:
+        store.append(1, [(1000, b"result", "")])
+        disk.shut_down()
+    disk.remount()
+    with closing(EntryMetadataStore(path)) as store:
+        assert store.index_range() == (1, 1)
 
 
 def test_control_without_syncs_loses_acknowledged_writes(new_site):

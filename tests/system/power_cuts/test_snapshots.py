@@ -14,6 +14,7 @@ INSTALLATION = Step(r"copy\.taken$")
 @pytest.mark.parametrize("options", [[], ["--join"]], ids=["plain", "join"])
 def test_cut_on_a_replacement_machine(site, options, at_each_step):
     def scenario(step):
+        site.dismiss_workers()  # Otherwise each write would add a step.
         site.replace_machine("n3")
         point = site.break_at("n3", *step)
         site.start("n3", options=options)
@@ -36,6 +37,7 @@ def test_cut_on_both_machines_while_a_second_machine_joins(new_site, at_each_ste
         site.await_level("n1")
         site.run("n1", "migrate", "--run-syncdb", "--skip-checks")
         site.write("n1")
+        site.dismiss_workers()
         point = site.break_at("n2", *step)
         site.start("n2", options=["--join"])
         was_reached = site.run_to(point, site.is_ready)

@@ -121,17 +121,17 @@ def _describe_other_incarnation(peer: PeerIdentity) -> str:
         return (
             f"Node {node_id!r} has a new, empty DATA_DIR, so it will ask to join the cluster. If "
             "this is an additional machine, assign it a unique NODE_ID. If the previous DATA_DIR "
-            "still exists, restore it together with the database file. If the node replaces the "
-            f"previous machine at a different address, run 'manage.py raftctl replace {node_id}'. "
-            f"If the address is the same, {EXPECTED_REJECTION_SUFFIX}"
+            "and database file still exist, use them, but never a backup of them. If the node "
+            "replaces the previous machine at a different address, run 'manage.py raftctl "
+            f"replace {node_id}'. If the address is the same, {EXPECTED_REJECTION_SUFFIX}"
         )
     return (
         f"A machine that identifies itself as {node_id!r} is not a member, because its DATA_DIR "
         "is not the directory that the member with this name was using. If this is an additional "
-        "machine, assign it a unique NODE_ID. If the previous DATA_DIR still exists, restore it "
-        "together with the database file. If the previous DATA_DIR is lost, the machine joins "
-        "automatically as long as it has the member's address. If the machine has a different "
-        f"address, first run 'manage.py raftctl replace {node_id}'."
+        "machine, assign it a unique NODE_ID. If the previous DATA_DIR and database file still "
+        "exist, use them, but never a backup of them. If the previous DATA_DIR is lost, the "
+        "machine joins automatically as long as it has the member's address. If the machine has a "
+        f"different address, first run 'manage.py raftctl replace {node_id}'."
     )
 
 

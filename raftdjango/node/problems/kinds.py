@@ -254,7 +254,7 @@ class ProblemKind(Enum):
         Severity.OUTAGE,
         text=_DETAIL_ONLY,
         next_step="Start the missing raftnodes or repair the network. If those machines are "
-        "permanently lost, run 'manage.py raftctl recover'.",
+        "permanently lost, stop the remaining raftnodes and run 'manage.py raftctl recover'.",
     )
     DISKS_HANG = Row(
         Severity.OUTAGE, text=_DETAIL_ONLY, next_step="Check the disks of the affected machines."

@@ -36,7 +36,7 @@ def catch_up_for_backup(alias: str, *, timeout_s: float) -> str | None:
             "The backup of database %(alias)s may be missing the latest writes, because this "
             "machine was not shut down cleanly and has not reapplied its log yet. Start the "
             "raftnode, and make another backup when 'manage.py raftctl status' shows that this "
-            "machine is ready."
+            "machine is in sync."
         ) % {"alias": alias}
     _, members = read_stored_state(database_path(alias))
     if [member_name(member.node_id) for member in members] == [settings.node_id]:
@@ -44,5 +44,5 @@ def catch_up_for_backup(alias: str, *, timeout_s: float) -> str | None:
     return gettext(
         "The backup of database %(alias)s may be missing the latest writes, because this machine "
         "could not catch up with a majority of the cluster. Make another backup when 'manage.py "
-        "raftctl status' shows that this machine is ready."
+        "raftctl status' shows that this machine is in sync."
     ) % {"alias": alias}

@@ -111,7 +111,7 @@ def _format_replicas(label: str, status: Status) -> list[str]:
 
 
 def _format_database_details(alias: str, status: Status) -> list[str]:
-    leader = status.get("leader") or "none (writes wait until a leader is elected)"
+    leader = status.get("leader") or "none (writes need a leader)"
     role = role_name(status.get("role"))
     lines = [
         f"cluster {status.get('cluster_id') or 'not formed yet'}, group {group_of(alias)}",

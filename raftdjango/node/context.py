@@ -36,6 +36,8 @@ logger = logging.getLogger("raftdjango.node")
 
 OUTAGE_ELECTION_TIMEOUTS = 4
 """Minimum time that a write waits for a leader, as a multiple of the election timeout."""
+REMOVAL_GRACE_S = 3.0
+"""How long a raftnode with several groups keeps running after one of them has removed it."""
 
 
 class Process:
@@ -67,6 +69,17 @@ class Process:
             logger.critical("%s", reason)
         self.stop.set()
         self.stop_now.set()
+
+    def exit_after_removal(self, reason: str) -> None:
+        """Stop a removed raftnode once its other groups have had time to remove it too.
+
+        Each group's leader acts on its own schedule, and may need this node for a majority until
+        then, for example in a cluster of two.
+        """
+        if len(self.serving_machines) > 1:
+            asyncio.get_running_loop().call_later(REMOVAL_GRACE_S, self.fail, reason)
+        else:
+            self.fail(reason)
 
 
 class Context:

@@ -212,7 +212,7 @@ class Bootstrap(Component):
         # removed.
         if not roster.is_outside_cluster:
             if state.core.removed:
-                state.process.fail(roster.removed)
+                state.process.exit_after_removal(roster.removed)
         elif state.wait_reason != self._logged_wait_reason:
             self._logged_wait_reason = state.wait_reason
             logger.warning(

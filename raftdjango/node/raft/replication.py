@@ -322,7 +322,7 @@ class Replication(Component):
             )
         elif applied_index >= state.applied_index:
             # Only trust a peer that is at least as up to date as this node.
-            state.process.fail(state.roster.removed)
+            state.process.exit_after_removal(state.roster.removed)
 
     def _on_raft_message(self, message: Message) -> None:
         if type(message) is AppendEntries and message.entries and self._is_overloaded():

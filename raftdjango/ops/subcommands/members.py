@@ -92,7 +92,7 @@ class MemberChange(Operation):
     def run(self) -> None:
         name = self.options.node
         changes = self._plan_changes(name)
-        # A raftnode exits as soon as it is removed from any of its databases. A node that removes
+        # A raftnode exits soon after it is removed from any of its databases. A node that removes
         # itself must therefore deliver the audit events to the other members first, and must
         # propose all entries before it waits for any result.
         removes_self = isinstance(self, Remove) and name == get_settings().node_id

@@ -190,7 +190,7 @@ def test_running_voter_is_not_removed_before_a_new_machine_can_vote(cluster, wai
 
 
 def test_removal_from_one_database_leaves_the_other_with_a_majority(monkeypatch):
-    """A raftnode exits as soon as any of its databases has removed it."""
+    """A raftnode exits soon after any of its databases has removed it."""
     receive_snapshot = Download.receive_snapshot
 
     async def receive_slowly(download, node, header):
@@ -207,6 +207,19 @@ def test_removal_from_one_database_leaves_the_other_with_a_majority(monkeypatch)
             removal = ChangeMember("n2", role=MemberRole.LEAVING)
             client.propose(*command(removal, client=client), timeout_s=10)
         wait_until(lambda: not cluster["n2"].is_up, "n2 to exit")
+        assert_writable(cluster)
+
+
+def test_removed_node_gives_its_other_databases_time_to_remove_it():
+    with formed(2, groups=(GROUP, "other")) as cluster:
+        removal = ChangeMember("n2", role=MemberRole.LEAVING)
+        change(cluster, "n1", removal)
+        await_voters(cluster, "n1")
+        cluster.pass_time(1.2)
+        client = cluster.client("n1", "other")
+        client.propose(*command(removal, client=client), timeout_s=10)
+        wait_until(lambda: not cluster["n2"].is_up, "n2 to exit")
+        assert "removed" in cluster["n2"].failure
         assert_writable(cluster)
 
 

@@ -43,7 +43,10 @@ def test_cut_on_both_machines_while_a_second_machine_joins(new_site, at_each_ste
         was_reached = site.run_to(point, site.is_ready)
         site.cut()
         site.start("n2", options=["--join"])
-        site.assert_recovers()
+        site.start("n1")
+        # As in the manual, application processes start after the machine has its data.
+        site.assert_intact()
+        site.write()
         return was_reached
 
     at_each_step(scenario)

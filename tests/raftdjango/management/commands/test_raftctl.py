@@ -125,7 +125,7 @@ def test_follower_without_news_from_the_leader_shows_no_member_progress() -> Non
 
 def test_status_reports_that_there_is_no_leader() -> None:
     with raftnode_says({**LEADER_STATUS, "leader": None, "role": "candidate"}):
-        assert "leader: none (writes wait" in raftctl("status", "--database=default")
+        assert "leader: none (writes need" in raftctl("status", "--database=default")
 
 
 def test_node_that_is_not_ready_says_why() -> None:

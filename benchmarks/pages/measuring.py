@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from benchmarks.pages.results import Run
 from benchmarks.pages.sites import MACHINES, Site
-from benchmarks.pages.users import PAGES, User, Visit
+from benchmarks.pages.users import PAGES, Page, User, Visit
 
 ALONE = ("product", "list", "create", "admin", "checkout")
 """The pages that one user asks for on each machine."""
@@ -33,37 +33,40 @@ class WrongData(Exception):
 class Customers:
     """The users of one site. The first three are on different machines, and so on."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site, *, logged_in: bool = True) -> None:
         self.site = site
+        session = site.session if logged_in else ""
         places = itertools.product(range(site.setup.workers), MACHINES)
-        self._users = [
-            User(machine, site.socket(machine, worker), site.session, product)
+        self.users = [
+            User(machine, site.socket(machine, worker), session, product)
             for product, (worker, machine) in enumerate(places, 1)
         ]
         self._first_totals: dict[str, int] = {}
 
     async def warm_up(self, pages: set[str]) -> None:
         """Have every worker import, compile and connect what these pages need."""
-        self._first_totals = await self._users[0].totals() or {}
+        self._first_totals = await self.users[0].totals() or {}
         assert self._first_totals, self.site.log()
         await self.check_data()
         for name in pages:
-            users = self._users[: len(MACHINES)] if name == "admin" else self._users
+            users = self.users[: len(MACHINES)] if name == "admin" else self.users
             visits = await asyncio.gather(*(user.visit(PAGES[name]) for user in users))
             assert all(visit.ok for visit in visits), self.site.log()
 
     async def alone(self, page: str, machine: str, seconds: float) -> Run:
         """One user asks for a page again and again, and at least once."""
-        user = self._users[MACHINES.index(machine)]
+        user = self.users[MACHINES.index(machine)]
         visits = [await user.visit(PAGES[page])]
         while visits[-1].ended_s < visits[0].began_s + seconds:
             visits.append(await user.visit(PAGES[page]))
         return self._run(page, [(user, visits)], visits[0].began_s, visits[-1].ended_s)
 
-    async def crowd(self, workload: str, count: int, seconds: float) -> Run:
+    async def crowd(
+        self, workload: str, count: int, seconds: float, pages: Sequence[Page] = ()
+    ) -> Run:
         """Many users ask for pages without a pause. The time counts once each has had a page."""
-        users: list[tuple[User, list[Visit]]] = [(user, []) for user in self._users[:count]]
-        pages = [PAGES[name] for name in CROWDS[workload]]
+        users: list[tuple[User, list[Visit]]] = [(user, []) for user in self.users[:count]]
+        pages = pages or [PAGES[name] for name in CROWDS[workload]]
         latest_s = time.perf_counter() + RAMP_MAX_S
         began_s = math.inf
 
@@ -83,7 +86,7 @@ class Customers:
     async def check_data(self) -> None:
         """Wait until each machine's copy has every answered write once, and nothing else."""
         deadline = time.monotonic() + CATCH_UP_MAX_S
-        for user in self._users[: len(MACHINES)]:
+        for user in self.users[: len(MACHINES)]:
             while problem := self._problem(await user.totals()):
                 if time.monotonic() > deadline:
                     raise WrongData(f"{self.site.name} on {user.machine}: {problem}")
@@ -93,8 +96,8 @@ class Customers:
         if totals is None:
             return f"the totals cannot be read. {self.site.log()}"
         for name, first in self._first_totals.items():
-            certain = first + sum(user.added[name] for user in self._users)
-            possible = certain + sum(user.perhaps_added[name] for user in self._users)
+            certain = first + sum(user.added[name] for user in self.users)
+            possible = certain + sum(user.perhaps_added[name] for user in self.users)
             if totals[name] is None or not (
                 min(certain, possible) <= totals[name] <= max(certain, possible)
             ):

@@ -27,6 +27,8 @@ class Run:
     """None for a system without a network, whose figures stand beside those of every delay."""
     busy: float = 0.0
     """The share of the machine's processor time that was used."""
+    bystander_ms: list[float] = field(default_factory=list)
+    """The duration of each `create()` by the bystander of `benchmarks.waiting`."""
 
 
 @dataclass

@@ -35,10 +35,12 @@ class Setup:
     workers: int
     """The number of gunicorn's workers on each machine."""
     conn_max_age: int | None
+    payment_ms: float | None = None
+    """The time that a payment takes. If it is set, the sites serve `shop.waiting`."""
 
 
 def source_directory(checkout: str, scratch: Path) -> Path:
-    """Return the sources of `checkout`, which is a directory or a commit to unpack in `scratch`."""
+    """Return the sources of `checkout`, a directory or a release to unpack in `scratch`."""
     root = Path(checkout).resolve()
     if (root / "raftdjango").is_dir():
         return root
@@ -97,7 +99,7 @@ class Site(ABC):
         return (self.directory / "web.log").read_text()[-3000:]
 
     def environment(self, machine: str) -> dict[str, str]:
-        settings = self.settings(machine)
+        settings = self.settings(machine) | {"PAYMENT_MS": self.setup.payment_ms}
         for database in settings["DATABASES"].values():
             database["CONN_MAX_AGE"] = self.setup.conn_max_age
         return os.environ | {

@@ -40,6 +40,7 @@ class Visit:
     began_s: float
     ended_s: float
     ok: bool
+    body: bytes
 
 
 class User:
@@ -59,11 +60,11 @@ class User:
     async def visit(self, page: Page) -> Visit:
         began_s = time.perf_counter()
         form = page.form and page.form.format(self._product, began_s)
-        head, _ = await self._request(page.path.format(self._product), form)
+        head, body = await self._request(page.path.format(self._product), form)
         # A form that succeeds redirects, but so does a page that wants a login.
         ok = head[9:12] == (b"200" if form is None else b"302") and b"/login/" not in head
         (self.added if ok else self.perhaps_added).update(page.adds)
-        return Visit(began_s, time.perf_counter(), ok)
+        return Visit(began_s, time.perf_counter(), ok, body)
 
     async def totals(self) -> dict[str, int] | None:
         """Return the totals of the machine's own copy, or None if it cannot give them yet."""

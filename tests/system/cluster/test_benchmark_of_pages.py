@@ -38,6 +38,16 @@ def test_short_benchmark_run_has_no_failed_pages(tmp_path: Path) -> None:
     assert all(run.pages_per_s > 0 for run in runs)
 
 
+@pytest.mark.slow
+def test_short_run_of_waiting_transactions_has_no_errors() -> None:
+    options = "--no-postgresql --users 2 --delays 1 --seconds 0.2 --settings COMMIT_TIMEOUT_S=60"
+    command = [sys.executable, "-m", "benchmarks.waiting", *options.split()]
+    printed = subprocess.check_output(command, cwd=ROOT, text=True)
+    rows = [line for line in printed.splitlines() if line.startswith("| `")]
+    assert {row.split("`")[1] for row in rows} == {"pay", "login", "short"}
+    assert all(row.endswith("| 0 |") for row in rows)
+
+
 @pytest.fixture
 def stock() -> Iterator[StockSQLite]:
     with TemporaryDirectory() as directory:  # The path of a socket must be short.
@@ -58,7 +68,7 @@ def test_failed_pages_and_a_lost_write_are_detected(
     asyncio.run(customers.check_data())
     path = stock.settings("n1")["DATABASES"]["default"]["NAME"]
     with closing(sqlite3.connect(path, isolation_level=None)) as database:
-        database.execute("DELETE FROM django_session")
+        database.execute("UPDATE django_session SET expire_date = '2000-01-01'")
         run = asyncio.run(customers.alone("checkout", "n1", 0))
         assert (run.errors, run.pages_per_s) == (1, 0)
         database.execute("UPDATE shop_product SET stock = stock + 3 WHERE id = 1")

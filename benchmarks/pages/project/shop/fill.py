@@ -2,11 +2,22 @@
 
 import django
 from django.conf import settings
+from django.contrib.auth.hashers import make_password
 from django.core.management import call_command
 from django.db import connection, transaction
 
 PRODUCTS = 200
 ORDERS = 2000
+
+
+def create_users() -> None:
+    """Create a user for each product, so that concurrent logins update different rows."""
+    from django.contrib.auth.models import User
+
+    password = make_password("benchmarks")
+    User.objects.bulk_create(
+        User(username=f"user{n + 1}", password=password) for n in range(PRODUCTS)
+    )
 
 
 def main() -> None:
@@ -19,6 +30,8 @@ def main() -> None:
     call_command("migrate", verbosity=0)  # The shop has no migrations, and needs the users first.
     call_command("migrate", run_syncdb=True, verbosity=0)
     user = User.objects.create_superuser("customer")
+    if settings.PAYMENT_MS is not None:
+        create_users()
     for alias in [f"shard_{n}" for n in range(settings.SHARDS)] or ["default"]:
         with transaction.atomic(using=alias):
             products = Product.objects.using(alias).bulk_create(

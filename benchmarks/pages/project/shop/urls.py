@@ -6,6 +6,7 @@ from django.conf import settings
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.decorators import login_required
+from django.contrib.sessions.models import Session
 from django.db import connections, router, transaction
 from django.db.models import Sum
 from django.http import HttpRequest, HttpResponse, JsonResponse
@@ -49,7 +50,9 @@ def checkout(request: HttpRequest, pk: int) -> HttpResponse:
 def totals(request: HttpRequest) -> HttpResponse:
     """Sum up this machine's own copy of the data, so that the benchmark can check it."""
     local = "standby" if "standby" in connections else "default"
-    sums = Counter(saves=LogEntry.objects.using(local).count())
+    sums = Counter(
+        saves=LogEntry.objects.using(local).count(), sessions=Session.objects.using(local).count()
+    )
     for alias in [f"shard_{n}" for n in range(settings.SHARDS)] or [local]:
         sums.update(
             orders=Order.objects.using(alias).count(),

@@ -3,7 +3,7 @@
 `set()`, `set_many()` and `get_or_set()` only save work for later, so they store nothing if the
 cluster cannot accept writes. Callers rely on the other writes for locks, limits and invalidation,
 so those methods raise the cluster's errors instead. `sessions.py` explains why `set()` treats
-sessions differently.
+sessions differently, and `failures.py` has the rules for other failures.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ from typing import TYPE_CHECKING, Any
 from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.db import DatabaseError
 from django.utils.functional import cached_property
 
 from raftdjango.cache import tables
 from raftdjango.cache.database import CacheDatabase
+from raftdjango.cache.failures import FailurePolicy, is_page_key
 from raftdjango.cache.options import ENTRIES_MIN, ENTRY_BYTES_MAX, parse_location, parse_options
 from raftdjango.cache.sessions import SessionEngine, engine_of
+from raftdjango.exceptions import CommitUncertain
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -53,45 +56,94 @@ class ReplicatedCache(BaseCache):
     def _database(self) -> CacheDatabase:
         return CacheDatabase(parse_location(self._location), parse_options(self._options))
 
+    @cached_property
+    def _failures(self) -> FailurePolicy:
+        return FailurePolicy(self._database.alias)
+
     # -- Reads ---------------------------------------------------------------------------------
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the value from this machine's database, or `default` if there is none."""
-        data = self._database.read(self.make_and_validate_key(key, version))
+        data = self._read(key, version)
         return default if data is None else _deserialize(data)
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether this machine's database has an unexpired entry for the key."""
-        return self._database.read(self.make_and_validate_key(key, version)) is not None
+        return self._read(key, version) is not None
+
+    def _read(self, key: Any, version: int | None) -> bytes | None:
+        try:
+            return self._database.read(self.make_and_validate_key(key, version))
+        except DatabaseError as error:
+            if engine_of(key) is SessionEngine.CACHE or not self._failures.hides(error):
+                raise
+            return None
 
     # -- Writes that are skipped during an outage ----------------------------------------------
 
-    def set(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
-    ) -> None:
-        """Store a value, unless the cluster cannot accept writes."""
+    def set(  # type: ignore[override]
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool | None:
+        """Store a value, unless the cluster cannot accept writes.
+
+        As in django-redis, `nx` requires that the key is missing, and `xx` requires that it exists.
+        Such a conditional write returns whether it stored the value, and is never skipped.
+        """
         full_key = self.make_and_validate_key(key, version)
+        if nx and xx:
+            raise ValueError("set() was called with both nx and xx. Pass only one of them.")
+        if nx or xx:
+            return self._store_if(full_key, self._serialize(full_key, value), timeout, exists=xx)
         session_engine = engine_of(key)
-        if session_engine is SessionEngine.CACHED_DB:
-            return
-        data = self._serialize(full_key, value)
         if session_engine is SessionEngine.CACHE:
-            self._update_session(full_key, data, timeout)
-        else:
-            self._try_store({full_key: data}, timeout)
+            self._update_session(full_key, self._serialize(full_key, value), timeout)
+        elif session_engine is None:
+            self._set_skippable(key, full_key, value, timeout)
+        return None
+
+    def _set_skippable(self, key: Any, full_key: str, value: Any, timeout: Any) -> None:
+        data = self._serialize_if_it_fits(key, full_key, value)
+        if not is_page_key(key):
+            self._store_all({full_key: data}, timeout)
+        elif data is not None:
+            store = partial(self._try_store, {full_key: data}, timeout)
+            self._failures.store_page(partial(self._failures.attempt, store, is_fill=True))
 
     def set_many(
         self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         """Store several values, and return the keys that may not have been stored."""
-        pending = {self.make_and_validate_key(key, version): key for key in data}
-        values = {name: self._serialize(name, data[key]) for name, key in pending.items()}
-        for batch in _batches(values):
-            if not self._try_store(batch, timeout):
+        keys = {self.make_and_validate_key(key, version): key for key in data}
+        values = {
+            full_key: self._serialize_if_it_fits(key, full_key, data[key])
+            for full_key, key in keys.items()
+        }
+        for full_key in self._store_all(values, timeout):
+            del keys[full_key]
+        return list(keys.values())
+
+    def _store_all(self, values: dict[str, bytes | None], timeout: Any) -> list[str]:
+        """Store values in batches, and return the keys that were stored.
+
+        None stands for a value that is too large. The previous value of its key is removed.
+        """
+        fitting = {key: data for key, data in values.items() if data is not None}
+        if oversized := values.keys() - fitting.keys():
+            self._store_all(dict.fromkeys(oversized, b""), timeout=0)
+        stored: list[str] = []
+        for batch in _batches(fitting):
+            if not self._failures.attempt(partial(self._try_store, batch, timeout)):
+                self._warn_if_outdated(batch)
                 break
-            for full_key in batch:
-                del pending[full_key]
-        return list(pending.values())
+            stored.extend(batch)
+        return stored
 
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -102,7 +154,10 @@ class ReplicatedCache(BaseCache):
             return value
         if callable(default):
             default = default()
-        self._database.try_write(partial(self.add, key, default, timeout, version))
+        full_key = self.make_and_validate_key(key, version)
+        if data := self._serialize_if_it_fits(key, full_key, default):
+            add = partial(self._store_if, full_key, data, timeout, exists=False)
+            self._failures.attempt(partial(self._database.try_write, add))
         return self.get(key, default, version)  # Another process may have added its value first.
 
     def _try_store(self, values: dict[str, bytes], timeout: Any) -> bool:
@@ -111,16 +166,24 @@ class ReplicatedCache(BaseCache):
                 writer.put(key, data, self._expiry(timeout))
 
         database = self._database
-        if database.try_write(partial(database.write, store)):
-            return True
-        if any(database.read(key) not in (None, data) for key, data in values.items()):
+        return database.try_write(partial(database.write, store))
+
+    def _warn_if_outdated(self, values: dict[str, bytes]) -> None:
+        """Log a warning if a skipped write has left a different value in the cache."""
+        database = self._database
+        try:
+            is_outdated = any(
+                database.read(key) not in (None, data) for key, data in values.items()
+            )
+        except DatabaseError:
+            is_outdated = True  # The other machines may have a value.
+        if is_outdated:
             # Don't log the key, because it may contain a secret such as a token.
             logger.warning(
                 "A cache entry could not be replaced because the database %r is not accepting "
                 "writes. The cache may return the previous value until that value expires.",
                 database.alias,
             )
-        return False
 
     # -- Writes that raise during an outage ----------------------------------------------------
 
@@ -141,15 +204,37 @@ class ReplicatedCache(BaseCache):
     ) -> bool:
         """Atomically store a value if the key has none. Return whether the value was stored."""
         full_key = self.make_and_validate_key(key, version)
-        data = self._serialize(full_key, value)
+        if self._database.options.fill_only and engine_of(key) is None:
+            data = self._serialize_if_it_fits(key, full_key, value)
+            return data is not None and self._try_add(full_key, data, timeout)
+        return self._store_if(full_key, self._serialize(full_key, value), timeout, exists=False)
 
-        def add_if_missing(writer: CacheWriter) -> bool:
-            if writer.find(full_key) is not None:
+    def _try_add(self, key: str, data: bytes, timeout: Any) -> bool:
+        """Add a value. Return False instead of raising if it has certainly not been stored."""
+        outcome: bool | CommitUncertain = False
+
+        def add() -> None:
+            nonlocal outcome
+            try:
+                outcome = self._store_if(key, data, timeout, exists=False)
+            except CommitUncertain as error:
+                outcome = error  # `try_write()` would hide this error.
+
+        self._failures.attempt(partial(self._database.try_write, add), is_fill=True)
+        if isinstance(outcome, CommitUncertain):
+            raise outcome
+        return outcome
+
+    def _store_if(self, key: str, data: bytes, timeout: Any, *, exists: bool) -> bool:
+        """Atomically store a value only if the key exists, or only if it does not exist."""
+
+        def store(writer: CacheWriter) -> bool:
+            if (writer.find(key) is not None) != exists:
                 return False
-            writer.put(full_key, data, self._expiry(timeout))
+            writer.put(key, data, self._expiry(timeout))
             return True
 
-        return self._database.write(add_if_missing)
+        return self._database.write(store)
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """Atomically add `delta` to a value and return the result. The expiry time is unchanged."""
@@ -198,6 +283,7 @@ class ReplicatedCache(BaseCache):
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete an entry. Return whether the entry existed."""
         full_key = self.make_and_validate_key(key, version)
+        self._failures.cancel_pending_pages()
         return self._database.write(lambda writer: writer.remove(full_key))
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
@@ -209,10 +295,12 @@ class ReplicatedCache(BaseCache):
                 writer.discard(key)
 
         if full_keys:
+            self._failures.cancel_pending_pages()
             self._database.write(discard_all)
 
     def clear(self) -> None:
         """Delete all entries in this cache's namespace, regardless of their key prefix."""
+        self._failures.cancel_pending_pages()
         self._database.write(tables.CacheWriter.remove_all)
 
     # -- Asynchronous methods ------------------------------------------------------------------
@@ -257,6 +345,16 @@ class ReplicatedCache(BaseCache):
         if timeout is None:
             return None
         return tables.now() + float(timeout) if timeout > 0 else 0.0
+
+    def _serialize_if_it_fits(self, key: Any, full_key: str, value: Any) -> bytes | None:
+        """Serialize a value. Return None if it is too large and the caller can do without it."""
+        try:
+            return self._serialize(full_key, value)
+        except ValueTooLarge as error:
+            if not is_page_key(key) and not self._database.options.fill_only:
+                raise
+            logger.warning("%s", error)
+            return None
 
     def _serialize(self, key: str, value: Any) -> bytes:
         # Use a fixed protocol, because the machines may run different versions of Python.

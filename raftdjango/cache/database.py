@@ -15,6 +15,7 @@ from django.db import OperationalError, connections, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.cache import tables
+from raftdjango.cache.event_loop import outside_event_loop
 from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.client.own_writes import record_write, unrecorded
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
@@ -37,6 +38,7 @@ class CacheDatabase:
         self.alias = alias
         self.options = options
 
+    @outside_event_loop
     def read(self, key: str) -> bytes | None:
         """Return a value from the local database, or None if it is missing or has expired."""
         connection = connections[self.alias]
@@ -68,6 +70,7 @@ class CacheDatabase:
             rows = cursor.fetchall()
         return rows[0][0] if rows else None
 
+    @outside_event_loop
     def write(self, operation: Callable[[tables.CacheWriter], T]) -> T:
         """Run `operation` in a new transaction, or in a savepoint if a transaction is open.
 
@@ -86,6 +89,7 @@ class CacheDatabase:
                 return run()
         return atomic_retry(self.alias)(run)()
 
+    @outside_event_loop
     def try_write(self, write: Callable[[], object]) -> bool:
         """Call `write`, and return False instead of raising if the cluster cannot accept writes.
 

@@ -22,6 +22,8 @@ class Options(NamedTuple):
 
     namespace: str
     max_bytes: int
+    fill_only: bool = False
+    """Whether callers use `add()` only to store values that they can compute again."""
 
     @property
     def entry_bytes_max(self) -> int:
@@ -50,10 +52,10 @@ def parse_options(options: Any) -> Options:
     """Return the validated `OPTIONS`, or raise `ImproperlyConfigured`."""
     if not isinstance(options, dict):
         raise ImproperlyConfigured("OPTIONS is not a dictionary. Correct or remove it.")
-    if unknown := sorted(map(repr, options.keys() - {"MAX_BYTES", "NAMESPACE"})):
+    if unknown := sorted(map(repr, options.keys() - {"FILL_ONLY", "MAX_BYTES", "NAMESPACE"})):
         raise ImproperlyConfigured(
             f"ReplicatedCache does not support these OPTIONS: {', '.join(unknown)}. Remove them. "
-            "The supported options are 'MAX_BYTES' and 'NAMESPACE'."
+            "The supported options are 'FILL_ONLY', 'MAX_BYTES' and 'NAMESPACE'."
         )
     namespace = options.get("NAMESPACE", "")
     if not isinstance(namespace, str):
@@ -66,4 +68,9 @@ def parse_options(options: Any) -> Options:
             f"OPTIONS['MAX_BYTES'] is {max_bytes!r}. Set it to an integer of at least "
             f"{MAX_BYTES_MIN}."
         )
-    return Options(namespace, max_bytes)
+    fill_only = options.get("FILL_ONLY", False)
+    if not isinstance(fill_only, bool):
+        raise ImproperlyConfigured(
+            f"OPTIONS['FILL_ONLY'] is {fill_only!r}. Set it to True or False."
+        )
+    return Options(namespace, max_bytes, fill_only)

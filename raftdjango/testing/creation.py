@@ -21,7 +21,11 @@ from django.db.backends.sqlite3 import creation
 
 from raftdjango.backends.sqlite3.base import ReplicatedDatabaseWrapperMixin
 from raftdjango.backends.sqlite3.capture.project_triggers import read_triggers
-from raftdjango.backends.sqlite3.replication import component_overrides, replication_of
+from raftdjango.backends.sqlite3.replication import (
+    component_overrides,
+    replication_of,
+    test_runner_connections,
+)
 from raftdjango.fileio.unix import may_be_alive
 
 if TYPE_CHECKING:
@@ -113,6 +117,7 @@ class DatabaseCreation(creation.DatabaseCreation):
         If the project chose the file's name, make the cluster available to spawned processes too.
         """
         self._enter_test_mode()
+        test_runner_connections[self.connection.alias] = self.connection
         cluster_class = _cluster_module().InProcessCluster
         cluster_class.register(name)
         if not Path(name).parent.name.startswith(_DIRECTORY_PREFIX):
@@ -150,6 +155,7 @@ class DatabaseCreation(creation.DatabaseCreation):
             return
         if _cluster_module().InProcessCluster.close(test_database_name, unregister=True):
             component_overrides.pop(self.connection.alias, None)
+            test_runner_connections.pop(self.connection.alias, None)
             self._reset_connection()
         _remove_database_files(test_database_name)
         addresses = _read_addresses()

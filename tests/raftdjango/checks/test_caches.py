@@ -23,6 +23,7 @@ def messages(settings, config):
         ({"OPTIONS": {"MAX_BYTES": "1 GB"}}, "E038"),
         ({"OPTIONS": {"MAX_BYTES": 1000}}, "E038"),
         ({"OPTIONS": {"NAMESPACE": 1}}, "E038"),
+        ({"OPTIONS": {"FILL_ONLY": "no"}}, "E038"),
     ],
 )
 def test_invalid_settings_are_reported_by_the_check_and_by_the_cache(settings, config, code):

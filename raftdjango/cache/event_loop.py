@@ -1,0 +1,116 @@
+"""Lets async code call the cache's synchronous methods, as it can with Redis.
+
+Django itself makes such calls, for example in `cache_page` and `{% cache %}`, but it forbids
+database access on an event loop's thread. The cache therefore runs its queries on a helper thread,
+and blocks the loop until they finish. Values are still pickled on the caller's thread, so a lazy
+queryset raises `SynchronousOnlyOperation` as usual.
+
+The helper threads have their own connections and never need the loop. A helper may wait for the
+write lock of a transaction that is itself waiting for the loop. That transaction is idle, so the
+backend's watchdog makes it yield the lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+from asgiref.sync import AsyncToSync
+from django.db import connections
+
+from raftdjango.backends.sqlite3.replication import test_runner_connections
+from raftdjango.fileio.forks import PerProcess
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+T = TypeVar("T")
+Method = TypeVar("Method", bound="Callable[..., Any]")
+
+TEST_THREAD_TIMEOUT_S = 1.0
+"""Time after which a test's busy thread is assumed to be waiting for the event loop."""
+
+_helpers = PerProcess(ThreadPoolExecutor)
+"""The threads start on demand, and each event loop uses one thread at a time."""
+_UNSET = object()
+
+
+def outside_event_loop(method: Method) -> Method:
+    """Decorate a method that uses the database `self.alias`, so that async code can call it."""
+
+    @functools.wraps(method)
+    def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if not _in_event_loop():
+            return method(self, *args, **kwargs)
+        return _call_on_another_thread(self.alias, functools.partial(method, self, *args, **kwargs))
+
+    return cast("Method", wrapper)
+
+
+def _in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _call_on_another_thread(alias: str, function: Callable[[], T]) -> T:
+    """Call a function with the caller's context variables, and keep its changes to them.
+
+    The variables include the consistency level and the position of the caller's last write.
+    """
+    context = copy_context()
+    in_context = functools.partial(context.run, function)
+    test_connection = test_runner_connections.get(alias)
+    try:
+        if test_connection is not None and test_connection.in_atomic_block:
+            return _call_in_test_transaction(test_connection, in_context)
+        return _helpers.get().submit(_call_and_clean_up, in_context).result()
+    finally:
+        for variable, value in context.items():
+            if variable.get(_UNSET) is not value:
+                variable.set(value)
+
+
+def _call_and_clean_up(function: Callable[[], T]) -> T:
+    """Call a function on a helper thread, and close the connections that must not be reused."""
+    try:
+        return function()
+    finally:
+        for connection in connections.all(initialized_only=True):
+            if connection.errors_occurred or connection.alias in test_runner_connections:
+                connection.close()
+
+
+def _call_in_test_transaction(connection: BaseDatabaseWrapper, function: Callable[[], T]) -> T:
+    """Call a function on the connection of a `TestCase`, whose entries no other connection sees.
+
+    Prefer the test's own thread, because other coroutines may be running queries on it. If that
+    thread is running the event loop or waiting for it, lend its connection to a helper thread.
+    """
+    loop_executor = AsyncToSync.loop_thread_executors.get(asyncio.get_running_loop())
+    executor = getattr(AsyncToSync.executors, "current", None) or loop_executor
+    on_connection = functools.partial(_call_on_connection, connection, function)
+    if executor is not None:
+        future = executor.submit(on_connection)
+        wait([future], TEST_THREAD_TIMEOUT_S)
+        if not future.cancel():
+            return future.result()
+    return _helpers.get().submit(_call_and_clean_up, on_connection).result()
+
+
+def _call_on_connection(connection: BaseDatabaseWrapper, function: Callable[[], T]) -> T:
+    own_connection = connections[connection.alias]
+    connections[connection.alias] = connection
+    connection.inc_thread_sharing()
+    try:
+        return function()
+    finally:
+        connection.dec_thread_sharing()
+        connections[connection.alias] = own_connection

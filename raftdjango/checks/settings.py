@@ -31,7 +31,7 @@ TIMER_HINT = "Set ELECTION_TIMEOUT_MS to between five and ten times HEARTBEAT_MS
 
 @register(Tags.compatibility)
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
-    """Check the `RAFTDJANGO` setting and its prerequisites (E001-E008, W001-W004)."""
+    """Check the `RAFTDJANGO` setting and its prerequisites (E001-E009, W001-W004)."""
     settings = LenientSettings()
     if not settings.is_dictionary:
         message = "RAFTDJANGO must be a dictionary."
@@ -43,6 +43,7 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
         *_check_nodes(settings),
         *_check_mixed_loopback(settings),
         *_check_timers(settings),
+        *_check_keep_lock(settings),
         *_check_prerequisites(),
     ]
 
@@ -64,6 +65,15 @@ def _check_keys(settings: LenientSettings) -> Iterator[CheckMessage]:
             else:
                 message = f"RAFTDJANGO[{key!r}] has an invalid value: {value!r}."
             yield error("E003", message, VALIDATORS[key].hint)
+
+
+def _check_keep_lock(settings: LenientSettings) -> Iterator[CheckMessage]:
+    if settings.raw.get("KEEP_LOCK") and "LOCK_YIELD_MS" in settings.raw:
+        yield error(
+            "E009",
+            "RAFTDJANGO['KEEP_LOCK'] has no effect, because LOCK_YIELD_MS is also set.",
+            "Remove LOCK_YIELD_MS, and call yield_lock() where a transaction waits for a service.",
+        )
 
 
 def _check_listen(settings: LenientSettings) -> Iterator[CheckMessage]:

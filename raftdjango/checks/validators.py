@@ -112,6 +112,7 @@ VALIDATORS: dict[str, Validator] = {
         _is_integer_between(64 * 1024, 1024 * MIB),
         "The value must be an integer between 65536 and 1073741824 (bytes).",
     ),
+    "KEEP_LOCK": Validator(lambda value: type(value) is bool, "The value must be True or False."),
     "LOCK_YIELD_MS": Validator(
         _is_integer_between(1, 600_000),
         "The value must be an integer between 1 and 600000 (milliseconds).",

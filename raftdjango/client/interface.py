@@ -8,6 +8,8 @@ from raftdjango.entries.immutable import immutable
 from raftdjango.exceptions import ClusterUnavailable
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from raftdjango.entries import ApplyResult
     from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
     from raftdjango.wire.commit_token import CommitToken
@@ -97,6 +99,16 @@ class NodeClient(Protocol):
 
         If `wait_while_applying` is true, restart the timeout whenever the node reports that it is
         still applying committed entries.
+        """
+
+    def propose_leases(
+        self, commands: Mapping[bytes, bytes], *, timeout_s: float, releasing: bytes = b""
+    ) -> dict[bytes, ApplyResult]:
+        """Propose key leases concurrently, and wait until this node has applied them.
+
+        The commands and their results are keyed by proposal id. A lease whose result is not known
+        in time is omitted. If `releasing` is the lock holder's token, the leader may release the
+        write lock as soon as it has appended the leases. The caller must still call `unlock`.
         """
 
     def refresh(self, *, timeout_s: float) -> int:

@@ -53,9 +53,11 @@ from raftdjango.wire.releases import describe_old_release, is_supported
 from raftdjango.wire.wording import sentence
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
 
     from raftdjango.conf import Settings
+    from raftdjango.entries import ApplyResult
     from raftdjango.system_tables.schema import AppliedState
     from raftdjango.wire.status import Status
 
@@ -210,6 +212,36 @@ class SocketClient:
             )
         return Outcome(result, outcome.log_index, outcome.winner_index)
 
+    def propose_leases(
+        self, commands: Mapping[bytes, bytes], *, timeout_s: float, releasing: bytes = b""
+    ) -> dict[bytes, ApplyResult]:
+        """See `NodeClient.propose_leases`."""
+        deadline = time.monotonic() + timeout_s
+        requests = [
+            application_pb2.Request(
+                timeout_ms=int(1000 * timeout_s),
+                propose=application_pb2.Propose(proposal_id=proposal_id, command=command),
+            )
+            for proposal_id, command in commands.items()
+        ]
+        if releasing:
+            keep_lock = application_pb2.KeepLock(proposal_id=releasing, release_after=commands)
+            requests.append(application_pb2.Request(keep_lock=keep_lock))
+        responses = self._try_pipeline(requests, deadline + RESPONSE_GRACE_S)
+        results = {
+            proposal_id: decode_apply_result(response.outcome.apply_result)
+            for proposal_id, response in zip(commands, responses, strict=False)
+            if response.HasField("outcome")
+        }
+        # Unlike the pipeline, `propose` reconnects and retries.
+        for proposal_id, command in commands.items():
+            remaining_s = deadline - time.monotonic()
+            if proposal_id not in results and remaining_s > 0:
+                with suppress(OperationalError):
+                    outcome = self.propose(proposal_id, command, timeout_s=remaining_s)
+                    results[proposal_id] = outcome.apply_result
+        return results
+
     def refresh(self, *, timeout_s: float, by_entry: bool = False) -> int:
         """See `NodeClient.refresh`.
 
@@ -328,6 +360,25 @@ class SocketClient:
                 # Raise here too, because Django would otherwise roll it back silently.
                 raise OperationalError(INTERRUPTED)
             return response
+
+    def _try_pipeline(
+        self, requests: list[application_pb2.Request], deadline: float
+    ) -> list[application_pb2.Response]:
+        """Send the requests once on the open connection. Return no responses if that fails."""
+        with self._lock:
+            stream = self._stream
+            if self._is_busy or stream is None or not stream.belongs_to_this_process:
+                return []
+            responses = []
+            try:
+                self._is_busy = True
+                with suppress(ConnectionLost):
+                    responses = stream.pipeline(requests, deadline)
+            finally:
+                self._is_busy = False
+                if not responses:
+                    self._disconnect()  # A frame may have been only partially sent or received.
+            return responses
 
     def _request_with_retries(
         self, request: application_pb2.Request | None, timeout_s: float

@@ -17,6 +17,7 @@ from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
 from raftdjango.wire import application_pb2
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from pathlib import Path
 
 HEADER_BYTES = 4
@@ -79,19 +80,43 @@ class Stream:
         self, request: application_pb2.Request, deadline: float
     ) -> application_pb2.Response:
         """Send one request and wait for its response."""
+        return self._send(self._frame(request), deadline) or self.next_response(deadline)
+
+    def pipeline(
+        self, requests: Sequence[application_pb2.Request], deadline: float
+    ) -> list[application_pb2.Response]:
+        """Send several requests at once, and return their responses in the same order.
+
+        The requests must not cause interim responses.
+        """
+        final_response = self._send(b"".join(map(self._frame, requests)), deadline)
+        responses: dict[int, application_pb2.Response] = {}
+        for request in requests:
+            while request.sequence not in responses:
+                response = final_response or self._receive(deadline)
+                if final_response or not response.sequence:
+                    raise ConnectionLost(response.error.message)
+                responses[response.sequence] = response
+        return [responses[request.sequence] for request in requests]
+
+    def _frame(self, request: application_pb2.Request) -> bytes:
         self._sequence += 1
         request.sequence = self._sequence
         data = request.SerializeToString()
+        return len(data).to_bytes(HEADER_BYTES, "big") + data
+
+    def _send(self, data: bytes, deadline: float) -> application_pb2.Response | None:
+        """Send frames. If the node has closed the connection, return its last response."""
         try:
             self._set_timeout(deadline)
-            self._socket.sendall(len(data).to_bytes(HEADER_BYTES, "big") + data)
+            self._socket.sendall(data)
         except TimeoutError as error:
             _reraise_if_from_signal(error)
             raise ConnectionLost("Timed out sending the request to the raftnode.") from error
         except OSError as error:
             # The node may have sent a more informative error before it closed the connection.
             return self._final_response(error)
-        return self.next_response(deadline)
+        return None
 
     def next_response(self, deadline: float) -> application_pb2.Response:
         """Wait for the next response to the most recent request."""

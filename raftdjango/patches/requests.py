@@ -26,6 +26,7 @@ from django.dispatch import receiver
 from django.http import HttpResponse
 from django.utils.cache import patch_vary_headers
 
+from raftdjango.backends.sqlite3.modes import SAFE_METHODS
 from raftdjango.conf import replicated_aliases
 from raftdjango.consistency import local
 from raftdjango.consistency.cluster_page import is_for_cluster_page
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.requests")
 
 RETRY_AFTER_S = 5
-SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 def handle_session_errors(process_response: ProcessResponse) -> ProcessResponse:

@@ -32,7 +32,7 @@ from django.utils.module_loading import import_string
 
 from raftdjango.conf import replicated_aliases
 from raftdjango.middleware import RetryMiddleware
-from raftdjango.patches import callers, commands, database_cache, requests, shards
+from raftdjango.patches import callers, commands, database_cache, logins, requests, shards
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -318,6 +318,14 @@ FEATURES = (
         "defer the write lock for GET, HEAD and OPTIONS requests under `ATOMIC_REQUESTS`",
         uses=("db.transaction#_non_atomic_requests",),
         patches={"core.handlers.base:BaseHandler.make_view_atomic": requests.defer_safe_requests},
+    ),
+    Feature(
+        "release the write lock while `authenticate()` hashes a password",
+        patches={
+            "contrib.auth:_get_compatible_backends": logins.wrap_backends,
+            "contrib.auth.hashers:get_hasher": logins.yield_before_hashing,
+        },
+        condition=_installed("django.contrib.auth"),
     ),
     Feature(
         "read from a `DatabaseCache` while the cluster is not accepting writes",

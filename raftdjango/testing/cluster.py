@@ -11,13 +11,14 @@ from __future__ import annotations
 import os
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from django.core.exceptions import ImproperlyConfigured
+from django.db import OperationalError
 
 from raftdjango.applier import Applier, LogEntry, commands, open_database
 from raftdjango.applier.conflict_winners import ConflictWinners
@@ -51,9 +52,10 @@ from raftdjango.testing.testcase import (
 from raftdjango.wire.status import MemberState, healthy_status, unreported_row
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
     from raftdjango.backends.sqlite3.django_state import DjangoState
+    from raftdjango.entries import ApplyResult
     from raftdjango.wire.application_pb2 import LockEvent, LockRequest, LockState
     from raftdjango.wire.commit_token import CommitToken
     from raftdjango.wire.status import MemberStatus, Status
@@ -336,6 +338,17 @@ class InProcessClient:
             raise
         self.unlock(proposal_id)
         return outcome
+
+    def propose_leases(
+        self, commands: Mapping[bytes, bytes], *, timeout_s: float, releasing: bytes = b""
+    ) -> dict[bytes, ApplyResult]:
+        """Apply the leases one at a time, since there is no round trip to save."""
+        results = {}
+        for proposal_id, command in commands.items():
+            with suppress(OperationalError):
+                outcome = self.propose(proposal_id, command, timeout_s=timeout_s)
+                results[proposal_id] = outcome.apply_result
+        return results
 
     def refresh(self, *, timeout_s: float) -> int:
         """Return the applied index immediately, since there is no other node to catch up with."""

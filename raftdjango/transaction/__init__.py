@@ -1,8 +1,17 @@
-"""Utilities for retrying transactions, setting their mode, and resolving uncertain commits."""
+"""Utilities for retrying transactions, controlling their locks, and resolving uncertain commits."""
 
 from raftdjango.transaction.modes import transaction_mode
 from raftdjango.transaction.resolving import resolve
 from raftdjango.transaction.retry import Retry, atomic_retry
 from raftdjango.transaction.serializable import Serializable, serializable
+from raftdjango.transaction.yielding import yield_lock
 
-__all__ = ["Retry", "Serializable", "atomic_retry", "resolve", "serializable", "transaction_mode"]
+__all__ = [
+    "Retry",
+    "Serializable",
+    "atomic_retry",
+    "resolve",
+    "serializable",
+    "transaction_mode",
+    "yield_lock",
+]

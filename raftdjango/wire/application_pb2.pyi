@@ -49,6 +49,7 @@ class LockEvent(_message.Message):
         CONFLICT_TOO_LONG: _ClassVar[LockEvent.Event]
         CONFLICT_LOCAL_FILE: _ClassVar[LockEvent.Event]
         GAVE_UP: _ClassVar[LockEvent.Event]
+        CONFLICT_YIELDED: _ClassVar[LockEvent.Event]
     NONE: LockEvent.Event
     LOST_IDLE: LockEvent.Event
     LOST_BUSY: LockEvent.Event
@@ -61,6 +62,7 @@ class LockEvent(_message.Message):
     CONFLICT_TOO_LONG: LockEvent.Event
     CONFLICT_LOCAL_FILE: LockEvent.Event
     GAVE_UP: LockEvent.Event
+    CONFLICT_YIELDED: LockEvent.Event
     CALLER_FIELD_NUMBER: _ClassVar[int]
     EVENT_FIELD_NUMBER: _ClassVar[int]
     IDLE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -110,7 +112,7 @@ class GetStatus(_message.Message):
     def __init__(self, activity: bool = ..., of_member: bool = ...) -> None: ...
 
 class LockRequest(_message.Message):
-    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock")
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -122,6 +124,7 @@ class LockRequest(_message.Message):
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     CALLER_FIELD_NUMBER: _ClassVar[int]
     HOLDS_OTHER_WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
+    YIELDS_PROMPTLY_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     hold_limit_ms: int
     rows: bytes
@@ -133,7 +136,8 @@ class LockRequest(_message.Message):
     holder: str
     caller: str
     holds_other_write_lock: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ...) -> None: ...
+    yields_promptly: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ...) -> None: ...
 
 class Unlock(_message.Message):
     __slots__ = ("proposal_id", "keep_rows")
@@ -144,10 +148,12 @@ class Unlock(_message.Message):
     def __init__(self, proposal_id: _Optional[bytes] = ..., keep_rows: bool = ...) -> None: ...
 
 class KeepLock(_message.Message):
-    __slots__ = ("proposal_id",)
+    __slots__ = ("proposal_id", "release_after")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_AFTER_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
-    def __init__(self, proposal_id: _Optional[bytes] = ...) -> None: ...
+    release_after: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, proposal_id: _Optional[bytes] = ..., release_after: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class WaitForChanges(_message.Message):
     __slots__ = ("tables",)

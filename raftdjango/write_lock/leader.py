@@ -4,6 +4,9 @@ The write lock is granted in order of request. A transaction is identified by it
 the id of the proposal that will commit it. When the leader appends that proposal, it releases all
 of the transaction's locks.
 
+A transaction that yields the write lock must first lease its primary keys. It can ask the leader to
+release the lock as soon as those leases are appended, which saves the next holder a round trip.
+
 A write whose sender does not hold the lock is held back until the current holder releases the lock.
 If the write is still waiting after `HOLD_BACK_TIMEOUT_S`, the leader rejects it, and the
 application process queues for the lock instead.
@@ -15,7 +18,7 @@ hold, and the new leader defers lock requests until it has those reports.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import MalformedCommand, WaitPolicy, member_name
@@ -88,6 +91,12 @@ class _Requester:
     hold_limit_s: float = DEFAULT_HOLD_LIMIT_S
     holds_other_write_lock: bool = False
     """Whether the transaction's thread holds the write lock of another database."""
+    needs_prompt_notice: bool = False
+    """Whether to send WANTED as soon as the write lock is contended, instead of in a sweep."""
+    release_after: frozenset[bytes] = frozenset()
+    """The ids of the key leases that must be appended before the write lock is released."""
+    appended_leases: set[bytes] = field(default_factory=set)
+    """The ids of the key leases appended since the latest request for the write lock."""
     has_conflicted_with_rows: bool = False
     """Whether the proposal has already conflicted once with another transaction's row locks."""
     rows_granted_at: float = 0.0
@@ -220,6 +229,9 @@ class LockManager:
         """Handle a HOLD or GIVE_UP message for a known transaction."""
         if message.released_up_to and message.released_up_to >= requester.write_lock_request_number:
             self._unlock(message.token)
+        if message.release_after and message.token == self.holder:
+            requester.release_after = frozenset(message.release_after)
+            self._release_if_leased(requester)
         if (
             message.request_number == requester.request_number
             and message.kind == LockMessage.GIVE_UP
@@ -370,6 +382,9 @@ class LockManager:
         requester.process_name = message.holder
         requester.hold_limit_s = message.hold_limit_ms / 1000 or DEFAULT_HOLD_LIMIT_S
         requester.holds_other_write_lock = message.holds_other_write_lock
+        requester.needs_prompt_notice = message.yields_promptly
+        requester.release_after = frozenset()
+        requester.appended_leases.clear()
 
     def _repeat_response(self, token: bytes, requester: _Requester) -> None:
         """Resend the response to the latest request, or report that the request is waiting."""
@@ -397,12 +412,16 @@ class LockManager:
 
     # -- Proposals -------------------------------------------------------------------------------
 
+    def is_from_holder(self, proposal_id: bytes) -> bool:
+        """Return whether a proposal is the lock holder's commit or one of its key leases."""
+        # The id of a key lease begins with the transaction's token.
+        return self.holder is not None and proposal_id.startswith(self.holder)
+
     def admit(self, proposal_id: bytes, command: bytes) -> NotAppended | None:
         """Return the reason why a proposal is blocked, or None if it can be appended now."""
         if proposal_id == self.holder:
             return self._admit_holder(proposal_id, command)
-        # The lock holder reserves primary keys through proposals whose ids begin with its token.
-        if not is_write(command) or (self.holder and proposal_id.startswith(self.holder)):
+        if not is_write(command) or self.is_from_holder(proposal_id):
             return None
         if (
             self.holder
@@ -410,6 +429,7 @@ class LockManager:
             or self._may_conflict_with_rows(proposal_id, command)
         ):
             self._held_back_at_by_id.setdefault(proposal_id, self._host.now())
+            self._send_prompt_notice()
             return NotAppended.HELD
         return None
 
@@ -443,6 +463,11 @@ class LockManager:
         if proposal_id in self._requester_by_token:
             self._end(proposal_id)
             self._advance()
+        elif self.holder is not None and self.is_from_holder(proposal_id):
+            holder = self._requester_by_token[self.holder]
+            holder.appended_leases.add(proposal_id)
+            self._release_if_leased(holder)
+            self._advance()
 
     # -- Releasing and granting locks ------------------------------------------------------------
 
@@ -455,6 +480,12 @@ class LockManager:
     def _unlock(self, token: bytes) -> None:
         self._queue.pop(token, None)
         if self.holder == token:
+            self.holder = None
+
+    def _release_if_leased(self, holder: _Requester) -> None:
+        """Release the write lock if the holder is yielding and all its key leases are appended."""
+        # The request and the leases may arrive in any order.
+        if holder.release_after and holder.release_after <= holder.appended_leases:
             self.holder = None
 
     def _advance(self) -> None:
@@ -472,6 +503,7 @@ class LockManager:
                 self._advance_once()
         finally:
             self._is_advancing = False
+        self._send_prompt_notice()
 
     def _advance_once(self) -> None:
         """Retry deferred requests, append held-back writes, and then grant the free locks."""
@@ -599,11 +631,26 @@ class LockManager:
             self.timed_out_count += 1
             self._revoke(token)
         elif is_contended:
-            notice = LockMessage(token=token, kind=LockMessage.WANTED)
-            notice.holds_other_write_lock = any(
-                self._requester_by_token[waiter].holds_other_write_lock for waiter in self._queue
-            )
-            self._send(requester.node_id, notice)
+            self._send_wanted(token, requester)
+
+    def _send_prompt_notice(self) -> None:
+        """Notify the holder of its first waiter, if the holder has asked for that.
+
+        Other holders wait for the next sweep. Most finish before then, which saves a message.
+        """
+        if self.holder is None or not (self._queue or self._held_back_at_by_id):
+            return
+        holder = self._requester_by_token[self.holder]
+        if holder.needs_prompt_notice:
+            holder.needs_prompt_notice = False
+            self._send_wanted(self.holder, holder)
+
+    def _send_wanted(self, token: bytes, holder: _Requester) -> None:
+        notice = LockMessage(token=token, kind=LockMessage.WANTED)
+        notice.holds_other_write_lock = any(
+            self._requester_by_token[waiter].holds_other_write_lock for waiter in self._queue
+        )
+        self._send(holder.node_id, notice)
 
     def _reject_overdue_proposals(self, now: float) -> None:
         overdue_ids = [

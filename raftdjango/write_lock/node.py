@@ -294,6 +294,15 @@ class Locks:
             waiter_holds_other_write_lock=transaction.waiter_holds_other_write_lock,
         )
 
+    def release_after(self, token: bytes, lease_ids: Iterable[bytes]) -> None:
+        """Ask the leader to release the write lock once it has appended the given key leases.
+
+        The message is not repeated, because the client calls `unlock` after the leases are applied.
+        """
+        self._send_to_leader(
+            LockMessage(token=token, kind=LockMessage.HOLD, release_after=lease_ids)
+        )
+
     def unlock(self, token: bytes) -> None:
         """Release the write lock, or stop waiting for it. The transaction keeps its row locks."""
         transaction = self._transaction_by_token.get(token)
@@ -690,6 +699,7 @@ class Locks:
             hold_limit_ms=params.hold_limit_ms,
             holder=params.holder,
             holds_other_write_lock=params.holds_other_write_lock,
+            yields_promptly=params.yields_promptly,
         )
 
     def _send_ready(self) -> None:

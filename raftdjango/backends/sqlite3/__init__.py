@@ -27,6 +27,7 @@ modes.py              the transaction modes
 write_lock.py         requests and releases the write lock and row locks
 lock_hold.py          the phase and time limits of a granted write lock
 watchdog.py           the thread that makes an idle or slow lock holder yield
+voluntary_yields.py   releases the lock for `yield_lock()` and `authenticate()`
 row_locks.py          `select_for_update()`
 consistent_reads.py   delays reads until the local file is recent enough
 

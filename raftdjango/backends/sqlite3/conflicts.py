@@ -5,17 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.apply_errors import RETRY_ADVICE
-from raftdjango.backends.sqlite3.modes import DEFERRED, IMMEDIATE
+from raftdjango.backends.sqlite3.modes import DEFERRED, IMMEDIATE, keep_lock_applies
+from raftdjango.backends.sqlite3.transaction_state import VoluntaryYield
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.sql.row_names import row_name
 from raftdjango.wire.application_pb2 import LockEvent
+from raftdjango.write_lock.limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
     import sqlite3
 
     from raftdjango.backends.sqlite3.history import StatementResult
-    from raftdjango.backends.sqlite3.modes import Mode
-    from raftdjango.entries import Row
+    from raftdjango.backends.sqlite3.transaction_state import TransactionState
+    from raftdjango.entries import LockedRow, Row
 
 NONDETERMINISTIC_MESSAGE = (
     "This transaction had to be replayed, but one of its statements returns a different result "
@@ -37,32 +39,75 @@ OUTAGE_ADVICE = (
     'was unavailable, or this process was paused. Normally, the "IMMEDIATE" mode makes other '
     "transactions wait."
 )
+KEEP_LOCK_ADVICE = (
+    'To make other transactions wait instead, set RAFTDJANGO["KEEP_LOCK"] to True, or use '
+    'raftdjango.transaction.transaction_mode("IMMEDIATE"). Other transactions will then wait '
+    "unless this transaction is idle for longer than OPTIONS['timeout']."
+)
+KEPT_LOCK_ADVICE = (
+    "This transaction ran without the write lock despite KEEP_LOCK, because it was idle for longer "
+    "than OPTIONS['timeout'], was busy for longer than 30 s, or had to wait for row locks or for "
+    "another database. Read contended rows with select_for_update() before any other query reads "
+    "them."
+)
+ADVICE_BY_YIELD = {
+    VoluntaryYield.REQUESTED: (
+        "This transaction called yield_lock(). To keep other transactions from changing the rows "
+        "that it reads, read them with select_for_update() before that call, and continue within "
+        f"{ROW_LOCK_TIMEOUT_S:g} s."
+    ),
+    VoluntaryYield.PASSWORD: (
+        "This transaction released the write lock while authenticate() hashed a password. Call "
+        "authenticate() before the transaction's other queries, or keep the lock with "
+        'raftdjango.transaction.transaction_mode("IMMEDIATE").'
+    ),
+}
 
 
-def add_advice(
-    conflict: TransactionConflict, mode: Mode, log_index: int, *, had_outage: bool
-) -> None:
+def add_advice(conflict: TransactionConflict, state: TransactionState, log_index: int) -> None:
     """Add retry advice to a conflict's message, and explain why the write lock was not held."""
-    if had_outage:
-        advice = OUTAGE_ADVICE
-    elif mode.name == IMMEDIATE:
-        advice = YIELDED_ADVICE
-    else:
-        advice = USE_IMMEDIATE_ADVICE
-    conflict.args = (f"{conflict} {RETRY_ADVICE} {advice}",)
+    conflict.args = (f"{conflict} {RETRY_ADVICE} {_advice(state)}",)
     conflict.log_index = log_index
     conflict.stale_read = True
 
 
-def lock_event(mode: Mode, *, had_outage: bool) -> LockEvent.Event:
-    """Return the lock event that reports a replay conflict to the raftnode."""
-    if had_outage:
-        return LockEvent.CONFLICT_OUTAGE
+def _advice(state: TransactionState) -> str:
+    mode = state.mode
+    if state.had_outage:
+        return OUTAGE_ADVICE
+    if state.voluntary_yield is not None:
+        return ADVICE_BY_YIELD[state.voluntary_yield]
     if mode.name == IMMEDIATE:
+        return YIELDED_ADVICE
+    if mode.keeps_lock:
+        return KEPT_LOCK_ADVICE
+    if mode.name is None and keep_lock_applies():
+        return KEEP_LOCK_ADVICE
+    return USE_IMMEDIATE_ADVICE
+
+
+def lock_event(state: TransactionState) -> LockEvent.Event:
+    """Return the lock event that reports a replay conflict to the raftnode."""
+    if state.had_outage:
+        return LockEvent.CONFLICT_OUTAGE
+    if state.voluntary_yield is VoluntaryYield.REQUESTED:
+        return LockEvent.CONFLICT_YIELDED
+    if state.mode.is_firm and state.voluntary_yield is None:
         return LockEvent.CONFLICT_IMMEDIATE
-    if mode.name == DEFERRED:
+    if state.mode.name == DEFERRED:
         return LockEvent.CONFLICT_DEFERRED
     return LockEvent.CONFLICT_NO_MODE
+
+
+def row_unavailable(row: LockedRow) -> TransactionConflict:
+    """Return the conflict for a row that `yield_lock()` was unable to lock."""
+    return TransactionConflict(
+        f"yield_lock() could not lock {row_name(row.table, row.key)}, because of a deadlock or "
+        f"because other transactions kept it locked for too long. {RETRY_ADVICE} To avoid "
+        "deadlocks, lock rows in the same order in every transaction.",
+        table=row.table,
+        key=row.key,
+    )
 
 
 def read_changed(table: str, key: Row) -> TransactionConflict:

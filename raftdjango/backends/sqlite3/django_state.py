@@ -53,4 +53,6 @@ class DjangoState:
         if name is None and self.serves_safe_request:
             name = modes.DEFERRED
         self.serves_safe_request = False
-        return modes.current_override(self.alias) or modes.Mode(name)
+        if override := modes.current_override(self.alias):
+            return override
+        return modes.Mode(name) if name else modes.default_mode()

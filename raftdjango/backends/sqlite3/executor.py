@@ -142,7 +142,8 @@ class Executor:
         """Lock the changed rows. Return False if the statement must be executed again."""
         if not tables:
             return True
-        rows = changed_rows(self.local.capture, journal_start, tables)
+        changed = changed_rows(self.local.capture, journal_start)
+        rows = [row for row in changed if row.table in tables]
         return self.lock_rows(rows, WaitPolicy.WAIT) is not None
 
     def execute_locally(self, statement: UserStatement) -> None:
@@ -225,34 +226,40 @@ class Executor:
             self.wait_for_lock(optional=not is_required)
 
     def wait_for_lock(self, *, optional: bool) -> None:
-        """Acquire the write lock. On failure, abort the transaction unless `optional` is set."""
+        """Acquire the write lock. On failure, abort the transaction unless `optional` is set.
+
+        With `KEEP_LOCK`, only an outage lets the transaction continue, as in the IMMEDIATE mode.
+        """
         try:
             if self.lock.acquire(self.state.mode, optional=optional):
                 self.close_local()
             else:
                 self.state.record_outage()
         except ClusterUnavailable as error:
-            if not optional:
+            if not optional or self.state.mode.keeps_lock:
                 self._abort_and_raise(error)
 
-    def yield_lock(self, *, was_idle: bool = False) -> None:
-        """Release the write lock. A transaction that has only read keeps its snapshot."""
+    def yield_lock(self, *, was_idle: bool = False, is_voluntary: bool = False) -> None:
+        """Release the write lock. A transaction that has only read keeps its snapshot.
+
+        The arguments only affect the statistics, in which a voluntary yield is not a lost lock.
+        """
         try:
             if self.local.state is LocalState.WRITING:
                 self.close_local()
             self.reserve_keys()
         finally:
-            self.lock.release_write_lock(was_idle=was_idle)
+            self.lock.release_write_lock(was_idle=was_idle, is_voluntary=is_voluntary)
 
     def reserve_keys(self) -> None:
-        """Lease the primary keys that the transaction has used, if it still holds the lock."""
+        """Lease the primary keys that the transaction has used, before it gives up the lock."""
         hold = self.lock.hold
         if hold is None:
             return
         if hold.is_lost:
             self.state.record_outage()
         elif self.state.autocommit_write is None:
-            self.state.keys.reserve(self.proposer, hold.token)
+            self.state.keys.reserve(self.proposer, hold.token, is_yielding=True)
 
     def _yield_after_interrupt(self) -> None:
         hold = self.lock.hold
@@ -348,9 +355,8 @@ class Executor:
                 must_yield=self.lock.must_yield,
             )
         if conflict is not None:
-            had_outage = state.had_outage
-            conflicts.add_advice(conflict, state.mode, snapshot.index, had_outage=had_outage)
-            self.lock.report_event(conflicts.lock_event(state.mode, had_outage=had_outage))
+            conflicts.add_advice(conflict, state, snapshot.index)
+            self.lock.report_event(conflicts.lock_event(state))
             self._abort_and_raise(conflict)
 
     def _begin_write(self) -> bool:

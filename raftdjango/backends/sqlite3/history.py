@@ -187,6 +187,13 @@ class History:
                 self.count -= 1
                 return
 
+    def forget_after(self, count: int) -> None:
+        """Remove all but the first `count` steps, provided that they are only queries."""
+        later_steps = self.steps[count:]
+        if self.is_complete and all(step.kind is StatementKind.READ for step in later_steps):
+            del self.steps[count:]
+            self.count = len(self.steps)
+
     def rewrite(self, old_sql: str, rewrite: Callable[[HistoryStep], HistoryStep]) -> None:
         """Replace the latest step that contains `old_sql` with the return value of `rewrite`."""
         for position in self._recent_positions():

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import OperationalError
 
 from raftdjango.backends.sqlite3.history import HistoryStep
-from raftdjango.entries import ApplyResultKind, Insert, KeyLease
+from raftdjango.entries import Insert, KeyLease
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -56,6 +56,11 @@ class KeyTracker:
         self._first_unreserved_key: dict[str, int] = {}
         """The first key that was returned to the application but is not protected by a lease."""
         self._lease_by_table: dict[str, range] = {}
+
+    @property
+    def are_reserved(self) -> bool:
+        """Whether leases protect all the keys that were returned to the application."""
+        return not self._first_unreserved_key
 
     def advance_past_leases(self) -> str | None:
         """Advance SQLite's counters past all leased keys at the start of a local transaction.
@@ -131,20 +136,30 @@ class KeyTracker:
         self._max_own_key = missing_keys
         self.reserve(proposer, token)
 
-    def reserve(self, proposer: Proposer, token: bytes) -> bool:
-        """Lease the used keys while holding the write lock. Return whether all were granted."""
+    def reserve(self, proposer: Proposer, token: bytes, *, is_yielding: bool = False) -> bool:
+        """Lease the used keys while holding the write lock. Return whether all were granted.
+
+        If `is_yielding` is set, the leader may release the lock before this method returns.
+        """
         used_keys = self._max_own_key
         self._max_own_key = {}
+        if not used_keys:
+            return True
+        leases = [
+            KeyLease(table, last_key - self._max_key_at_begin.get(table, 0))
+            for table, last_key in used_keys.items()
+        ]
+        try:
+            first_granted = proposer.propose_leases(
+                leases, token, LEASE_TIMEOUT_S, is_yielding=is_yielding
+            )
+        except OperationalError:
+            return False
         all_granted = True
         for table, last_key in used_keys.items():
             first_key = self._max_key_at_begin.get(table, 0) + 1
-            lease = KeyLease(table, last_key + 1 - first_key)
-            try:
-                result = proposer.propose_auxiliary(lease, LEASE_TIMEOUT_S, token=token)
-            except OperationalError:
-                return False
             first_needed = self._first_unreserved_key.get(table, first_key)
-            if result.kind is not ApplyResultKind.APPLIED or result.first_key > first_needed:
+            if table not in first_granted or first_granted[table] > first_needed:
                 all_granted = False
                 continue
             self._first_unreserved_key.pop(table, None)

@@ -148,6 +148,13 @@ class LockHold:
 
     # -- Either thread ----------------------------------------------------------------------------
 
+    @property
+    def idle_limit_s(self) -> float:
+        """The maximum time between statements in the current phase."""
+        if self.phase is HoldPhase.READER:
+            return min(self.limits.reader_idle_s, self.limits.idle_s)
+        return self.limits.idle_s
+
     def request_yield(self) -> None:
         """Make the transaction yield the lock at its next opportunity."""
         self.must_yield = True

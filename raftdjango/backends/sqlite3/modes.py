@@ -6,7 +6,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.conf import raw_settings
+from raftdjango.client.callers import current_caller
+from raftdjango.conf import get_settings, raw_settings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
 IMMEDIATE = "IMMEDIATE"
 DEFERRED = "DEFERRED"
 MODE_BY_SQL_NAME = {"IMMEDIATE": IMMEDIATE, "EXCLUSIVE": IMMEDIATE, "DEFERRED": DEFERRED}
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
+"""The HTTP methods whose requests are not expected to write."""
 HOLD_LIMIT_S = 30.0
 """Maximum time that a busy transaction may hold the write lock while others are waiting."""
 READER_HOLD_LIMIT_S = 1.0
@@ -32,6 +35,13 @@ class Mode(NamedTuple):
     """Maximum idle time while other transactions are waiting. If None, the settings apply."""
     limit_s: float = HOLD_LIMIT_S
     """Maximum time for holding the write lock while other transactions are waiting."""
+    keeps_lock: bool = False
+    """Whether the `KEEP_LOCK` setting applies to the transaction."""
+
+    @property
+    def is_firm(self) -> bool:
+        """Whether the transaction keeps the lock before its first write, as it does afterward."""
+        return self.name == IMMEDIATE or self.keeps_lock
 
     @property
     def has_reader_limits(self) -> bool:
@@ -45,6 +55,17 @@ _DEFAULT_MODES = {Mode(), Mode(DEFERRED)}
 Modes created by `transaction_mode()` are never in this set, because they specify `limit_s`.
 """
 _overrides: ContextVar[tuple[tuple[str | None, Mode], ...]] = ContextVar("raft_modes", default=())
+
+
+def default_mode() -> Mode:
+    """Return the mode for a transaction whose mode the application has not set."""
+    return Mode(keeps_lock=get_settings().keep_lock and keep_lock_applies())
+
+
+def keep_lock_applies() -> bool:
+    """Return whether `KEEP_LOCK` would affect a transaction of the default mode that began now."""
+    method = getattr(current_caller.get(), "method", None)
+    return method not in SAFE_METHODS and "LOCK_YIELD_MS" not in raw_settings()
 
 
 @contextmanager

@@ -14,11 +14,11 @@ from raftdjango.entries import ApplyResultKind, Command, WriteSet, encode_comman
 from raftdjango.exceptions import TransactionTooLarge
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from raftdjango.backends.sqlite3.django_state import DjangoState
     from raftdjango.client import NodeClient, Outcome
-    from raftdjango.entries import ApplyResult, Body
+    from raftdjango.entries import ApplyResult, Body, KeyLease
 
 FORMAT_VERSION_TIMEOUT_S = 3.0
 """Time that a new cluster may need to determine which format version all its nodes support."""
@@ -97,14 +97,34 @@ class Proposer:
             self.record_write_set(outcome.log_index, requested_at, is_applied=is_applied)
         return outcome
 
-    def propose_auxiliary(self, body: Body, timeout_s: float, *, token: bytes = b"") -> ApplyResult:
-        """Propose a command that only prepares a commit and does not count as a write.
+    def propose_leases(
+        self, leases: Iterable[KeyLease], token: bytes, timeout_s: float, *, is_yielding: bool
+    ) -> dict[str, int]:
+        """Propose the lock holder's leases, and return the first key of each granted lease.
 
-        If `token` identifies the holder of the write lock, the command can proceed while the lock
-        is held and does not release the lock.
+        The result is keyed by table. If `is_yielding` is set, the write lock may be released.
         """
         client = self.client
-        proposal_id = token + proposal_ids.next()
+        expires_at_ms = _expiry_time_ms(client, timeout_s)
+        # The prefix lets a lease proceed while the transaction holds the write lock.
+        lease_by_id = {token + proposal_ids.next(): lease for lease in leases}
+        commands = {
+            lease_id: encode_command(Command(lease_id, expires_at_ms, lease))
+            for lease_id, lease in lease_by_id.items()
+        }
+        results = client.propose_leases(
+            commands, timeout_s=timeout_s, releasing=token if is_yielding else b""
+        )
+        return {
+            lease_by_id[lease_id].table: result.first_key
+            for lease_id, result in results.items()
+            if result.kind is ApplyResultKind.APPLIED
+        }
+
+    def propose_auxiliary(self, body: Body, timeout_s: float) -> ApplyResult:
+        """Propose a command that only prepares a commit and does not count as a write."""
+        client = self.client
+        proposal_id = proposal_ids.next()
         command = Command(proposal_id, _expiry_time_ms(client, timeout_s), body)
         outcome = client.propose(proposal_id, encode_command(command), timeout_s=timeout_s)
         return outcome.apply_result

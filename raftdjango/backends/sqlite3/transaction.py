@@ -29,6 +29,7 @@ from django.db import OperationalError
 from raftdjango.backends.sqlite3 import conflicts, modes, size_checks, unsupported
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.transaction_state import AutocommitWrite, Phase, exclusive
+from raftdjango.backends.sqlite3.voluntary_yields import VoluntaryYields
 from raftdjango.client import INTERRUPTED
 from raftdjango.entries import WaitPolicy
 from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind
@@ -59,6 +60,7 @@ class Transaction:
         self.state = self.executor.state
         self.local = self.executor.local
         self.lock = self.executor.lock
+        self.yields = VoluntaryYields(router)
         # Use a weak proxy so that the watchdog does not keep an exited thread's connection alive.
         proxy = weakref.proxy(self)
         self.lock.ask_to_yield = lambda hold, idle_s: proxy.yield_lock(hold, idle_s=idle_s)

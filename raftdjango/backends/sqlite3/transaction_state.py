@@ -68,6 +68,13 @@ class Phase(Enum):
     """
 
 
+class VoluntaryYield(Enum):
+    """The reason why a transaction released the write lock although it was allowed to keep it."""
+
+    REQUESTED = "The application called yield_lock()."
+    PASSWORD = "authenticate() hashed a password."  # noqa: S105 - not a password
+
+
 @dataclass(slots=True)
 class AutocommitWrite:
     """A write that forms a transaction of its own. Each attempt to commit executes it again."""
@@ -103,6 +110,8 @@ class TransactionState:
         self.autocommit_write: AutocommitWrite | None = None
         self.had_outage = False
         """Whether the transaction ran without the lock because of a leader or raftnode outage."""
+        self.voluntary_yield: VoluntaryYield | None = None
+        """Set from a voluntary yield until the end of the next replay."""
         self.was_sent_in_chunks = False
         self.sqlite_lock_wait_s = 0.0
         """Total time spent waiting for another connection to release SQLite's own write lock."""
@@ -190,6 +199,7 @@ class TransactionState:
         """
         if snapshot is not None:
             self.history.snapshot = snapshot
+        self.voluntary_yield = None
         self.is_suspended = False
 
     def start_preparing(self) -> None:
@@ -228,6 +238,14 @@ class TransactionState:
     def stop_locking_for_queries(self) -> None:
         """Let later queries run without the write lock, so that a reader stays on its snapshot."""
         self.lock_at_next_query = False
+
+    def resume_locking_for_queries(self) -> None:
+        """Make the next query try to acquire the write lock, as the first query did."""
+        self.lock_at_next_query = True
+
+    def record_voluntary_yield(self, reason: VoluntaryYield) -> None:
+        """Record that the transaction has released the write lock of its own accord."""
+        self.voluntary_yield = reason
 
     def record_outage(self) -> None:
         """Record that the write lock was unavailable, so that a conflict can name the cause."""

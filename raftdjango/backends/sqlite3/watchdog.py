@@ -28,13 +28,18 @@ logger = logging.getLogger("raftdjango.client")
 
 CHECK_INTERVAL_S = 0.025
 """Interval between checks of the lock holders. Most transactions finish before the first check."""
+PRECISION_S = 0.003
+"""Minimum interval between checks, and the shortest pause that counts as being idle.
+
+Django needs about a millisecond between two statements. A yield there would only cause a replay.
+"""
 IDLE_CHECKS_MAX = 200
 """Number of consecutive checks without a lock holder after which the thread exits."""
 
 # These collections are not protected by a lock, because a signal handler or a forked child could
 # deadlock on it. The threads are keyed by database alias.
 _watched_holds: set[LockHold] = set()
-_thread_by_alias: dict[str, threading.Thread] = {}
+_thread_by_alias: dict[str, _Watchdog] = {}
 
 
 def watch(hold: LockHold) -> None:
@@ -43,6 +48,8 @@ def watch(hold: LockHold) -> None:
     thread = _thread_by_alias.get(hold.alias)
     if thread is None or not thread.is_alive():
         _start(hold.alias)
+    elif hold.idle_limit_s < CHECK_INTERVAL_S:
+        thread.wake()
 
 
 def unwatch(hold: LockHold | None) -> None:
@@ -56,7 +63,7 @@ def holds_for_thread(thread_id: int) -> list[LockHold]:
 
 
 def _start(alias: str) -> None:
-    thread = threading.Thread(target=_run, args=(alias,), name="raftdjango-watchdog", daemon=True)
+    thread = _Watchdog(alias)
     _thread_by_alias[alias] = thread
     thread.start()
 
@@ -65,30 +72,56 @@ def _holds_for_alias(alias: str) -> list[LockHold]:
     return [hold for hold in _watched_holds.copy() if hold.alias == alias]
 
 
-def _run(alias: str) -> None:
-    idle_checks = 0
-    while idle_checks < IDLE_CHECKS_MAX:
-        time.sleep(CHECK_INTERVAL_S)
-        idle_checks += 1
-        for hold in _holds_for_alias(alias):
-            idle_checks = 0
-            try:
-                _check(hold, hold.holder)
-            except Exception as error:
-                unwatch(hold)
-                # A ReferenceError only means that the transaction's thread has exited.
-                if not isinstance(error, ReferenceError):
-                    logger.exception("Failed to make a transaction yield the write lock.")
-    _thread_by_alias.pop(alias, None)
-    # A transaction may have acquired the lock just before this thread unregistered.
-    if _holds_for_alias(alias):
-        _start(alias)
+class _Watchdog(threading.Thread):
+    """Checks the lock holders of one database, and exits when there have been none for a while."""
+
+    def __init__(self, alias: str) -> None:
+        super().__init__(name="raftdjango-watchdog", daemon=True)
+        self._alias = alias
+        # Unlike setting an `Event`, releasing a lock cannot deadlock in a signal handler.
+        self._alarm = threading.Lock()
+
+    def wake(self) -> None:
+        """Check the lock holders now, instead of at the end of the current interval."""
+        with suppress(RuntimeError):  # The thread has already been woken.
+            self._alarm.release()
+
+    def run(self) -> None:
+        alias = self._alias
+        idle_checks = 0
+        while idle_checks < IDLE_CHECKS_MAX:
+            delays_s = [_check_and_schedule(hold) for hold in _holds_for_alias(alias)]
+            idle_checks = 0 if delays_s else idle_checks + 1
+            self._alarm.acquire(timeout=min([CHECK_INTERVAL_S, *delays_s]))
+        _thread_by_alias.pop(alias, None)
+        # A transaction may have acquired the lock just before this thread unregistered.
+        if _holds_for_alias(alias):
+            _start(alias)
+
+
+def _check_and_schedule(hold: LockHold) -> float:
+    """Check a lock holder, and return the longest acceptable delay until its next check."""
+    try:
+        _check(hold, hold.holder)
+        # Check again when the idle limit is reached. Beyond the limit, nobody was waiting for the
+        # lock, so the delay doubles with each check.
+        return max(abs(_idle_time_left_s(hold)), PRECISION_S)
+    except Exception as error:
+        unwatch(hold)
+        # A ReferenceError only means that the transaction's thread has exited.
+        if not isinstance(error, ReferenceError):
+            logger.exception("Failed to make a transaction yield the write lock.")
+        return CHECK_INTERVAL_S
+
+
+def _idle_time_left_s(hold: LockHold) -> float:
+    return max(hold.idle_limit_s, PRECISION_S) - hold.holder.idle_s()
 
 
 def _check(hold: LockHold, holder: WriteLock) -> None:
     """Send a heartbeat for a lock holder, and ask the holder to yield if necessary."""
     held_s = time.monotonic() - hold.granted_at
-    if held_s < CHECK_INTERVAL_S:
+    if held_s - hold.last_check_s < CHECK_INTERVAL_S and _idle_time_left_s(hold) > 0:
         return
     state = LockState(should_yield=True)  # If the request fails, assume that there are waiters.
     # Use a separate client, since a large proposal can block the transaction's client for seconds.
@@ -113,7 +146,7 @@ def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s:
     if hold.is_lost or (state.should_yield and (held_s >= hold.limits.total_s or may_deadlock)):
         holder.ask_to_yield(hold, None)
     elif state.should_yield:
-        holder.ask_to_yield(hold, hold.limits.idle_s)
+        holder.ask_to_yield(hold, max(hold.limits.idle_s, PRECISION_S))
 
 
 if hasattr(os, "register_at_fork"):

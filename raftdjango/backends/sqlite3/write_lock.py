@@ -15,7 +15,7 @@ from django.conf import settings as django_settings
 
 from raftdjango.backends.sqlite3 import watchdog
 from raftdjango.backends.sqlite3.lock_hold import HoldLimits, HoldPhase, LockHold
-from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, IMMEDIATE, READER_HOLD_LIMIT_S
+from raftdjango.backends.sqlite3.modes import HOLD_LIMIT_S, READER_HOLD_LIMIT_S
 from raftdjango.client import callers, proposal_ids
 from raftdjango.conf import get_settings
 from raftdjango.entries import WaitPolicy
@@ -37,6 +37,8 @@ REVOCATION_GRACE_PERIOD_S = 1.0
 """Grace period before the cluster revokes a lock that its holder should have yielded."""
 QUEUE_TIMEOUT_S_MIN = 0.75
 """Minimum stall timeout for a queued request. This allows time for three leader responses."""
+PROMPT_YIELD_S = 0.1
+"""With a shorter idle limit than this, the leader's periodic notices of waiters come too late."""
 
 _unreachable_aliases: set[str] = set()
 """Aliases of the databases whose last lock request got no response.
@@ -70,7 +72,8 @@ class WriteLock:
         self.token = b""
         """The id of the transaction's locks and proposal. Empty until the first lock request."""
         self.hold: LockHold | None = None
-        self._locked_rows: set[LockedRow] = set()
+        self.locked_rows: set[LockedRow] = set()
+        """The rows that the transaction has tried to lock. It may not hold all of those locks."""
         self._waited_s = 0.0
         """Time spent on unsuccessful requests for the write lock since it was last granted."""
 
@@ -128,6 +131,7 @@ class WriteLock:
             ),
             stall_timeout_ms=_milliseconds(max(timeout_s, QUEUE_TIMEOUT_S_MIN)),
             optional=optional,
+            yields_promptly=limits.idle_s < PROMPT_YIELD_S,
             holder=f"process {os.getpid()} ({callers.program()})",
             caller=callers.current(),
         )
@@ -254,17 +258,23 @@ class WriteLock:
         return hold.must_yield
 
     def acquire_rows(
-        self, rows: Iterable[LockedRow], wait_policy: WaitPolicy, *, at_once: bool
+        self,
+        rows: Iterable[LockedRow],
+        wait_policy: WaitPolicy,
+        *,
+        at_once: bool,
+        renew: bool = False,
     ) -> tuple[int, list[LockedRow]]:
         """Lock rows, and return a log index and the rows that other transactions have locked.
 
         The index covers the last write that may have changed the rows. Unless `at_once` is set,
-        wait until this machine has applied that index.
+        wait until this machine has applied that index. With `renew`, also request the rows that
+        the transaction has requested before.
 
         If there is a deadlock or no leader, the transaction proceeds as if it had locked the rows.
         This is safe because a replay would detect any change to them.
         """
-        new_rows = [row for row in dict.fromkeys(rows) if row not in self._locked_rows]
+        new_rows = [row for row in dict.fromkeys(rows) if renew or row not in self.locked_rows]
         if not new_rows:
             return 0, []
         self.token = self.token or proposal_ids.next()
@@ -278,16 +288,17 @@ class WriteLock:
         state = self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
         unavailable_rows = [new_rows[position] for position in state.unavailable_positions]
         if state.granted or not unavailable_rows:
-            self._locked_rows.update(set(new_rows).difference(unavailable_rows))
+            self.locked_rows.update(set(new_rows).difference(unavailable_rows))
         return state.index, unavailable_rows
 
-    def release_write_lock(self, *, was_idle: bool = False) -> None:
-        """Release the write lock, but keep the row locks. `was_idle` is used for reporting."""
+    def release_write_lock(self, *, was_idle: bool = False, is_voluntary: bool = False) -> None:
+        """Release the write lock, but keep the row locks. The arguments are used for reporting."""
         hold = self.hold
         if hold is not None:
             hold.start_release()
-            reason = hold.yield_reason(was_idle=was_idle)
-            self._client().queue_lock_event(LockEvent(caller=hold.caller, event=reason))
+            if not is_voluntary:
+                reason = hold.yield_reason(was_idle=was_idle)
+                self._client().queue_lock_event(LockEvent(caller=hold.caller, event=reason))
         self._drop_hold()
         if self.token:
             self._client().unlock(self.token, keep_rows=True)
@@ -308,7 +319,7 @@ class WriteLock:
         self._drop_hold()
         self.token = b""
         self._waited_s = 0.0
-        self._locked_rows.clear()
+        self.locked_rows.clear()
 
     def _drop_hold(self) -> None:
         hold = self.hold
@@ -317,7 +328,7 @@ class WriteLock:
 
 
 def _initial_phase(mode: Mode) -> HoldPhase:
-    if mode.name == IMMEDIATE:
+    if mode.is_firm:
         return HoldPhase.FIRM
     return HoldPhase.READER if mode.has_reader_limits else HoldPhase.SOFT
 

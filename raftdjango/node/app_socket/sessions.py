@@ -174,7 +174,7 @@ class AppSession:
             failure = RequestFailure(FailureReason.UNAVAILABLE, nothing_written(NO_MAJORITY))
             self._send_failure(parsed.request.sequence, self._proposals.close_failure or failure)
             return
-        has_write_lock = proposal_id == self._locks.manager.holder
+        has_write_lock = self._locks.manager.is_from_holder(proposal_id)
         self._group_commit.add(submit, len(parsed.command), immediately=has_write_lock)
 
     def _submit(self, parsed: ParsedRequest, requested_at: float, deadline: float) -> None:
@@ -289,7 +289,11 @@ class AppSession:
         self._locks.acquire(lock_request, deadline=deadline, reply=on_lock_state)
 
     def _renew_lock(self, parsed: ParsedRequest, deadline: float) -> None:
-        lock = self._locks.keep_alive(parsed.request.keep_lock.proposal_id)
+        keep_lock = parsed.request.keep_lock
+        lock = self._locks.keep_alive(keep_lock.proposal_id)
+        if lock.granted and keep_lock.release_after:
+            self._meter.on_end(keep_lock.proposal_id)
+            self._locks.release_after(keep_lock.proposal_id, keep_lock.release_after)
         self._send_lock_state(parsed.request.sequence, lock)
 
     def _release_lock(self, parsed: ParsedRequest, deadline: float) -> None:

@@ -278,7 +278,7 @@ class Replication(Component):
                 self._on_raft_message(item)
             elif isinstance(item, Forward):
                 append = partial(self._on_forward, sender, item)
-                has_write_lock = item.proposal_id == self.locks.manager.holder
+                has_write_lock = self.locks.manager.is_from_holder(item.proposal_id)
                 loop.group_commit.add(append, len(item.command), immediately=has_write_lock)
             elif isinstance(item, ForwardResponse):
                 self.proposals.on_forward_response(item)

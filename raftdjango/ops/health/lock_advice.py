@@ -53,13 +53,17 @@ ADVICE_BY_EVENT = {
     ),
     "conflict_no_mode": _(
         "A transaction was running without the write lock when another write changed data that "
-        'the transaction had read. Use transaction_mode("IMMEDIATE") to make other writers wait, '
-        "or atomic_retry to retry the transaction."
+        'the transaction had read. Use KEEP_LOCK or transaction_mode("IMMEDIATE") to make other '
+        "writers wait, or atomic_retry to retry the transaction."
+    ),
+    "conflict_yielded": _(
+        "A transaction called yield_lock(), and data that it had read was then changed. Read "
+        "contended rows with select_for_update() before that call."
     ),
     "conflict_immediate": _(
-        'An "IMMEDIATE" transaction had to yield the write lock, and data that it had read was '
-        "then changed. Shorten the transaction, pass a longer timeout to transaction_mode(), or "
-        "use atomic_retry."
+        'A transaction had to yield the write lock despite KEEP_LOCK or its "IMMEDIATE" mode, and '
+        "data that it had read was then changed. Shorten the transaction, pass a longer timeout "
+        "to transaction_mode(), or use atomic_retry."
     ),
     "conflict_local_file": _(
         "Another program had locked the local database file. Write to that file only through "

@@ -5,7 +5,14 @@ from __future__ import annotations
 from contextlib import closing
 
 from raftdjango.client import LockedOut
-from raftdjango.entries import ApplyResultKind, BlindDelete, Command, WriteSet, encode_command
+from raftdjango.entries import (
+    ApplyResultKind,
+    BlindDelete,
+    Command,
+    KeyLease,
+    WriteSet,
+    encode_command,
+)
 from raftdjango.wire.application_pb2 import LockState
 from tests.support.node.nodes import NOTES, asking
 from tests.support.simulated_nodes.clockwork import Event
@@ -27,6 +34,8 @@ class Workers:
         """The reason for waiting that each transaction last received."""
         self.ends: dict[bytes, int | str] = {}
         """The log index of each write that has returned, or `SENT_BACK`."""
+        self.leased_keys: dict[bytes, int] = {}
+        """The key that each lease was granted, by proposal id."""
         self._clients, self._calls = {}, {}
         self._may_apply = Event()
 
@@ -95,6 +104,22 @@ class Workers:
         self.ends.pop(token, None)
         self.cluster.proposed.add(token)
         self._begin(token, write)
+
+    def lease_and_yield(self, token: bytes, lease_ids: list[bytes]) -> None:
+        """Lease one key per id, and let the leader release the write lock afterward."""
+
+        def lease(client) -> None:
+            expires_at_ms = client.cluster_time_ms() + int(1000 * TIMEOUT_S)
+            commands = {
+                lease_id: encode_command(Command(lease_id, expires_at_ms, KeyLease("note", 1)))
+                for lease_id in lease_ids
+            }
+            results = client.propose_leases(commands, timeout_s=TIMEOUT_S, releasing=token)
+            for lease_id, result in results.items():
+                self.leased_keys[lease_id] = result.first_key
+
+        self._begin(token, lease)
+        self._wait_a_moment(token)
 
     def stop_applying(self) -> None:
         """Keep this machine's applier waiting until `apply_again`."""

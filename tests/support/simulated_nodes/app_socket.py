@@ -70,13 +70,20 @@ class SimulatedStream:
     # -- the application process's end
 
     def round_trip(self, request, deadline: float):
-        self._sequence += 1
-        request.sequence = self._sequence
-        self._channel.call(self._take, request.SerializeToString())
-        return self.next_response(deadline)
+        return self.pipeline([request], deadline)[0]
+
+    def pipeline(self, requests, deadline: float):
+        for request in requests:
+            self._sequence += 1
+            request.sequence = self._sequence
+            self._channel.call(self._take, request.SerializeToString())
+        return [self._response_to(request.sequence, deadline) for request in requests]
 
     def next_response(self, deadline: float):
-        while (answer := self._answers.pop(self._sequence, None)) is None:
+        return self._response_to(self._sequence, deadline)
+
+    def _response_to(self, sequence: int, deadline: float):
+        while (answer := self._answers.pop(sequence, None)) is None:
             left = deadline - the_loop().time()
             if not self.is_open:
                 raise ConnectionLost("The raftnode closed the connection.")

@@ -41,7 +41,7 @@ from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.raw_text import RawText
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
+    from collections.abc import Iterator
 
     from raftdjango.backends.sqlite3.capture.table_specs import TableSpec
     from raftdjango.backends.sqlite3.capture.triggers import Capture, Journal
@@ -106,8 +106,8 @@ def _as_sql_if_needed(
     return change
 
 
-def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[LockedRow]:
-    """Return the rows of `tables` that were updated or deleted after journal position `after`.
+def changed_rows(capture: Capture, after: int = 0) -> list[LockedRow]:
+    """Return the rows that were updated or deleted after journal position `after`.
 
     If a large statement caused the journal to be packed, the result may also include rows that
     were changed shortly before that statement.
@@ -117,22 +117,21 @@ def changed_rows(capture: Capture, after: int, tables: Container[str]) -> list[L
     packed_changes = [
         LockedRow(operation.table.name, operation.key)
         for operation in packed
-        if isinstance(operation, Update | Delete) and operation.table.name in tables
+        if isinstance(operation, Update | Delete)
     ]
-    return packed_changes + _unpacked_changed_rows(journal, tables)
+    return packed_changes + _unpacked_changed_rows(journal)
 
 
-def _unpacked_changed_rows(journal: Journal, tables: Container[str]) -> list[LockedRow]:
+def _unpacked_changed_rows(journal: Journal) -> list[LockedRow]:
     changed = []
     for spec_number, op, values in journal.rows:
         if op not in {OLD, DELETED}:
             continue
         assert spec_number is not None
         table = journal.specs[spec_number].table
-        if table.name in tables:
-            key = table.key_of(values)
-            if RawText not in map(type, key):
-                changed.append(LockedRow(table.name, key))
+        key = table.key_of(values)
+        if RawText not in map(type, key):
+            changed.append(LockedRow(table.name, key))
     return changed
 
 

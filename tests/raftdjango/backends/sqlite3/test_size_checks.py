@@ -232,7 +232,7 @@ def test_packed_rows_are_found_for_their_row_locks():
     with transaction.atomic():
         Reading.objects.update(number=F("pk"))
         assert connection.replication.capture.read().packed
-        rows = changed_rows(connection.replication.capture, 0, {"backend_reading"})
+        rows = changed_rows(connection.replication.capture)
     assert [row.key for row in rows] == list(Reading.objects.order_by("pk").values_list("pk"))
 
 

@@ -1,0 +1,134 @@
+"""Releases the write lock on behalf of `yield_lock()` and `authenticate()`.
+
+An application calls `yield_lock()` just before a side effect, such as a payment. A conflict is
+harmless before that side effect, but costly after it. Unlike a yield that the watchdog forces, this
+yield therefore confirms that the transaction's rows are locked and its keys are leased. If either
+has failed, it replays the transaction at once, so that any conflict precedes the side effect.
+
+`authenticate()` only yields in a transaction that has not written. See `patches/logins.py`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.backends.sqlite3 import conflicts
+from raftdjango.backends.sqlite3.capture.journal import changed_rows
+from raftdjango.backends.sqlite3.transaction_state import Phase, VoluntaryYield, exclusive
+from raftdjango.entries import WaitPolicy
+from raftdjango.write_lock.limits import LOCKED_ROWS_MAX
+
+if TYPE_CHECKING:
+    from raftdjango.backends.sqlite3.routing import StatementRouter
+    from raftdjango.entries import LockedRow
+
+ATTEMPTS_MAX = 3
+"""Maximum number of attempts to lock a transaction's rows and lease its keys."""
+
+
+class VoluntaryYields:
+    """Performs the voluntary yields of one connection's transactions, on their own thread."""
+
+    def __init__(self, router: StatementRouter) -> None:
+        self._router = router
+        self._executor = router.executor
+        self._lock = router.executor.lock
+        self.state = router.state
+
+    def _can_yield(self) -> bool:
+        """Return whether a transaction is running that could safely be replayed."""
+        state = self.state
+        return (
+            state.phase is Phase.ACTIVE
+            and not state.rejects_writes
+            and self._router.needs_locks
+            and state.history.is_complete
+            and not state.history.changes_schema
+        )
+
+    # -- yield_lock() -----------------------------------------------------------------------------
+
+    @exclusive
+    def on_request(self) -> None:
+        """Release the write lock, but keep the transaction's rows locked and its keys leased."""
+        state = self.state
+        state.raise_if_aborted()
+        if not self._can_yield() or state.voluntary_yield is VoluntaryYield.REQUESTED:
+            return
+        if state.history.has_writes or (self._lock.hold and self._lock.locked_rows):
+            self._protect_and_yield()
+        elif self._lock.hold is not None:
+            self._yield(VoluntaryYield.REQUESTED)
+
+    def _protect_and_yield(self) -> None:
+        executor = self._executor
+        state = self.state
+        for attempt in range(1, ATTEMPTS_MAX + 1):
+            # After a forced yield, only a replay can tell which rows the transaction changes.
+            executor.prepare(needs_lock=True)
+            state.start_preparing()
+            rows = self._rows_to_lock()
+            # An earlier request may have timed out or expired, so request all the rows again.
+            last_write_index, unavailable_rows = self._lock.acquire_rows(
+                rows, WaitPolicy.NOWAIT, at_once=True, renew=True
+            )
+            if unavailable_rows and attempt == ATTEMPTS_MAX:
+                executor.abort(conflicts.row_unavailable(unavailable_rows[0]))
+                state.raise_if_aborted()
+            # A newer write means that the lock was lost without the transaction noticing.
+            is_current = last_write_index <= executor.local.snapshot().index
+            executor.yield_lock(is_voluntary=True)
+            if unavailable_rows:
+                self._lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, renew=True)
+            elif is_current and state.keys.are_reserved:
+                state.record_voluntary_yield(VoluntaryYield.REQUESTED)
+                return
+        executor.prepare(needs_lock=True)  # Blocking other writers is better than failing later.
+
+    def _rows_to_lock(self) -> list[LockedRow]:
+        rows = set(self._lock.locked_rows)
+        if self.state.history.has_writes:
+            rows.update(changed_rows(self._executor.local.capture))
+        return list(rows) if len(rows) <= LOCKED_ROWS_MAX else []
+
+    def _yield(self, reason: VoluntaryYield) -> None:
+        self.state.start_preparing()
+        self._executor.yield_lock(is_voluntary=True)
+        self.state.record_voluntary_yield(reason)
+
+    # -- authenticate() ---------------------------------------------------------------------------
+
+    def may_yield_for_password(self) -> bool:
+        """Return whether the transaction has the default mode and has not written."""
+        state = self.state
+        return self._can_yield() and state.mode.name is None and not state.history.has_writes
+
+    @exclusive
+    def before_hashing(self) -> bool:
+        """Release the write lock if that is allowed, and return whether it was released."""
+        if self._lock.hold is None or not self.may_yield_for_password():
+            return False
+        self._yield(VoluntaryYield.PASSWORD)
+        return True
+
+    @exclusive
+    def forget_queries_after(self, count: int) -> None:
+        """Leave the queries after the first `count` statements out of any replay."""
+        if self.may_yield_for_password():
+            self.state.history.forget_after(count)
+
+    @exclusive
+    def after_hashing(self, *, replay_now: bool) -> None:
+        """Return to the protection of the write lock, either now or at the next query.
+
+        Without `KEEP_LOCK`, a transaction that has read anything stays on its snapshot instead. It
+        may never write, in which case it must not fail because of a replay.
+        """
+        state = self.state
+        has_read = bool(state.history.count)
+        if not self.may_yield_for_password() or (has_read and not state.mode.keeps_lock):
+            return
+        state.resume_locking_for_queries()
+        if has_read and replay_now:
+            self._executor.prepare(may_lock=True)
+            state.stop_locking_for_queries()

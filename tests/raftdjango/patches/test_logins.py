@@ -1,0 +1,152 @@
+"""`authenticate()` hashes without the write lock, and the transaction stays serializable."""
+
+from __future__ import annotations
+
+import threading
+from unittest import mock
+
+import pytest
+from django.contrib.auth import authenticate
+from django.contrib.auth.backends import ModelBackend
+from django.contrib.auth.hashers import MD5PasswordHasher
+from django.contrib.auth.models import User
+from django.contrib.auth.views import LoginView
+from django.db import connection, transaction
+from django.test import Client
+from django.urls import path
+from django.views.debug import ExceptionReporter
+
+from raftdjango.exceptions import TransactionConflict
+from raftdjango.transaction import transaction_mode
+from tests.support.backend.block_support import create, has_lock, names
+from tests.support.backend.helpers import elsewhere, together
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.urls(__name__)]
+urlpatterns = [path("", LoginView.as_view())]
+
+CREDENTIALS = {"username": "ada", "password": "correct horse"}
+
+
+class CustomBackend(ModelBackend):
+    def authenticate(self, request, username, password):
+        return super().authenticate(request, username, password)
+
+
+@pytest.fixture(autouse=True, params=[False, True], ids=["default", "KEEP_LOCK"])
+def keep_lock(request, settings):
+    settings.RAFTDJANGO = {"KEEP_LOCK": request.param}
+    User.objects.create_user(**CREDENTIALS)
+    return request.param
+
+
+@pytest.fixture
+def on_hash(monkeypatch):
+    """A mock that is called during each hash, with whether the write lock is held."""
+    callback = mock.Mock()
+    original = MD5PasswordHasher.encode
+
+    def encode(*args):
+        callback(has_lock())
+        return original(*args)
+
+    monkeypatch.setattr(MD5PasswordHasher, "encode", encode)
+    return callback
+
+
+def write_during_hash(on_hash, write):
+    on_hash.side_effect = lambda is_locked: is_locked or elsewhere(write)
+
+
+@pytest.mark.parametrize("backend", [ModelBackend, CustomBackend])
+@pytest.mark.parametrize("mistake", [{}, {"password": "wrong"}, {"username": "unknown"}])
+def test_hash_runs_without_the_lock(on_hash, settings, backend, mistake):
+    settings.AUTHENTICATION_BACKENDS = [f"{backend.__module__}.{backend.__name__}"]
+    with transaction.atomic():
+        user = authenticate(**CREDENTIALS | mistake)
+    on_hash.assert_called_once_with(False)
+    assert user == (None if mistake else User.objects.get())
+
+
+def test_simultaneous_logins_to_one_account_succeed(on_hash):
+    all_are_hashing = threading.Barrier(4)
+    on_hash.side_effect = lambda is_locked: all_are_hashing.wait(30)
+    with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
+        statuses = together(lambda _: Client().post("/", CREDENTIALS).status_code, 4)
+    assert statuses == [302] * 4
+
+
+@pytest.mark.parametrize("change", [{"password": "!"}, {"is_active": False}, {"username": "eve"}])
+def test_account_that_is_disabled_during_the_hash_is_rejected(on_hash, change):
+    write_during_hash(on_hash, lambda: User.objects.update(**change))
+    with transaction.atomic():
+        assert authenticate(**CREDENTIALS) is None
+
+
+def test_change_during_the_hash_is_not_overwritten(on_hash):
+    write_during_hash(on_hash, lambda: User.objects.update(first_name="Ada"))
+    with transaction.atomic():
+        user = authenticate(**CREDENTIALS)
+        assert has_lock()
+        user.save()
+    assert User.objects.get().first_name == "Ada"
+
+
+def test_queries_of_a_custom_backend_are_replayed(on_hash, settings):
+    settings.AUTHENTICATION_BACKENDS = [f"{__name__}.CustomBackend"]
+    write_during_hash(on_hash, lambda: User.objects.update(is_active=False))
+    with pytest.raises(TransactionConflict, match="hashed a password"), transaction.atomic():
+        authenticate(**CREDENTIALS).save()
+    assert not User.objects.get().is_active
+
+
+def test_change_to_an_earlier_read(on_hash, keep_lock):
+    """With `KEEP_LOCK`, the conflict precedes any side effect. Otherwise, a reader never fails."""
+    write_during_hash(on_hash, lambda: create("new"))
+
+    @transaction.atomic
+    def view():
+        names()
+        return authenticate(**CREDENTIALS)
+
+    if keep_lock:
+        with pytest.raises(TransactionConflict, match=r'transaction_mode\("IMMEDIATE"\)'):
+            view()
+        view = transaction_mode("IMMEDIATE")(view)
+    assert view() is not None
+
+
+def test_keep_lock_protects_the_queries_after_a_failed_login(keep_lock):
+    with transaction.atomic():
+        assert authenticate(username="ada", password="wrong") is None
+        names()
+        assert has_lock() == keep_lock
+
+
+def test_lock_is_kept_after_a_write(on_hash):
+    with transaction.atomic():
+        create("order")
+        authenticate(**CREDENTIALS)
+    on_hash.assert_called_once_with(True)
+
+
+def test_setting_a_password_keeps_the_lock(on_hash):
+    with transaction.atomic():
+        authenticate(**CREDENTIALS).set_password("new")
+    assert on_hash.mock_calls == [mock.call(False), mock.call(True)]
+
+
+def test_outdated_hash_is_upgraded():
+    outdated = MD5PasswordHasher().encode(CREDENTIALS["password"], "short")
+    User.objects.update(password=outdated)
+    with transaction.atomic():
+        user = authenticate(**CREDENTIALS)
+    assert user.password == User.objects.get().password != outdated
+
+
+def test_patches_do_not_expose_the_password_in_error_reports(on_hash):
+    on_hash.side_effect = RuntimeError
+    with pytest.raises(RuntimeError) as raised, transaction.atomic():
+        authenticate(**CREDENTIALS)
+    frames = ExceptionReporter(None, raised.type, raised.value, raised.tb).get_traceback_frames()
+    (frame,) = [frame for frame in frames if frame["filename"].endswith("patches/logins.py")]
+    assert CREDENTIALS["password"] not in repr(frame["vars"])

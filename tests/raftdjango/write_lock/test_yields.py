@@ -1,0 +1,66 @@
+"""The leader hands over a yielded lock as soon as the key leases are appended, but no sooner."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftdjango.node.link.interface import Forward
+from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.write_lock.leader import LockManager
+
+LEASES = [b"a first", b"a second"]
+
+
+@pytest.mark.parametrize("machine", ["n1", "n2"])
+def test_lock_is_handed_over_before_the_holder_has_applied_its_leases(workers, n3, machine):
+    holder = workers[machine]
+    assert holder.take(b"a")
+    assert holder.take(b"a", 1)
+    assert not n3.take(b"b")
+    holder.stop_applying()
+    holder.lease_and_yield(b"a", LEASES)
+    assert holder.waits(b"a")
+    assert n3.has(b"b")
+    assert n3.answered[b"b"].locked_tables == ["note"]
+    holder.apply_again()
+    assert sorted(holder.leased_keys.values()) == [1, 2]
+    holder.end(b"a", keep_rows=True)
+    assert n3.keep_alive(b"b").granted
+
+
+@pytest.mark.parametrize("lost_id", LEASES)
+def test_lock_is_kept_until_a_lost_lease_has_been_resent(cluster, n2, n3, lost_id):
+    assert n2.take(b"a")
+    assert not n3.take(b"b")
+    cluster.network.lose(
+        lambda sender, to, item: isinstance(item, Forward) and item.proposal_id == lost_id
+    )
+    n2.lease_and_yield(b"a", LEASES)
+    cluster.pass_time(0.5)
+    assert not n3.has(b"b")
+    cluster.network.mend()
+    cluster.pass_time(3)
+    assert n3.has(b"b")
+    assert sorted(n2.leased_keys) == LEASES
+
+
+def test_unlock_releases_the_lock_if_the_leader_missed_the_request(cluster, n2, n3):
+    assert n2.take(b"a")
+    assert not n3.take(b"b")
+    cluster.network.lose(
+        lambda sender, to, item: isinstance(item, LockMessage) and bool(item.release_after)
+    )
+    n2.lease_and_yield(b"a", LEASES)
+    assert not n3.has(b"b")
+    n2.end(b"a", keep_rows=True)
+    assert n3.has(b"b")
+
+
+@pytest.mark.parametrize("yields_promptly", [False, True])
+@pytest.mark.parametrize("wait", ["take", "write"])
+def test_holder_can_learn_of_a_waiter_without_a_sweep(monkeypatch, n2, n3, wait, yields_promptly):
+    monkeypatch.setattr(LockManager, "sweep", lambda self: None)
+    assert n2.take(b"a", yields_promptly=yields_promptly)
+    assert not n2.keep_alive(b"a").should_yield
+    getattr(n3, wait)(b"b")
+    assert n2.keep_alive(b"a").should_yield == yields_promptly

@@ -60,5 +60,9 @@ def _caller_context(name: str, tally: Tally, period_s: float) -> dict[str, Any]:
         "waited": format_duration(tally.waited_s),
         "lost": count_events("lost_"),
         "conflicts": count_events("conflict_"),
+        "idle_lines": [
+            {"location": location, "time": format_duration(seconds)}
+            for location, seconds in sorted(tally.idle_lines.items(), key=lambda item: -item[1])
+        ],
         "advice": advise(name, tally, period_s),
     }

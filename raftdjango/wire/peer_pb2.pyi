@@ -57,7 +57,7 @@ class Activity(_message.Message):
         longest_s: float
         def __init__(self, count: _Optional[int] = ..., total_s: _Optional[float] = ..., longest_s: _Optional[float] = ...) -> None: ...
     class Caller(_message.Message):
-        __slots__ = ("name", "holds", "held_s", "longest_s", "idle_s", "waited_s", "events")
+        __slots__ = ("name", "holds", "held_s", "longest_s", "idle_s", "waited_s", "events", "idle_lines")
         class EventsEntry(_message.Message):
             __slots__ = ("key", "value")
             KEY_FIELD_NUMBER: _ClassVar[int]
@@ -65,6 +65,13 @@ class Activity(_message.Message):
             key: str
             value: int
             def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+        class IdleLinesEntry(_message.Message):
+            __slots__ = ("key", "value")
+            KEY_FIELD_NUMBER: _ClassVar[int]
+            VALUE_FIELD_NUMBER: _ClassVar[int]
+            key: str
+            value: float
+            def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
         NAME_FIELD_NUMBER: _ClassVar[int]
         HOLDS_FIELD_NUMBER: _ClassVar[int]
         HELD_S_FIELD_NUMBER: _ClassVar[int]
@@ -72,6 +79,7 @@ class Activity(_message.Message):
         IDLE_S_FIELD_NUMBER: _ClassVar[int]
         WAITED_S_FIELD_NUMBER: _ClassVar[int]
         EVENTS_FIELD_NUMBER: _ClassVar[int]
+        IDLE_LINES_FIELD_NUMBER: _ClassVar[int]
         name: str
         holds: int
         held_s: float
@@ -79,7 +87,8 @@ class Activity(_message.Message):
         idle_s: float
         waited_s: float
         events: _containers.ScalarMap[str, int]
-        def __init__(self, name: _Optional[str] = ..., holds: _Optional[int] = ..., held_s: _Optional[float] = ..., longest_s: _Optional[float] = ..., idle_s: _Optional[float] = ..., waited_s: _Optional[float] = ..., events: _Optional[_Mapping[str, int]] = ...) -> None: ...
+        idle_lines: _containers.ScalarMap[str, float]
+        def __init__(self, name: _Optional[str] = ..., holds: _Optional[int] = ..., held_s: _Optional[float] = ..., longest_s: _Optional[float] = ..., idle_s: _Optional[float] = ..., waited_s: _Optional[float] = ..., events: _Optional[_Mapping[str, int]] = ..., idle_lines: _Optional[_Mapping[str, float]] = ...) -> None: ...
     class Locking(_message.Message):
         __slots__ = ("caller", "process", "state", "seconds")
         class State(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):

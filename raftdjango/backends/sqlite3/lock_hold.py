@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING
 
+from raftdjango.backends.sqlite3.idle.sampler import IdleSampler
 from raftdjango.backends.sqlite3.modes import READER_HOLD_LIMIT_S
 from raftdjango.wire.application_pb2 import LockEvent
 
@@ -73,6 +74,7 @@ class LockHold:
     limits: HoldLimits
     locked_tables: frozenset[str]
     """The tables in which other transactions held row locks when the write lock was granted."""
+    idle_sampler: IdleSampler = field(default_factory=IdleSampler)
     _mutex: threading.RLock = field(default_factory=threading.RLock)
 
     # Only the transaction's thread changes these attributes.
@@ -154,6 +156,14 @@ class LockHold:
         if self.phase is HoldPhase.READER:
             return min(self.limits.reader_idle_s, self.limits.idle_s)
         return self.limits.idle_s
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the transaction has released the lock, or its thread has exited."""
+        try:
+            return self.holder.hold is not self
+        except ReferenceError:
+            return True
 
     def request_yield(self) -> None:
         """Make the transaction yield the lock at its next opportunity."""

@@ -130,6 +130,7 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
         if idle_s >= CHECK_INTERVAL_S:
             idle_ms = int(1000 * min(idle_s, held_s - hold.last_check_s))
             client.queue_lock_event(LockEvent(caller=hold.caller, idle_ms=idle_ms))
+        hold.idle_sampler.sample(hold, client, idle_s)
         state = client.keep_alive(hold.token)
         hold.record_heartbeat(is_granted=state.granted)
         if state.should_yield and hold.release_overdue_reader(client, idle_s):

@@ -29,7 +29,8 @@ EXPECTED_LONG_HOLD_ADVICE = _(
 )
 IDLE_ADVICE = _(
     "This code does non-database work inside a transaction. Move calls to other services and long "
-    "computations out of atomic(), or into transaction.on_commit()."
+    "computations out of atomic(), or into transaction.on_commit(). If they must stay in the "
+    'transaction, call yield_lock() before them. See "Wait inside a transaction" in the manual.'
 )
 BUSY_ADVICE = _(
     "This code executes SQL for a long time in a single transaction. Split the transaction, use "
@@ -117,4 +118,4 @@ def _is_idle(tally: Tally, *, has_long_hold: bool, is_heavy_user: bool) -> bool:
         return True
     if is_heavy_user and tally.idle_s >= tally.held_s / 2:
         return True
-    return bool(tally.events["lost_idle"])
+    return bool(tally.events["lost_idle"] or tally.idle_lines)

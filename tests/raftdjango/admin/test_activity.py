@@ -33,6 +33,7 @@ def html(context: dict[str, Any]) -> str:
         ("view", Tally(1, 2, 2, idle_s=0.1), [advice.BUSY_ADVICE]),
         ("view", Tally(90_000, 900, 0.02), [advice.FREQUENT_ADVICE]),
         ("view", Tally(9000, 900, 0.1, idle_s=700), [advice.IDLE_ADVICE]),
+        ("view", Tally(1, 0.15, 0.15, idle_lines={"a.py:1": 0.1}), [advice.IDLE_ADVICE]),
         ("command migrate", Tally(1, 20, 20, idle_s=15), [advice.EXPECTED_LONG_HOLD_ADVICE]),
         ("view", Tally(events=Counter(lost_outage=1, conflict_outage=1)), [advice.OUTAGE_ADVICE]),
     ],
@@ -78,11 +79,12 @@ def test_names_are_escaped_and_page_has_no_inline_script_or_style(settings: Any)
         holder=locking,
         waiters=[locking] * 10,
         unnamed_waiters=5,
-        callers={name: Tally(1, 2, 2)},
+        callers={name: Tally(1, 2, 2, idle_lines={"<script>.py:1234 in <lambda>": 1.5})},
     )
     with translation.override("de"):
         page = html(context_from_activity(activity))
     assert "view GET /&lt;script&gt;/" in page
+    assert "<code>&lt;script&gt;.py:1234 in &lt;lambda&gt;</code>" in page
     assert "and 7 more" in page
     assert not re.search("<script|style", page)
     assert all(re.fullmatch(r"[MHhvz\d -]*", path) for path in re.findall(r' d="(.*?)"', page))

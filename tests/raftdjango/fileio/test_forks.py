@@ -214,6 +214,7 @@ EXPLAINED = {
     },
     "The object's owner is replaced in a child, by `PerProcess` or by a fork hook.": {
         "applier/regexp.py": 1,
+        "backends/sqlite3/idle/warning.py": 1,
         "channels/batching.py": 3,
         "channels/endpoint.py": 4,
         "channels/inboxes.py": 1,

@@ -1,9 +1,10 @@
-"""Writes and wake-ups work under gevent and eventlet, which `make test-lowest` installs."""
+"""Writes, wake-ups and warnings work under gevent and eventlet, which `make test-lowest` installs."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -60,3 +61,48 @@ def test_green_threads_write_concurrently(shared: Cluster, library: str) -> None
         check=False,
     )
     assert done.stdout == "60\n", done.stderr[-3000:]
+
+
+SLOW_CHECKOUT = """
+import logging, sys, threading
+import django
+django.setup()
+from django.db import transaction
+from raftdjango.backends.sqlite3.idle import warning
+from raftdjango.client.callers import current_caller
+from tests.support.project.models import Item
+
+warning.RELEASE_TIMEOUT_S = 0
+logged = threading.Event()
+
+class Handler(logging.Handler):
+    def emit(self, record):
+        print(record.getMessage())
+        logged.set()
+
+@transaction.atomic
+def checkout():
+    current_caller.set("view POST /checkout")
+    Item.objects.create(name=f"checkout with {sys.argv[1]}")
+    logged.wait(60)
+
+warning.logger.addHandler(Handler())
+thread = threading.Thread(target=checkout)
+thread.start()
+thread.join()
+"""
+
+
+@pytest.mark.parametrize("library", PATCHES)
+def test_the_idle_line_of_a_green_thread_is_logged(
+    shared: Cluster, library: str, tmp_path: Path
+) -> None:
+    source = PATCHES[library] + SLOW_CHECKOUT
+    script = tmp_path / "shop.py"
+    script.write_text(source)
+    name = shared.followers()[0]
+    environment = shared.environment(name)
+    environment["PYTHONPATH"] = f"{shared.roots[name]}:{environment.get('PYTHONPATH', '')}"
+    output = subprocess.check_output([sys.executable, script, library], env=environment, text=True)
+    line_number = source.splitlines().index("    logged.wait(60)") + 1
+    assert f" at shop.py:{line_number} in checkout " in output

@@ -70,10 +70,15 @@ def test_every_node_reports_the_lock_holder_and_the_waiter(site: Site, case: str
     assert (seen.holder.node, seen.holder.caller.split()[0]) == (first, "program")
     assert str(holder.process.pid) in seen.holder.process
     assert [each[:2] for each in seen.waiters] == [(second, view)]
+    program = seen.holder.caller
+    seen_everywhere(
+        site,
+        "the line at which the holder waits",
+        lambda each: program in each.callers and each.callers[program].idle_lines,
+    )
     holder.call("leave")
     assert waiter.result() == 200
 
-    program = seen.holder.caller
     seen = seen_everywhere(
         site,
         "the account",

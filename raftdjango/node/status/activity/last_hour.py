@@ -28,6 +28,7 @@ _RANKINGS: tuple[Callable[[Tally], float], ...] = (
     lambda tally: tally.longest_s,
     lambda tally: tally.held_s,
     lambda tally: tally.events.total(),
+    lambda tally: sum(tally.idle_lines.values()),
 )
 
 T = TypeVar("T")
@@ -183,7 +184,7 @@ class ActivityWindow:
                 )
                 for point in self._points.values
             ],
-            "callers": self._callers_to_json(),
+            **self._callers_to_json(),
         }
 
     def _callers_to_json(self) -> dict[str, dict[str, Any]]:
@@ -191,7 +192,11 @@ class ActivityWindow:
         for tallies in self._callers.values:
             for name, tally in tallies.items():
                 total_by_caller[name].add(tally)
-        return {name: vars(tally) for name, tally in _top_callers(total_by_caller).items()}
+        callers = {name: dict(vars(tally)) for name, tally in _top_callers(total_by_caller).items()}
+        # The lines have a key of their own, because the admin of release 0.5 fails if a caller has
+        # an unknown field.
+        idle_lines = {name: fields.pop("idle_lines") for name, fields in callers.items()}
+        return {"callers": callers, "idle_lines": idle_lines}
 
 
 def _add_callers(tallies: Tallies, activity: Activity) -> Tallies:

@@ -42,7 +42,9 @@ LOCK_EVENT_NAMES = {number: name.lower() for name, number in LockEvent.Event.ite
 CALLERS_MAX = 100
 """Number of callers to keep when pruning. Pruning is triggered at twice this number."""
 NAME_LENGTH_MAX = 200
-"""Maximum length of a caller or process name."""
+"""Maximum length of a caller name, a process name or the location of a line."""
+IDLE_LINES_MAX = 4
+"""Number of lines to keep for each caller."""
 LISTED_TRANSACTIONS_MAX = 20
 """Maximum number of transactions that a report lists, starting with the lock holder and the
 longest waiters. Any further waiters are only counted."""
@@ -121,6 +123,8 @@ class Tally:
     idle_s: float = 0.0
     waited_s: float = 0.0
     events: Counter[str] = field(default_factory=Counter)
+    idle_lines: dict[str, float] = field(default_factory=dict)
+    """The seconds for which the caller was idle at each line of code while it held the lock."""
 
     def add(self, other: Tally | Activity.Caller) -> None:
         """Add the statistics from another time interval or another machine."""
@@ -132,6 +136,16 @@ class Tally:
         for name in other.events:
             if name in LOCK_EVENT_NAMES.values():
                 self.events[name] += other.events[name]
+        for line, seconds in other.idle_lines.items():
+            self.add_idle_line(line, seconds)
+
+    def add_idle_line(self, line: str, seconds: float) -> None:
+        """Add idle time to a line. If there is no room, replace the line with the least time."""
+        line = line[-NAME_LENGTH_MAX:]  # The file name and the line number are at the end.
+        lines = self.idle_lines
+        if line not in lines and len(lines) >= IDLE_LINES_MAX:
+            del lines[min(lines, key=lines.__getitem__)]
+        lines[line] = lines.get(line, 0.0) + seconds
 
     def to_message(self, name: str) -> Activity.Caller:
         """Return the statistics as a message for the other members."""
@@ -235,6 +249,8 @@ class Meter:
         for event in events:
             tally = self._tallies[event.caller[:NAME_LENGTH_MAX]]
             tally.idle_s += event.idle_ms / 1000
+            if event.idle_line:
+                tally.add_idle_line(event.idle_line, event.idle_line_ms / 1000)
             if name := LOCK_EVENT_NAMES.get(event.event):
                 tally.events[name] += 1
                 self.totals.events[name] += 1

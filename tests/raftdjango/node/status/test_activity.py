@@ -205,3 +205,29 @@ def test_a_restarted_node_gets_the_past_from_the_others(machines: Machines) -> N
 def test_an_event_of_a_later_release_is_ignored(machines: Machines) -> None:
     machines.meter.on_lock_events([LockEvent.FromString(b"\x10\x63")])
     assert not any(machines.meter.totals.to_json()["events"].values())
+
+
+def test_the_longest_idle_lines_reach_other_machines(machines: Machines) -> None:
+    for number in range(20):
+        machines.meter.on_lock_events(
+            [
+                LockEvent(caller="a", idle_line="views.py:1 in pay", idle_line_ms=500),
+                LockEvent(caller="a", idle_line=f"{'x' * 999}.py:{number}", idle_line_ms=125),
+            ]
+        )
+        machines.run(0.5)
+    machines.run(3)
+    lines = machines.seen().callers["a"].idle_lines
+    assert lines["views.py:1 in pay"] == 10
+    assert len(lines) == meter.IDLE_LINES_MAX
+    assert max(map(len, lines)) == meter.NAME_LENGTH_MAX
+
+
+def test_idle_lines_are_compatible_with_release_0_5(machines: Machines) -> None:
+    machines.meter.on_lock_events([LockEvent(caller="a", idle_line="a.py:1", idle_line_ms=500)])
+    machines.run(3)
+    response = machines.nodes["n2"].to_json()
+    released_fields = {"holds", "held_s", "longest_s", "idle_s", "waited_s", "events"}
+    assert set(response["callers"]["a"]) == released_fields
+    del response["idle_lines"]
+    assert parse_activity(response).callers["a"].idle_lines == {}

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from sqlite3 import DatabaseError as SQLiteDatabaseError
 from sqlite3 import OperationalError as SQLiteOperationalError
 from typing import Any
 
@@ -91,7 +92,16 @@ class ReplicatedDatabaseWrapperMixin:
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """Return a new or reused connection to the local file, set up for replication."""
         catch_up(self.alias)  # type: ignore[attr-defined]
-        self.database_file = DatabaseFile(os.fspath(conn_params["database"]))
+        while True:
+            self.database_file = DatabaseFile(os.fspath(conn_params["database"]))
+            try:
+                return self._open_database_file(conn_params)
+            except SQLiteDatabaseError:
+                # A raftnode invalidates the old file when it installs its first snapshot.
+                if self.database_file.is_current():
+                    raise
+
+    def _open_database_file(self, conn_params: dict[str, Any]) -> Any:
         options = type(self), conn_params, self.init_commands
         self._reusable = idle_connections.checkout(self.alias, self.database_file, options)  # type: ignore[attr-defined]
         if self._reusable is not None:

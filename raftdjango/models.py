@@ -256,7 +256,9 @@ class ChannelMessage(InternalModel):
     """The layer's `prefix` option, which separates layers that share a database."""
     kind = models.SmallIntegerField()
     channel = models.TextField()
+    """The channel's name or, in a message for a group, the sender's encoded positions."""
     group_name = models.TextField()
+    """The group's name or, in a message for a channel, the sender's encoded positions."""
     sent_ms = models.BigIntegerField()
     """The cluster time at which the row was written."""
     expires_ms = models.BigIntegerField(db_index=True)
@@ -272,7 +274,7 @@ class ChannelMessage(InternalModel):
         indexes: ClassVar = [models.Index(fields=["kind", "channel"], name="raft_channel_kind")]
 
     def __str__(self) -> str:
-        return self.channel or self.group_name
+        return self.group_name if self.kind == self.Kind.GROUP_SEND else self.channel
 
 
 class Cluster(models.Model):

@@ -8,6 +8,7 @@ applier to validate:
   lease are still unused.
 * `Reads.queries`: a query still returns the same result.
 * `expected_rows`: a blind write changes the number of rows that was reported to the project's code.
+  The cache still uses this field to enforce its size limit.
 
 Such entries remain in existing logs and can arrive during a rolling upgrade, so their apply results
 must not change.

@@ -94,7 +94,8 @@ def _select_by_keys(cursor: sqlite3.Cursor, select_one: str, keys: Iterable[Row]
 def _where_clause(change: ChangeWhere) -> tuple[str, Row]:
     """Return the statement's WHERE clause, or "" if it has none, and the clause's parameters.
 
-    The statement contains no subqueries, so the first WHERE keyword starts the clause.
+    Only statements on tables with foreign keys get here. They contain no subqueries, so the first
+    WHERE keyword starts the clause.
     """
     set_parameter_count = 0
     for token in tokenize(change.sql):

@@ -4,7 +4,12 @@
 * `failures.py` decides which failures are hidden from the caller.
 * `event_loop.py` moves the queries of async callers to another thread.
 * `database.py` runs reads and transactions on the cache's database.
-* `tables.py` defines the tables, tracks their size and evicts entries.
+* `tables.py` modifies the tables in a transaction, and tracks their size.
+* `blind.py` builds the blind writes for `set()`, which are committed in batches.
+* `eviction.py` chooses the entries to evict.
+* `marks.py` stores each writer's position in the other databases.
+* `after_commit.py` stores that position again when the writer's transaction commits.
+* `refills.py` makes readers wait for those positions, and recognizes stale refills.
 * `sessions.py` recognizes the keys of sessions, which need stricter handling.
 * `options.py` validates `LOCATION` and `OPTIONS`.
 """

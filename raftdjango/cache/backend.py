@@ -19,7 +19,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.db import DatabaseError
 from django.utils.functional import cached_property
 
-from raftdjango.cache import tables
+from raftdjango.cache import refills, tables
 from raftdjango.cache.database import CacheDatabase
 from raftdjango.cache.failures import FailurePolicy, is_page_key
 from raftdjango.cache.options import ENTRIES_MIN, ENTRY_BYTES_MAX, parse_location, parse_options
@@ -67,6 +67,16 @@ class ReplicatedCache(BaseCache):
         data = self._read(key, version)
         return default if data is None else _deserialize(data)
 
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        """Return the values that this machine's database has for the keys."""
+        full_keys = {key: self.make_and_validate_key(key, version) for key in keys}
+        try:
+            values = self._database.read_many(full_keys.values()) if full_keys else {}
+        except DatabaseError:
+            return super().get_many(full_keys, version)  # `get()` decides which errors to hide.
+        found = {key: values[full_key] for key, full_key in full_keys.items()}
+        return {key: _deserialize(data) for key, data in found.items() if data is not None}
+
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether this machine's database has an unexpired entry for the key."""
         return self._read(key, version) is not None
@@ -99,8 +109,10 @@ class ReplicatedCache(BaseCache):
         full_key = self.make_and_validate_key(key, version)
         if nx and xx:
             raise ValueError("set() was called with both nx and xx. Pass only one of them.")
-        if nx or xx:
-            return self._store_if(full_key, self._serialize(full_key, value), timeout, exists=xx)
+        if nx:
+            return self._add(full_key, self._serialize(full_key, value), timeout, is_fill=False)
+        if xx:
+            return self._store_if(full_key, self._serialize(full_key, value), timeout, exists=True)
         session_engine = engine_of(key)
         if session_engine is SessionEngine.CACHE:
             self._update_session(full_key, self._serialize(full_key, value), timeout)
@@ -110,6 +122,8 @@ class ReplicatedCache(BaseCache):
 
     def _set_skippable(self, key: Any, full_key: str, value: Any, timeout: Any) -> None:
         data = self._serialize_if_it_fits(key, full_key, value)
+        if refills.take_stale_keys({full_key: value}):
+            timeout = 0  # This deletes the key.
         if not is_page_key(key):
             self._store_all({full_key: data}, timeout)
         elif data is not None:
@@ -125,6 +139,8 @@ class ReplicatedCache(BaseCache):
             full_key: self._serialize_if_it_fits(key, full_key, data[key])
             for full_key, key in keys.items()
         }
+        for full_key in refills.take_stale_keys({name: data[key] for name, key in keys.items()}):
+            values[full_key] = None
         for full_key in self._store_all(values, timeout):
             del keys[full_key]
         return list(keys.values())
@@ -132,11 +148,11 @@ class ReplicatedCache(BaseCache):
     def _store_all(self, values: dict[str, bytes | None], timeout: Any) -> list[str]:
         """Store values in batches, and return the keys that were stored.
 
-        None stands for a value that is too large. The previous value of its key is removed.
+        None stands for a value that is too large or stale. Its key is deleted.
         """
         fitting = {key: data for key, data in values.items() if data is not None}
-        if oversized := values.keys() - fitting.keys():
-            self._store_all(dict.fromkeys(oversized, b""), timeout=0)
+        if deleted := values.keys() - fitting.keys():
+            self._store_all(dict.fromkeys(deleted, b""), timeout=0)
         stored: list[str] = []
         for batch in _batches(fitting):
             if not self._failures.attempt(partial(self._try_store, batch, timeout)):
@@ -156,17 +172,13 @@ class ReplicatedCache(BaseCache):
             default = default()
         full_key = self.make_and_validate_key(key, version)
         if data := self._serialize_if_it_fits(key, full_key, default):
-            add = partial(self._store_if, full_key, data, timeout, exists=False)
+            add = partial(self._add, full_key, data, timeout, is_fill=True)
             self._failures.attempt(partial(self._database.try_write, add))
         return self.get(key, default, version)  # Another process may have added its value first.
 
     def _try_store(self, values: dict[str, bytes], timeout: Any) -> bool:
-        def store(writer: CacheWriter) -> None:
-            for key, data in values.items():
-                writer.put(key, data, self._expiry(timeout))
-
         database = self._database
-        return database.try_write(partial(database.write, store))
+        return database.try_write(partial(database.store, values, partial(self._expiry, timeout)))
 
     def _warn_if_outdated(self, values: dict[str, bytes]) -> None:
         """Log a warning if a skipped write has left a different value in the cache."""
@@ -207,7 +219,13 @@ class ReplicatedCache(BaseCache):
         if self._database.options.fill_only and engine_of(key) is None:
             data = self._serialize_if_it_fits(key, full_key, value)
             return data is not None and self._try_add(full_key, data, timeout)
-        return self._store_if(full_key, self._serialize(full_key, value), timeout, exists=False)
+        data = self._serialize(full_key, value)
+        if engine_of(key) is not None:  # A new session is never a refill.
+            return self._store_if(full_key, data, timeout, exists=False)
+        return self._add(full_key, data, timeout, is_fill=False)
+
+    def _add(self, key: str, data: bytes, timeout: Any, *, is_fill: bool) -> bool:
+        return self._database.add(key, data, partial(self._expiry, timeout), is_fill=is_fill)
 
     def _try_add(self, key: str, data: bytes, timeout: Any) -> bool:
         """Add a value. Return False instead of raising if it has certainly not been stored."""
@@ -216,7 +234,7 @@ class ReplicatedCache(BaseCache):
         def add() -> None:
             nonlocal outcome
             try:
-                outcome = self._store_if(key, data, timeout, exists=False)
+                outcome = self._add(key, data, timeout, is_fill=True)
             except CommitUncertain as error:
                 outcome = error  # `try_write()` would hide this error.
 
@@ -307,7 +325,7 @@ class ReplicatedCache(BaseCache):
 
     # Django 5.2 builds these methods from `aget()`, `aset()` and `aadd()`. Its `aincr()` and
     # `aincr_version()` are not atomic, its `aget_or_set()` raises during an outage, and the others
-    # commit once for each key.
+    # handle each key separately.
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
         """See `incr()`."""
@@ -322,6 +340,10 @@ class ReplicatedCache(BaseCache):
     ) -> Any:
         """See `get_or_set()`."""
         return await sync_to_async(self.get_or_set)(key, default, timeout, version)
+
+    async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        """See `get_many()`."""
+        return await sync_to_async(self.get_many)(keys, version)
 
     async def aset_many(
         self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -338,7 +360,7 @@ class ReplicatedCache(BaseCache):
     def _expiry(self, timeout: Any) -> float | None:
         """Convert a timeout to a Unix time.
 
-        Call this while holding the write lock, so that waiting for it doesn't shorten the timeout.
+        Call this as late as possible, so that waiting for the lock doesn't shorten the timeout.
         """
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout

@@ -1,4 +1,4 @@
-"""Runs a cache's reads and transactions on its database.
+"""Runs a cache's reads and writes on its database.
 
 The cache uses Django's connection to the database, and never consults a router. If the caller has
 a transaction open on that database, the cache's writes become part of it. A second connection
@@ -9,26 +9,33 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import OperationalError, connections, transaction
 
+from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.cache import tables
+from raftdjango.cache import blind, marks, refills, tables
+from raftdjango.cache.after_commit import mark_after_commit
 from raftdjango.cache.event_loop import outside_event_loop
+from raftdjango.client import LockedOut
 from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.client.own_writes import record_write, unrecorded
+from raftdjango.entries import WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.transaction import atomic_retry
+from raftdjango.transaction.positions import current_positions, other_databases, used_databases
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from raftdjango.backends.sqlite3.replication import Replication
     from raftdjango.cache.options import Options
+    from raftdjango.entries import Operation
+    from raftdjango.transaction.positions import Position
 
 T = TypeVar("T")
-
-_SELECT_VALUE_DIRECTLY = tables.SELECT_VALUE.replace("%s", "?")
 
 
 class CacheDatabase:
@@ -38,37 +45,54 @@ class CacheDatabase:
         self.alias = alias
         self.options = options
 
-    @outside_event_loop
+    # -- Reads ---------------------------------------------------------------------------------
+
     def read(self, key: str) -> bytes | None:
         """Return a value from the local database, or None if it is missing or has expired."""
+        return self.read_many([key])[key]
+
+    @outside_event_loop
+    def read_many(self, keys: Iterable[str]) -> dict[str, bytes | None]:
+        """Read several values, and wait briefly for the data that their writers had seen."""
+        connection = self._connect()
+        replication = replication_of(connection)
+        current = replication.transaction
+        query: marks.Query = partial(_query_directly, replication)
+        with connection.wrap_database_errors:
+            if current.is_open and (current.state.history.has_writes or active_scope(self.alias)):
+                # Only the backend can restore a transaction's uncommitted writes after it has
+                # yielded the write lock, or move the transaction to a newer snapshot.
+                query = self._query_through_backend
+            else:
+                replication.consistency.before_statement()
+            values = {key: self._read_value(query, key) for key in keys}
+            if not other_databases(self.alias):
+                return values
+            # Marks only increase, so reading them after the values needs no common snapshot.
+            positions = {key: _read_marks(replication, marks.bucket_of(key)) for key in values}
+        refills.observe(values, positions)
+        return values
+
+    def _read_value(self, query: marks.Query, key: str) -> bytes | None:
+        try:
+            rows = query(tables.SELECT_VALUE, (self.options.namespace, key, tables.now()))
+        except (sqlite3.OperationalError, OperationalError) as error:
+            tables.raise_unless_missing_table(error)
+            return None
+        return rows[0][0] if rows and not rows[0][0].endswith(tables.HIDDEN_SUFFIX) else None
+
+    def _query_through_backend(self, sql: str, params: Sequence[Any]) -> list[Any]:
+        with connections[self.alias].cursor() as cursor:
+            cursor.execute(sql, params)
+            return list(cursor.fetchall())
+
+    def _connect(self) -> Any:
         connection = connections[self.alias]
         connection.close_if_health_check_failed()
         connection.ensure_connection()
-        replication = replication_of(connection)
-        current = replication.transaction
-        if current.is_open and (current.state.history.has_writes or active_scope(self.alias)):
-            # Only the backend can restore a transaction's uncommitted writes after it has yielded
-            # the write lock, or move the transaction to a newer snapshot.
-            return self._read_through_backend(key)
-        params = (self.options.namespace, key, tables.now())
-        with connection.wrap_database_errors:
-            replication.consistency.before_statement()
-            try:
-                rows = replication.capture.connection.rows(_SELECT_VALUE_DIRECTLY, params)
-            except sqlite3.OperationalError as error:
-                tables.raise_unless_missing_table(error)
-                return None
-        return rows[0][0] if rows else None
+        return connection
 
-    def _read_through_backend(self, key: str) -> bytes | None:
-        with connections[self.alias].cursor() as cursor:
-            try:
-                cursor.execute(tables.SELECT_VALUE, [self.options.namespace, key, tables.now()])
-            except OperationalError as error:
-                tables.raise_unless_missing_table(error)
-                return None
-            rows = cursor.fetchall()
-        return rows[0][0] if rows else None
+    # -- Writes --------------------------------------------------------------------------------
 
     @outside_event_loop
     def write(self, operation: Callable[[tables.CacheWriter], T]) -> T:
@@ -77,17 +101,117 @@ class CacheDatabase:
         The operation is repeated only after a conflict, which guarantees that nothing was written.
         `CommitUncertain` is propagated.
         """
+        others = used_databases(other_databases(self.alias))
+        positions = current_positions(others)
+        connection = connections[self.alias]
+        observed: list[Position] = []
 
         def run() -> T:
-            with connections[self.alias].cursor() as cursor:
+            with connection.cursor() as cursor, connection.wrap_database_errors:
                 writer = tables.CacheWriter(cursor, self.options)
                 writer.begin()
-                return operation(writer)
+                result = operation(writer)
+                if other_databases(self.alias):
+                    for bucket in writer.read_buckets:
+                        observed.extend(_read_marks(replication_of(connection), bucket))
+                    self._write_marks(writer, positions)
+                    mark_after_commit(others, writer.written_buckets, self._mark_again)
+                return result
 
         if self._in_transaction():
             with transaction.atomic(self.alias):
-                return run()
-        return atomic_retry(self.alias)(run)()
+                result = run()
+        else:
+            result = atomic_retry(self.alias)(run)()
+        # For example, the new holder of a lock must see what the previous holder has written.
+        refills.catch_up(observed)
+        return result
+
+    def _write_marks(self, writer: tables.CacheWriter, positions: list[Position]) -> None:
+        query = partial(_query_directly, replication_of(connections[self.alias]))
+        try:
+            changes = marks.plan(query, writer.written_buckets, positions)
+        except sqlite3.OperationalError as error:
+            tables.raise_unless_missing_table(error)
+            writer.create_tables()  # Release 0.5 has created only the other tables.
+            changes = marks.plan(lambda sql, params: [], writer.written_buckets, positions)
+        writer.change_marks(changes)
+
+    def _mark_again(self, buckets: set[int]) -> None:
+        def mark() -> None:
+            if not self._write_blindly(lambda query: [], buckets):
+                self.write(lambda writer: writer.written_buckets.update(buckets))
+
+        self.try_write(mark)
+
+    def add(
+        self, key: str, value: bytes, expiry: Callable[[], float | None], *, is_fill: bool
+    ) -> bool:
+        """Atomically store a value if the key has none. Return whether the value was stored.
+
+        A stale refill cannot be skipped, because it is indistinguishable from taking a lock or
+        starting a counter. The entry is stored, but hidden from reads.
+        """
+        outcome = refills.outcome_of(key)
+        if outcome is refills.Outcome.STALE_MISS:
+            value += tables.HIDDEN_SUFFIX
+
+        def add_if_missing(writer: tables.CacheWriter) -> bool:
+            is_added = writer.add(key, value, expiry(), is_fill=is_fill)
+            if not is_added and outcome is refills.Outcome.MISS:
+                writer.reveal(key, value)
+            return is_added
+
+        return self.write(add_if_missing)
+
+    @outside_event_loop
+    def store(self, values: Mapping[str, bytes], expiry: Callable[[], float | None]) -> None:
+        """Store values regardless of the current entries, as a blind write if that is possible."""
+
+        def plan(query: marks.Query) -> list[Operation] | None:
+            expires = expiry()
+            is_expired = expires is not None and expires <= tables.now()
+            stored = dict.fromkeys(values) if is_expired else values
+            return blind.entry_operations(query, self.options, stored, expires)
+
+        def put_all(writer: tables.CacheWriter) -> None:
+            for key, value in values.items():
+                writer.put(key, value, expiry())
+
+        if not self._write_blindly(plan, set(map(marks.bucket_of, values))):
+            self.write(put_all)
+
+    def _write_blindly(
+        self, plan: Callable[[marks.Query], list[Operation] | None], buckets: set[int]
+    ) -> bool:
+        """Commit a blind write. Return False if nothing was written and a transaction is needed."""
+        connection = self._connect()
+        replication = replication_of(connection)
+        if not connection.autocommit or replication.transaction.is_open:
+            return False
+        others = used_databases(other_databases(self.alias))
+        positions = current_positions(others)
+        query = partial(_query_directly, replication)
+        with connection.wrap_database_errors:
+            schema_version = replication.transaction.local.snapshot().schema_version
+            try:
+                operations = plan(query)
+                if operations is None:
+                    return False
+                operations += blind.mark_operations(marks.plan(query, buckets, positions))
+            except sqlite3.OperationalError as error:
+                tables.raise_unless_missing_table(error)
+                return False
+        write_set = WriteSet(schema_version, tuple(operations))
+        try:
+            if operations:
+                raise_apply_error(replication.proposer.propose(write_set, fail_if_locked=True))
+        except (LockedOut, TransactionConflict):
+            return False
+        mark_after_commit(others, buckets, self._mark_again)
+        return True
+
+    # -- Outages -------------------------------------------------------------------------------
 
     @outside_event_loop
     def try_write(self, write: Callable[[], object]) -> bool:
@@ -133,3 +257,16 @@ class CacheDatabase:
             status = replication_of(connections[self.alias]).client.status(timeout_s=0)
             return bool(status.get("read_only"))
         return False
+
+
+def _query_directly(replication: Replication, sql: str, params: Sequence[Any]) -> list[Any]:
+    """Run a query that bypasses Django's query log and is left out of any replay."""
+    return replication.capture.connection.rows(sql.replace("%s", "?"), params)
+
+
+def _read_marks(replication: Replication, bucket: int) -> list[Position]:
+    try:
+        return marks.read(partial(_query_directly, replication), bucket)
+    except sqlite3.OperationalError as error:
+        tables.raise_unless_missing_table(error)
+        return []

@@ -1,14 +1,8 @@
-"""Stores cache entries in two tables, and decides which entries to evict.
+"""Defines the rows of the cache's tables, and modifies them in a transaction.
 
 `raft_cache` has a row for each entry. `raft_cache_usage` has running totals of their sizes, so
 that a write never has to scan the cache. The tables are not Django models. The first write creates
 them, so the database needs neither a router nor `migrate`.
-
-Reads never write, so the cache cannot know which entries were used recently. When it is full, it
-evicts expired entries first, and then the least recently written entries of one *size class*: small
-or large, whichever occupies more space. Counters and locks are small, so cached pages cannot evict
-them unless small entries fill about half of the cache. Likewise, small entries cannot take all the
-space away from large entries.
 
 A caller's transaction that yields the write lock is replayed, and conflicts if any of its queries
 then returns a different result. Every write changes the totals, so they must not take part in that
@@ -25,6 +19,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
 
+from raftdjango.cache import marks
+from raftdjango.cache.eviction import Eviction
 from raftdjango.system_tables.cache import CLEAR_SQL, SCHEMA
 
 if TYPE_CHECKING:
@@ -41,31 +37,22 @@ SELECT_VALUE = (
 ROW_OVERHEAD_BYTES = 100
 """Approximate space that a row and its index entries need in addition to the key and the value."""
 SMALL_ENTRY_BYTES_MAX = 1024
-EXPIRED_ROWS_PER_WRITE = 2
-"""Number of expired entries that each stored entry removes even if the cache is not full."""
-EVICTION_PAGE_ROWS = 32
-"""Number of candidates for eviction that are fetched per query."""
+HIDDEN_SUFFIX = b"?"
+"""Follows a value that reads must not return. A pickle ends with a period, and ignores the rest."""
 SHRINK_BYTES_PER_WRITE = 16 * 1024
 """Extra space that a write frees if the cache exceeds its limit, as when `MAX_BYTES` is lowered."""
 
 
-class Candidate(NamedTuple):
-    """A candidate for eviction. `written` distinguishes it from a later entry with the same key."""
+class EntryRow(NamedTuple):
+    """A row of `raft_cache`."""
 
-    key: str
+    namespace: str
+    name: str
     size: int
+    is_large: int
     written: float
-
-
-class Usage(NamedTuple):
-    """The total sizes of a namespace's small entries and large entries."""
-
-    small_bytes: int
-    large_bytes: int
-
-    @property
-    def total(self) -> int:
-        return self.small_bytes + self.large_bytes
+    expires: float | None
+    value: bytes
 
 
 class Entry(NamedTuple):
@@ -80,14 +67,20 @@ def entry_size(key: str, value: bytes) -> int:
     return 2 * len(key.encode()) + len(value) + ROW_OVERHEAD_BYTES  # The index repeats the key.
 
 
+def new_row(namespace: str, key: str, value: bytes, expires: float | None) -> EntryRow:
+    """Return the row for an entry that is written now."""
+    size = entry_size(key, value)
+    return EntryRow(namespace, key, size, int(size > SMALL_ENTRY_BYTES_MAX), now(), expires, value)
+
+
 def raise_unless_missing_table(error: Exception) -> None:
     """Raise a statement's error, unless it only means that the cache's tables do not exist yet."""
     message = str(error)
     if message.startswith("no such column: "):
         raise ImproperlyConfigured(
             "The cache cannot use its database, which already has an unrelated table named "
-            "raft_cache or raft_cache_usage. Rename that table, or set the cache's LOCATION to "
-            "another database."
+            "raft_cache, raft_cache_usage or raft_cache_position. Rename that table, or set the "
+            "cache's LOCATION to another database."
         ) from error
     if not message.startswith(("no such table: raft_cache", "no such table: main.raft_cache")):
         raise error
@@ -112,6 +105,9 @@ class CacheWriter:
         self._cursor = cursor
         self._namespace = options.namespace
         self._max_bytes = options.max_bytes
+        self.read_buckets: set[int] = set()
+        """The buckets of the keys on which the operation's result depends (see `marks.py`)."""
+        self.written_buckets: set[int] = set()
 
     def begin(self) -> None:
         """Acquire the write lock, and create the tables if they do not exist."""
@@ -123,11 +119,16 @@ class CacheWriter:
             self._cursor.execute("UPDATE raft_cache_usage SET small_bytes = 0 WHERE 0")
         except OperationalError as error:
             raise_unless_missing_table(error)
-            for sql in SCHEMA:
-                self._cursor.execute(sql)
+            self.create_tables()
+
+    def create_tables(self) -> None:
+        """Create the tables that do not exist."""
+        for sql in SCHEMA:
+            self._cursor.execute(sql)
 
     def find(self, key: str) -> Entry | None:
         """Return the entry for a key, or None if it is missing or has expired."""
+        self.read_buckets.add(marks.bucket_of(key))
         rows = self._query(
             "SELECT value, expires FROM raft_cache "
             "WHERE namespace = %s AND name = %s AND (expires IS NULL OR expires > %s)",
@@ -141,27 +142,43 @@ class CacheWriter:
         self.discard(key)
         if expires is not None and expires <= now():
             return
-        size = entry_size(key, value)
-        self._make_room(size)
-        is_large = int(size > SMALL_ENTRY_BYTES_MAX)
+        row = new_row(self._namespace, key, value, expires)
+        self._make_room(row.size)
         sql = "INSERT INTO raft_cache VALUES (%s, %s, %s, %s, %s, %s, %s)"
         # Unlike `execute()`, `executemany()` doesn't keep the value in `connection.queries` when
         # DEBUG is on.
-        self._cursor.executemany(
-            sql, [(self._namespace, key, size, is_large, now(), expires, value)]
-        )
+        self._cursor.executemany(sql, [tuple(row)])
         self._query(
             "INSERT INTO raft_cache_usage VALUES (%s, %s, %s) ON CONFLICT (namespace) DO UPDATE "
             "SET small_bytes = small_bytes + excluded.small_bytes, "
             "large_bytes = large_bytes + excluded.large_bytes",
-            0 if is_large else size,
-            size if is_large else 0,
+            0 if row.is_large else row.size,
+            row.size if row.is_large else 0,
         )
+
+    def add(self, key: str, value: bytes, expires: float | None, *, is_fill: bool) -> bool:
+        """Store an entry if the key has none, and return whether it was stored.
+
+        A hidden entry may be a lock or a counter, so only a fill may replace its value.
+        """
+        entry = self.find(key)
+        if entry is None or (is_fill and entry.value.endswith(HIDDEN_SUFFIX)):
+            self.put(key, value, expires)
+            return True
+        return False
+
+    def reveal(self, key: str, value: bytes) -> None:
+        """Let reads return a hidden entry if it has this value, which is known to be current."""
+        entry = self.find(key)
+        if entry is not None and entry.value == value + HIDDEN_SUFFIX:
+            self.put(key, value, entry.expires)
 
     def touch(self, key: str, expires: float | None) -> bool:
         """Change an entry's expiry time. Return False if the entry is missing or has expired."""
         if expires is not None and expires <= now():
             return self.remove(key)
+        self.read_buckets.add(marks.bucket_of(key))
+        self.written_buckets.add(marks.bucket_of(key))
         self._cursor.execute(
             "UPDATE raft_cache SET expires = %s, written = %s "
             "WHERE namespace = %s AND name = %s AND (expires IS NULL OR expires > %s)",
@@ -171,6 +188,7 @@ class CacheWriter:
 
     def remove(self, key: str) -> bool:
         """Delete an entry. Return False if the entry was missing or had expired."""
+        self.read_buckets.add(marks.bucket_of(key))
         rows = self._query(
             "SELECT 1 FROM raft_cache "
             "WHERE namespace = %s AND name = %s AND (expires IS NULL OR expires > %s)",
@@ -182,14 +200,28 @@ class CacheWriter:
 
     def discard(self, key: str) -> None:
         """Delete an entry if it exists. Unlike `remove()`, this cannot cause a conflict."""
+        self.written_buckets.add(marks.bucket_of(key))
         self._delete_where("name = %s", key)
 
     def remove_all(self) -> None:
         """Delete all entries in the namespace."""
+        self.written_buckets.add(marks.ALL_KEYS)
         # Replicate the statement, because the deleted rows may exceed the transaction size limit.
         with self._cursor.db.replication.as_statements():
             self._query(CLEAR_SQL)
         self._query("DELETE FROM raft_cache_usage WHERE namespace = %s")
+
+    def change_marks(self, changes: marks.MarkChanges) -> None:
+        """Record the writer's positions."""
+        if changes.inserted:
+            self._cursor.executemany(
+                "DELETE FROM raft_cache_position "
+                "WHERE bucket = %s AND alias = %s AND cluster = %s AND log_index = %s",
+                changes.deleted,
+            )
+            self._cursor.executemany(
+                "INSERT INTO raft_cache_position VALUES (%s, %s, %s, %s)", changes.inserted
+            )
 
     def _delete_where(self, condition: str, *params: Any) -> None:
         """Delete the entry that matches `condition`, and subtract its size from the totals."""
@@ -206,53 +238,22 @@ class CacheWriter:
 
     def _make_room(self, size: int) -> None:
         """Free space for a new entry. The work depends on `size`, not on the size of the cache."""
-        self._evict(self._expired(EXPIRED_ROWS_PER_WRITE))
-        usage = self._usage()
-        target = max(self._max_bytes - size, usage.total - size - SHRINK_BYTES_PER_WRITE)
-        while usage.total > target:
-            is_large = int(usage.large_bytes >= usage.small_bytes)
-            if candidates := self._expired(EVICTION_PAGE_ROWS) or self._oldest(is_large):
-                self._evict(_take_bytes(candidates, usage.total - target))
-            else:
-                self._recount(is_large)  # Rows were deleted with raw SQL.
-            usage = self._usage()
-
-    def _usage(self) -> Usage:
-        rows = self._query_without_replay(
-            "SELECT small_bytes, large_bytes FROM raft_cache_usage WHERE namespace = %s"
-        )
-        return Usage(*rows[0]) if rows else Usage(0, 0)
-
-    def _recount(self, is_large: int) -> None:
-        column = "large_bytes" if is_large else "small_bytes"
-        self._query(
-            f"UPDATE raft_cache_usage SET {column} = (SELECT ifnull(sum(size), 0) FROM raft_cache "  # noqa: S608
-            f"WHERE namespace = raft_cache_usage.namespace AND is_large = {is_large}) "
-            "WHERE namespace = %s"
-        )
-
-    def _expired(self, limit: int) -> list[Candidate]:
-        rows = self._query_without_replay(
-            "SELECT name, size, written FROM raft_cache WHERE namespace = %s AND expires <= %s "
-            "ORDER BY expires LIMIT %s",
-            now(),
-            limit,
-        )
-        return [Candidate(*row) for row in rows]
-
-    def _oldest(self, is_large: int) -> list[Candidate]:
-        rows = self._query_without_replay(
-            "SELECT name, size, written FROM raft_cache WHERE namespace = %s AND is_large = %s "
-            "ORDER BY written LIMIT %s",
-            is_large,
-            EVICTION_PAGE_ROWS,
-        )
-        return [Candidate(*row) for row in rows]
-
-    def _evict(self, candidates: Sequence[Candidate]) -> None:
-        for candidate in candidates:
+        while True:
+            eviction = Eviction(self._query_without_replay, self._namespace, now())
+            target = max(self._max_bytes, eviction.total_bytes - SHRINK_BYTES_PER_WRITE) - size
+            if eviction.choose(target, new_entries=1):
+                break
+            self._recount()
+        for victim in eviction.expired + eviction.oldest:
             # A replay must not delete a newer entry, such as a lock that another process has taken.
-            self._delete_where("name = %s AND written = %s", candidate.key, candidate.written)
+            self._delete_where("name = %s AND written = %s", victim.key, victim.written)
+
+    def _recount(self) -> None:
+        self._query(
+            "UPDATE raft_cache_usage SET (small_bytes, large_bytes) = ("
+            "SELECT ifnull(sum(size * (1 - is_large)), 0), ifnull(sum(size * is_large), 0) "
+            "FROM raft_cache WHERE namespace = raft_cache_usage.namespace) WHERE namespace = %s"
+        )
 
     # -- Statements ----------------------------------------------------------------------------
 
@@ -261,17 +262,9 @@ class CacheWriter:
         self._cursor.execute(sql, [self._namespace, *params])
         return list(self._cursor.fetchall())
 
-    def _query_without_replay(self, sql: str, *params: Any) -> list[Any]:
+    def _query_without_replay(self, sql: str, params: Sequence[Any]) -> list[Any]:
         """Execute a query whose result may become outdated without causing a conflict."""
-        rows = self._query(sql, *params)
+        self._cursor.execute(sql, params)
+        rows = list(self._cursor.fetchall())
         self._cursor.db.replication.transaction.forget_query(self._cursor.recorded_result)
         return rows
-
-
-def _take_bytes(entries: Sequence[Candidate], size: int) -> Sequence[Candidate]:
-    """Return the shortest prefix of `entries` that occupies `size` bytes, or else all entries."""
-    for count, entry in enumerate(entries, start=1):
-        size -= entry.size
-        if size <= 0:
-            return entries[:count]
-    return entries

@@ -3,7 +3,7 @@
 The work is divided among four threads, so that reading never waits for the write lock:
 
 * The *writer* commits messages and group changes.
-* The *reader* moves new rows into the inboxes. It only reads the local database.
+* The *reader* moves new rows into the inboxes. It only reads the local databases.
 * The *claimer* claims the messages of normal channels.
 * The *counter* counts those messages for `send()`. The sender may hold the write lock, so it must
   not wait for the claimer, which needs that lock.
@@ -28,6 +28,7 @@ from raftdjango.channels.table import TABLE, Kind, MessageTable, Operation
 from raftdjango.events.broadcasts import Reader
 from raftdjango.events.wakeups import on_table_change
 from raftdjango.models import ChannelMessage
+from raftdjango.transaction.positions import Receiver, decode_positions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -37,6 +38,8 @@ logger = logging.getLogger("raftdjango.channels")
 
 RETRY_DELAY_S = 0.5
 """Delay before reading or claiming again after a database error."""
+SENDER_TIMEOUT_S = 5.0
+"""Maximum time that a message waits for its sender's writes. Later messages wait behind it."""
 _COLUMNS = ("prefix", "kind", "channel", "group_name", "payload", "expires_ms")
 
 
@@ -72,6 +75,8 @@ class Endpoint:
             time_column="sent_ms",
             cluster_column="cluster_id",
         )
+        self._receiver = Receiver()
+        self._is_behind = False
         self._read_lock = threading.Lock()
         self._pid = os.getpid()
         self._lock = threading.Lock()
@@ -170,15 +175,31 @@ class Endpoint:
         if kind == Kind.FLUSH:
             self.inboxes.clear()
         elif kind == Kind.GROUP_SEND:
-            self.inboxes.deliver(self.inboxes.members(group), envelope)
+            self._deliver(self.inboxes.members(group), envelope, positions=channel)
         elif not self.owns(channel):
             return
         elif kind == Kind.SEND:
-            self.inboxes.deliver([channel], envelope)
+            self._deliver([channel], envelope, positions=group)
         elif kind == Kind.GROUP_ADD:
             self.add_member(group, channel)
         elif kind == Kind.GROUP_DISCARD:
             self.inboxes.discard(group, channel)
+
+    def _deliver(self, channels: list[str], envelope: Envelope, positions: str) -> None:
+        """Deliver a message once this machine has the data that the sender had seen."""
+        if channels and positions:
+            # A message that arrives too early is better than a message that expires.
+            timeout_s = min(SENDER_TIMEOUT_S, (envelope.expires_at - time.monotonic()) / 2)
+            unreached = self._receiver.wait(decode_positions(positions), timeout_s)
+            if unreached and not self._is_behind:
+                logger.warning(
+                    "Consumers may read stale data because this machine timed out waiting for a "
+                    "sender's writes to the database %r. To find the cause, run: manage.py "
+                    "raftctl status",
+                    unreached[0].alias,
+                )
+            self._is_behind = bool(unreached)
+        self.inboxes.deliver(channels, envelope)
 
     def add_member(self, group: str, channel: str) -> None:
         """Add one of this endpoint's channels to a group."""
@@ -194,6 +215,7 @@ class Endpoint:
     def claim(self) -> None:
         """Claim one message for each normal channel that has a waiting receiver."""
         for channel in self.normal_channels.copy():
-            if self.inboxes.is_awaited(channel) and (payload := self._table.claim(channel)):
+            if self.inboxes.is_awaited(channel) and (claimed := self._table.claim(channel)):
+                payload, positions = claimed
                 expires_at = time.monotonic() + self._table.expiry_s
-                self.inboxes.deliver([channel], Envelope(payload, expires_at))
+                self._deliver([channel], Envelope(payload, expires_at), positions)

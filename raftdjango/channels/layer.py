@@ -29,6 +29,8 @@ from raftdjango.channels.calling_thread import in_calling_thread
 from raftdjango.channels.encoding import decode, encode
 from raftdjango.channels.endpoint import Endpoint, Read
 from raftdjango.channels.table import Kind, MessageTable, Operation
+from raftdjango.shards.current import current_shard_or_none
+from raftdjango.transaction.positions import other_databases, used_databases
 
 if TYPE_CHECKING:
     import re
@@ -198,6 +200,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     # -- Choosing a thread ----------------------------------------------------------------------
 
     async def _write(self, operation: Operation) -> None:
+        if operation.payload:
+            databases = used_databases(other_databases(self.database), current_shard_or_none())
+            operation = operation._replace(databases=tuple(databases))
         if not await in_calling_thread(lambda: self._write_in_transaction(operation)):
             future = self._endpoint.writer.submit(operation, len(operation.payload))
             await asyncio.wrap_future(future)

@@ -6,6 +6,9 @@ messages and memberships remain in the table until they are claimed or expire.
 
 A recovery can lose the write that claimed a message. To keep delivery at most once, a message is
 therefore never claimed in a cluster other than the one in which it was sent.
+
+A message carries its sender's positions in the other databases (see `transaction/positions.py`).
+It is addressed to either a channel or a group, so the positions occupy the column that is unused.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from raftdjango.events.sources import local_database
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.models import ChannelMessage
 from raftdjango.system_tables.schema import read_state
+from raftdjango.transaction.positions import current_positions, encode_positions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -46,6 +50,8 @@ class Operation(NamedTuple):
     channel: str = ""
     group: str = ""
     payload: bytes = b""
+    databases: tuple[str, ...] = ()
+    """For a message, the other databases that its sender may have used."""
 
 
 @dataclass(frozen=True)
@@ -105,11 +111,13 @@ class MessageTable:
     def _copy_to_normal_channels(self, group_sends: list[Operation], now_ms: int) -> None:
         memberships = self._rows().filter(kind=Kind.MEMBERSHIP, expires_ms__gt=now_ms)
         for group, channel in list(memberships.values_list("group_name", "channel").distinct()):
-            payloads = [send.payload for send in group_sends if send.group == group]
-            if not payloads:
+            sends = [send for send in group_sends if send.group == group]
+            if not sends:
                 continue
             room = max(0, self.capacity_of(channel) - self._queued(channel, now_ms).count())
-            copies = [Operation(Kind.QUEUED, channel, payload=data) for data in payloads[:room]]
+            copies = [
+                send._replace(kind=Kind.QUEUED, channel=channel, group="") for send in sends[:room]
+            ]
             if copies:
                 self._append(copies, now_ms)
 
@@ -120,11 +128,12 @@ class MessageTable:
 
     def _row(self, operation: Operation, now_ms: int, cluster_id: bytes) -> ChannelMessage:
         lifetime_s = self.group_expiry_s if operation.kind is Kind.MEMBERSHIP else self.expiry_s
+        positions = encode_positions(current_positions(operation.databases))
         return ChannelMessage(
             prefix=self.prefix,
             kind=operation.kind.value,
-            channel=operation.channel,
-            group_name=operation.group,
+            channel=operation.channel or positions,
+            group_name=operation.group or positions,
             sent_ms=now_ms,
             expires_ms=now_ms + int(1000 * lifetime_s),
             payload=operation.payload,
@@ -139,8 +148,8 @@ class MessageTable:
             return 0
         return self._queued(channel, self._current_time_ms()).count()
 
-    def claim(self, channel: str) -> bytes | None:
-        """Delete and return the oldest message of a normal channel, or return None."""
+    def claim(self, channel: str) -> tuple[bytes, str] | None:
+        """Delete a normal channel's oldest message, and return its payload and its positions."""
         if not self._queued(channel, self.applied_time_ms()).exists():
             return None
         queued = self._queued(channel, self._current_time_ms())
@@ -149,7 +158,7 @@ class MessageTable:
             with suppress(CommitUncertain):
                 deleted_count, _ = queued.filter(pk=row.pk, expires_ms=row.expires_ms).delete()
                 if deleted_count:
-                    return bytes(row.payload)
+                    return bytes(row.payload), row.group_name
         return None
 
     def _queued(self, channel: str, now_ms: int) -> QuerySet[ChannelMessage]:

@@ -168,7 +168,8 @@ class ChangeWhere:
     sql: str
     """The SQL after the table name (`SET ... WHERE ...`).
 
-    It must be accepted by `parse_deterministic_change()`.
+    It must be accepted by `parse_deterministic_change()`, or be one of the fixed statements in
+    `cache/blind.py`.
     """
     parameters: Row
     expected_rows: int | None = None

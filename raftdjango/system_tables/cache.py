@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import Statement
+from raftdjango.entries import Statement, Table
 from raftdjango.sql.schema import read_table
 
 if TYPE_CHECKING:
@@ -28,15 +28,21 @@ SCHEMA = (
     """CREATE TABLE IF NOT EXISTS raft_cache_usage (
         namespace text NOT NULL PRIMARY KEY,
         small_bytes integer NOT NULL, large_bytes integer NOT NULL)""",
+    """CREATE TABLE IF NOT EXISTS raft_cache_position (
+        bucket integer NOT NULL, alias text NOT NULL, cluster text NOT NULL,
+        log_index integer NOT NULL,
+        PRIMARY KEY (bucket, alias, cluster, log_index)) WITHOUT ROWID""",
 )
 CLEAR_SQL = "DELETE FROM raft_cache WHERE namespace = %s"
-_COLUMNS_BY_TABLE = {
-    "raft_cache": ["namespace", "name", "size", "is_large", "written", "expires", "value"],
-    "raft_cache_usage": ["namespace", "small_bytes", "large_bytes"],
-}
+ENTRIES = Table(
+    "raft_cache", ("namespace", "name", "size", "is_large", "written", "expires", "value"), (0, 1)
+)
+USAGE = Table("raft_cache_usage", ("namespace", "small_bytes", "large_bytes"), (0,))
+POSITIONS = Table("raft_cache_position", ("bucket", "alias", "cluster", "log_index"), (0, 1, 2, 3))
+_COLUMNS_BY_TABLE = {table.name: list(table.columns) for table in (ENTRIES, USAGE, POSITIONS)}
 CACHE_TABLES = tuple(_COLUMNS_BY_TABLE)
 _REPLICATED_STATEMENTS = (*SCHEMA, CLEAR_SQL.replace("%s", "?"))
-"""The statements that the cache replicates as SQL. Its other writes are replicated as rows."""
+"""The statements that the cache replicates as SQL. Its other operations name their table."""
 
 
 def is_cache_table(table: TableDefinition | None) -> bool:

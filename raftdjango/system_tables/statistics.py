@@ -22,6 +22,7 @@ OWN_TABLES = (
     *TABLES,
     "raft_channel_message",
     "raft_cache",
+    "raft_cache_position",
     "raft_cache_usage",
     "raft_file",
     "raft_file_piece",

@@ -5,6 +5,7 @@ from django.db import connection
 
 from raftdjango.cache import ReplicatedCache
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.system_tables.cache import CACHE_TABLES
 from tests.raftdjango.ops.missing_rows.test_plan import Backup, m, pytestmark, sql  # noqa: F401
 
 
@@ -17,7 +18,7 @@ def test_the_cache_table_is_rejected(m, tmp_path):  # noqa: F811
         with pytest.raises(OperationAborted, match="belongs to the cache"):
             backup.restore("raft_cache")
     finally:
-        sql("DROP TABLE raft_cache", "DROP TABLE raft_cache_usage")
+        sql(*[f"DROP TABLE {table}" for table in CACHE_TABLES])
 
 
 def test_a_project_table_named_raft_cache_is_restored(m, tmp_path):  # noqa: F811

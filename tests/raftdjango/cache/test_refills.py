@@ -1,0 +1,225 @@
+"""Which writes take effect when the caller cannot see the data that another writer had seen."""
+
+import asyncio
+from unittest import mock
+
+import pytest
+from django.contrib.auth.models import Group
+from django.contrib.sessions.backends.cache import SessionStore
+from django.core.signals import request_finished
+from django.db import connections, transaction
+
+from raftdjango.cache import database, refills
+from raftdjango.transaction import positions
+from raftdjango.transaction.positions import Position, Receiver
+from tests.raftdjango.cache.test_tables import query
+from tests.support.backend.helpers import elsewhere
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    pytest.mark.usefixtures("leave_no_tables"),
+]
+
+FAR_AHEAD = Position("default", "", 10**9)
+
+
+@pytest.fixture(autouse=True)
+def waits(monkeypatch):
+    """Enable positions for test databases. Each wait times out at once, and calls this mock."""
+    wait_applied = mock.Mock(return_value=False)
+    monkeypatch.setattr(positions, "component_overrides", {})
+    monkeypatch.setattr(positions, "wait_applied", wait_applied)
+    monkeypatch.setattr(positions, "WAIT_AGAIN_AFTER_S", 3600)
+    monkeypatch.setattr(refills, "CATCH_UP_TIMEOUT_S", 0)
+    monkeypatch.setattr(refills, "_receiver", Receiver())
+    monkeypatch.setattr(refills, "_shared_misses", {})
+    yield wait_applied
+    request_finished.send(None)
+
+
+def write_at(position, write):
+    with mock.patch.object(database, "current_positions", return_value=[position]):
+        write()
+
+
+def catch_up():
+    query("DELETE FROM raft_cache_position")
+    request_finished.send(None)
+
+
+@pytest.fixture
+def behind(cache):
+    """A cache that was cleared by a writer whose position this machine cannot reach."""
+    write_at(FAR_AHEAD, cache.clear)
+    return cache
+
+
+def test_a_page_with_many_fragments_waits_once_and_stores_none_of_them(behind, waits):
+    keys = [f"template.cache.{number}" for number in range(5)]
+    for key in keys:
+        assert behind.get(key) is None
+        behind.set(key, "old")
+    assert behind.get_many(keys) == {}
+    assert waits.call_count == 1
+
+
+def test_set_many_deletes_only_the_missed_keys(behind):
+    behind.set("history", [1])
+    assert behind.get("history") == [1]
+    assert behind.get("missed") is None
+    assert behind.set_many({"missed": 1, "history": [1, 2], "unread": 3}) == ["missed"]
+    assert behind.get_many(["missed", "history", "unread"]) == {"history": [1, 2], "unread": 3}
+
+
+def test_a_stale_refill_removes_a_value_that_was_stored_after_the_miss(behind):
+    assert behind.get("key") is None
+    behind._database.store({":1:key": b"concurrent."}, lambda: None)
+    behind.set("key", "old")
+    assert "key" not in behind
+
+
+def test_a_timestamp_is_stored_but_a_result_that_was_fetched_with_it_is_not(behind):
+    behind.set_many({"stamp": 2.0, "result": (1.0, "old")})
+    behind.get_many(["stamp", "result"])
+    behind.set_many({"stamp": 3.0, "result": (3.0, "old")})
+    assert behind.get_many(["stamp", "result"]) == {"stamp": 3.0}
+
+
+def test_an_outer_fragment_is_not_stored_if_an_inner_fragment_is_stale(cache):
+    write_at(FAR_AHEAD, lambda: cache.delete("inner"))
+    cache.get("outer")
+    cache.get("inner")
+    cache.set("outer", "old")
+    assert "outer" not in cache
+
+
+def test_the_writer_of_another_key_does_not_affect_a_reader(cache, waits):
+    write_at(FAR_AHEAD, lambda: cache.delete("unrelated"))
+    cache.get_or_set("key", 1)
+    assert cache.get("key") == 1
+    waits.assert_not_called()
+
+
+def test_a_miss_does_not_affect_the_next_request(behind):
+    behind.get("key")
+    request_finished.send(None)
+    behind.set("key", 1)
+    assert behind.get("key") == 1
+
+
+def test_synchronous_calls_in_async_code_store_no_stale_refill(cache):
+    async def view():
+        key = f"page{cache.get('generation')}"
+        cache.get(key)
+        cache.set(key, "old")
+
+    write_at(FAR_AHEAD, lambda: cache.set("generation", 2))
+    asyncio.run(view())
+    assert "page2" not in cache
+
+
+def test_locks_and_counters_stay_exact_after_a_stale_miss(behind):
+    behind.get("key")
+    assert behind.add("key", 5)
+    assert not behind.add("key", 5)
+    assert behind.get("key") is None
+    assert behind.incr("key") == behind.get("key") == 6
+
+
+@pytest.mark.parametrize(("current", "visible"), [("old", "old"), ("new", None)])
+def test_add_reveals_a_hidden_value_only_if_it_is_still_current(behind, current, visible):
+    behind.get("key")
+    behind.add("key", "old")
+    catch_up()
+    behind.get("key")
+    assert not behind.add("key", current)
+    assert behind.get("key") == visible
+
+
+def test_get_or_set_replaces_a_hidden_value(behind):
+    assert behind.get_or_set("key", "old") == "old"
+    catch_up()
+    assert behind.get_or_set("key", "new") == behind.get("key") == "new"
+
+
+def test_a_new_session_is_stored(behind, settings):
+    settings.SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+    session = SessionStore()
+    session.create()
+    session["user"] = 1
+    session.save()
+    assert SessionStore(session.session_key)["user"] == 1
+
+
+@pytest.mark.parametrize("has_written", [False, True])
+def test_a_transaction_with_an_older_snapshot_neither_waits_nor_refills(cache, waits, has_written):
+    def invalidate():
+        Group.objects.create(name="theirs")
+        cache.delete("key")
+
+    with transaction.atomic():
+        Group.objects.count()
+        if has_written:
+            Group.objects.create(name="mine")
+        connections["default"].replication.transaction.yield_lock()
+        elsewhere(invalidate)
+        cache.get("key")
+        cache.set("key", "old")
+        transaction.set_rollback(True)
+    assert "key" not in cache
+    waits.assert_not_called()
+
+
+def test_a_transaction_that_blocks_the_applier_does_not_wait(behind, waits):
+    with transaction.atomic():
+        Group.objects.create(name="mine")
+        assert behind.get("key") is None
+    waits.assert_not_called()
+
+
+def test_a_query_that_ran_before_a_successful_wait_is_not_cached(behind, waits, monkeypatch):
+    monkeypatch.setattr(refills, "RECENT_QUERY_S", 3600)
+    waits.return_value = True
+    count = Group.objects.count()
+    behind.get("key")
+    behind.set("key", count)
+    assert "key" not in behind
+
+
+@pytest.mark.parametrize(
+    "change", [{"cluster": "another"}, {"alias": "unknown"}, {"alias": "plain"}]
+)
+def test_a_position_in_another_log_is_ignored(cache, waits, change, monkeypatch):
+    monkeypatch.setattr(positions, "_SELECT_APPLIED", "SELECT 'this cluster', 1000000")
+    write_at(FAR_AHEAD._replace(**change), cache.clear)
+    cache.get_or_set("key", 1)
+    assert cache.get("key") == 1
+    waits.assert_not_called()
+
+
+def test_a_position_beyond_the_end_of_the_log_is_checked_once(behind, waits, monkeypatch):
+    monkeypatch.setattr(refills, "CATCH_UP_TIMEOUT_S", 60)
+    behind.get("key")
+    behind.get_or_set("key", 1)
+    assert behind.get("key") == 1
+    assert waits.call_count == 1
+
+
+def test_a_bucket_keeps_only_its_highest_position(cache):
+    for index in [1, 3, 2, 4]:
+        write_at(FAR_AHEAD._replace(log_index=index), lambda: cache.set("key", 1))
+        if index == 2:
+            assert query("SELECT max(log_index) FROM raft_cache_position") == [(3,)]
+    assert query("SELECT log_index FROM raft_cache_position") == [(4,)]
+
+
+def test_a_transaction_marks_all_its_keys_again_in_one_commit(cache):
+    proposer = connections["other"].replication.proposer
+    with transaction.atomic():
+        cache.delete("first")
+        Group.objects.create(name="mine")
+        cache.set("second", 1)
+        commits = proposer.commit_count
+    assert proposer.commit_count == commits + 1
+    index = connections["default"].replication.last_index
+    assert query("SELECT log_index FROM raft_cache_position") == [(index,), (index,)]

@@ -1,0 +1,143 @@
+"""A shop that caches one price. These functions also run on release 0.5."""
+
+import asyncio
+import random
+from pathlib import Path
+
+from asgiref.sync import async_to_sync, sync_to_async
+from channels.layers import get_channel_layer
+from django.core.cache import cache, caches
+from django.core.signals import request_finished
+from django.db import connections, transaction
+
+from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
+from tests.support.project.models import Account
+
+
+def call(method, *arguments):
+    return getattr(cache, method)(*arguments)
+
+
+def price():
+    return Account.objects.get(name="price").balance
+
+
+def set_price(value):
+    Account.objects.update_or_create(name="price", defaults={"balance": value})
+
+
+def set_price_and_delete_before_the_commit(value, key):
+    with transaction.atomic():
+        set_price(value)
+        cache.delete(key)
+
+
+# Each of the following pages caches the price in its own way, and is named after its key.
+
+
+def plain(key="plain"):
+    value = cache.get(key)
+    if value is None:
+        value = price()
+        cache.set(key, value)
+    return value
+
+
+def added():
+    value = cache.get("added")
+    if value is None:
+        value = price()
+        cache.add("added", value)
+    return value
+
+
+def default():
+    return cache.get_or_set("default", price)
+
+
+def early():
+    return plain("early")
+
+
+def atomic():
+    with transaction.atomic():
+        return plain("atomic")
+
+
+def generation():
+    return plain(f"generation{cache.get('generation')}")
+
+
+def stamp():
+    found = cache.get_many(["stamp", "result"])
+    if "result" in found and found["result"][0] == found.get("stamp"):
+        return found["result"][1]
+    value = price()
+    cache.set_many({"result": (found.get("stamp"), value)})
+    return value
+
+
+@async_to_sync
+async def gathered():
+    (value,) = await asyncio.gather(cache.aget("gathered"))
+    if value is None:
+        value = await sync_to_async(price)()
+        await cache.aset("gathered", value)
+    return value
+
+
+def visit(pages):
+    """Request each page, and return the prices that the pages show."""
+    prices = {}
+    for page in pages:
+        prices[page] = globals()[page]()
+        request_finished.send(None)
+    return prices
+
+
+def wait_patiently(path):
+    """Lift the timeouts of readers, and create a file as soon as a reader waits for a position."""
+    from raftdjango.cache import refills
+    from raftdjango.channels import endpoint
+
+    refresh = ConsistencyTracker.refresh
+
+    def report_and_refresh(self, timeout_s):
+        Path(path).touch()
+        return refresh(self, timeout_s)
+
+    refills.CATCH_UP_TIMEOUT_S = 120
+    endpoint.SENDER_TIMEOUT_S = 120
+    ConsistencyTracker.refresh = report_and_refresh
+
+
+def price_under_lock():
+    return cache.add("lock", 1) and price()
+
+
+def layer(method, *arguments):
+    return async_to_sync(getattr(get_channel_layer(), method))(*arguments)
+
+
+def price_after_message(channel):
+    assert layer("receive", channel) == {"type": "changed"}
+    return price()
+
+
+def churn(count):
+    """Write to the small cache, and check its totals and its size after every write."""
+    small = caches["small"]
+    for _ in range(count):
+        write = random.choice([small.set, small.set, small.set, small.add])
+        value = bytes(random.choice([700, 3000, 7000]))
+        write(f"key{random.randrange(40)}", value, random.choice([None, 60, 0.01]))
+        with connections["cache"].cursor() as cursor:
+            cursor.execute(
+                "SELECT small_bytes, large_bytes, total(size * (1 - is_large)), "
+                "total(size * is_large) FROM raft_cache_usage LEFT JOIN raft_cache "
+                "USING (namespace) WHERE namespace = 'small' GROUP BY namespace"
+            )
+            for row in cursor.fetchall():
+                assert row[:2] == row[2:]
+                # On a busy machine, a replayed transaction may exceed the limit by one entry.
+                assert sum(row[:2]) < 2 * 65536

@@ -4,7 +4,6 @@
 * `rows.py` is the leader's table of row locks.
 * `node.py` requests locks from the leader on behalf of one machine's application processes.
 * `fairness.py` limits how long and how often a slow machine may delay the other machines.
-* `limits.py` defines the time and size limits.
 
 This package performs no I/O, so tests can run the same code without a raftnode.
 

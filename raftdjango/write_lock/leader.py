@@ -23,15 +23,15 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.entries import MalformedCommand, WaitPolicy, member_name
 from raftdjango.entries.locked_rows import PackedRowId, decode_locked_rows, is_write
-from raftdjango.wire.peer_pb2 import LockMessage
-from raftdjango.wire.placement import NotAppended
-from raftdjango.write_lock.limits import (
+from raftdjango.wire.lock_limits import (
     DEFAULT_HOLD_LIMIT_S,
     LOCKED_ROWS_MAX,
     LOCKED_ROWS_TOTAL_MAX,
     LOCKING_TRANSACTIONS_MAX,
     ROW_LOCK_TIMEOUT_S,
 )
+from raftdjango.wire.peer_pb2 import LockMessage
+from raftdjango.wire.placement import NotAppended
 from raftdjango.write_lock.rows import RowLocks, RowsResult
 
 if TYPE_CHECKING:

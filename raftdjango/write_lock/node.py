@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from raftdjango.wire.application_pb2 import LockState
+from raftdjango.wire.lock_limits import LOCK_BYTES_MAX, LOCKING_TRANSACTIONS_MAX
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.fairness import LockFairness
 from raftdjango.write_lock.leader import SILENCE_TIMEOUT_S, LockManager, LockManagerHost
-from raftdjango.write_lock.limits import LOCK_BYTES_MAX, LOCKING_TRANSACTIONS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -2,7 +2,7 @@
 
 A request waits for all transactions that hold, or are already waiting for, any of the same rows.
 A request that would cause a deadlock is rejected, so at least one transaction can always proceed.
-`leader.py` releases the locks that exceed the time limit in `limits.py`.
+`leader.py` releases the locks that exceed the time limit in `wire/lock_limits.py`.
 """
 
 from __future__ import annotations

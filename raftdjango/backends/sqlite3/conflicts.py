@@ -10,7 +10,7 @@ from raftdjango.backends.sqlite3.transaction_state import VoluntaryYield
 from raftdjango.exceptions import ConstraintConflict, TransactionConflict
 from raftdjango.sql.row_names import row_name
 from raftdjango.wire.application_pb2 import LockEvent
-from raftdjango.write_lock.limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 if TYPE_CHECKING:
     import sqlite3

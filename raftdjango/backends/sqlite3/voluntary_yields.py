@@ -16,7 +16,7 @@ from raftdjango.backends.sqlite3 import conflicts
 from raftdjango.backends.sqlite3.capture.journal import changed_rows
 from raftdjango.backends.sqlite3.transaction_state import Phase, VoluntaryYield, exclusive
 from raftdjango.entries import WaitPolicy
-from raftdjango.write_lock.limits import LOCKED_ROWS_MAX
+from raftdjango.wire.lock_limits import LOCKED_ROWS_MAX
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.routing import StatementRouter

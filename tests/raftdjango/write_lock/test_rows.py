@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock import leader, node
-from raftdjango.write_lock.limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.write_lock.node import RESEND_INTERVAL_S
 from tests.raftdjango.write_lock.faults import deliver, hold_back, is_lock_message, overhear
 from tests.raftdjango.write_lock.workers import SENT_BACK, applied, is_idle, locks

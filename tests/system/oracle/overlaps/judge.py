@@ -7,7 +7,7 @@ import sqlite3
 from collections import Counter
 from contextlib import closing
 
-from raftdjango.write_lock.limits import ROW_LOCK_TIMEOUT_S
+from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 
 ALIASES, KEYS = ["default", "other"], [1, 2, 3]
 LOCKS = {"lock": {}, "skip_locked": {"skip_locked": True}, "nowait": {"nowait": True}}

@@ -50,3 +50,8 @@ class RaftDjangoConfig(AppConfig):
         # If this version of Django is missing a name that it needs, a system check reports that.
         with suppress(ImportError, AttributeError):
             import raftdjango.backends.sqlite3.compiler  # noqa: F401
+
+            if apps.is_installed("cachalot"):
+                from raftdjango.cache.cachalot import postpone_invalidations
+
+                postpone_invalidations()

@@ -1,6 +1,9 @@
 """A Django cache backend that stores its entries in a replicated database.
 
 * `backend.py` implements Django's cache API.
+* `redis_methods.py` adds django-redis's methods, with the help of `locks.py` and `patterns.py`.
+* `throttling.py` has exact throttles for Django REST framework.
+* `cachalot.py` corrects the timing of django-cachalot's invalidations.
 * `failures.py` decides which failures are hidden from the caller.
 * `event_loop.py` moves the queries of async callers to another thread.
 * `database.py` runs reads and transactions on the cache's database.
@@ -15,5 +18,6 @@
 """
 
 from raftdjango.cache.backend import ReplicatedCache, ValueTooLarge
+from raftdjango.cache.locks import LockError, LockNotOwnedError
 
-__all__ = ["ReplicatedCache", "ValueTooLarge"]
+__all__ = ["LockError", "LockNotOwnedError", "ReplicatedCache", "ValueTooLarge"]

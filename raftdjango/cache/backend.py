@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 from django.contrib.sessions.backends.base import UpdateError
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT
 from django.db import DatabaseError
 from django.utils.functional import cached_property
 
@@ -23,11 +23,12 @@ from raftdjango.cache import refills, tables
 from raftdjango.cache.database import CacheDatabase
 from raftdjango.cache.failures import FailurePolicy, is_page_key
 from raftdjango.cache.options import ENTRIES_MIN, ENTRY_BYTES_MAX, parse_location, parse_options
+from raftdjango.cache.redis_methods import RedisMethods
 from raftdjango.cache.sessions import SessionEngine, engine_of
 from raftdjango.exceptions import CommitUncertain
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from raftdjango.cache.tables import CacheWriter
 
@@ -42,7 +43,7 @@ class ValueTooLarge(ValueError):
     """A value exceeds the cache's size limit for a single entry. The cache was not changed."""
 
 
-class ReplicatedCache(BaseCache):
+class ReplicatedCache(RedisMethods):
     """A cache that all machines share. Reads are local, and writes are atomic and replicated."""
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
@@ -51,6 +52,7 @@ class ReplicatedCache(BaseCache):
         super().__init__({**params, "OPTIONS": {}})
         self._location = location
         self._options = params.get("OPTIONS", {})
+        self._reverse_key_function = params.get("REVERSE_KEY_FUNCTION")
 
     @cached_property
     def _database(self) -> CacheDatabase:
@@ -176,6 +178,23 @@ class ReplicatedCache(BaseCache):
             self._failures.attempt(partial(self._database.try_write, add))
         return self.get(key, default, version)  # Another process may have added its value first.
 
+    def _try_update(self, key: Any, update: Callable[[Any], Any], timeout: Any) -> None:
+        """Atomically replace a value with `update(value)`, for the throttles in `throttling.py`.
+
+        The function receives None for a missing value, and returns None to change nothing. It is
+        called again after a conflict.
+        """
+        full_key = self.make_and_validate_key(key)
+
+        def replace(writer: CacheWriter) -> None:
+            entry = writer.find(full_key)
+            value = update(None if entry is None else _deserialize(entry.value))
+            if value is not None:
+                writer.put(full_key, self._serialize(full_key, value), self._expiry(timeout))
+
+        database = self._database
+        self._failures.attempt(partial(database.try_write, partial(database.write, replace)))
+
     def _try_store(self, values: dict[str, bytes], timeout: Any) -> bool:
         database = self._database
         return database.try_write(partial(database.store, values, partial(self._expiry, timeout)))
@@ -254,12 +273,24 @@ class ReplicatedCache(BaseCache):
 
         return self._database.write(store)
 
-    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
-        """Atomically add `delta` to a value and return the result. The expiry time is unchanged."""
+    def incr(
+        self,
+        key: Any,
+        delta: int = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> Any:
+        """Atomically add `delta` to a value and return the result. The expiry time is unchanged.
+
+        As in django-redis, `ignore_key_check` creates a missing counter, which never expires.
+        """
         full_key = self.make_and_validate_key(key, version)
 
         def increment(writer: CacheWriter) -> Any:
             entry = writer.find(full_key)
+            if entry is None and ignore_key_check:
+                entry = tables.Entry(self._serialize(full_key, 0), expires=None)
             if entry is None:
                 return _MISSING  # Don't raise yet, because only the commit confirms this result.
             value = _deserialize(entry.value) + delta

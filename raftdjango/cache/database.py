@@ -73,6 +73,15 @@ class CacheDatabase:
         refills.observe(values, positions)
         return values
 
+    @outside_event_loop
+    def query(self, sql: str, *params: Any) -> list[Any]:
+        """Query the local database without waiting for writers. The namespace precedes `params`."""
+        try:
+            return self._query_through_backend(sql, [self.options.namespace, *params])
+        except OperationalError as error:
+            tables.raise_unless_missing_table(error)
+            return []
+
     def _read_value(self, query: marks.Query, key: str) -> bytes | None:
         try:
             rows = query(tables.SELECT_VALUE, (self.options.namespace, key, tables.now()))

@@ -39,6 +39,8 @@ ROW_OVERHEAD_BYTES = 100
 SMALL_ENTRY_BYTES_MAX = 1024
 HIDDEN_SUFFIX = b"?"
 """Follows a value that reads must not return. A pickle ends with a period, and ignores the rest."""
+PIN_OFFSET_S = 3e9
+"""Added to the write time of a pinned entry, so that it sorts after all other entries."""
 SHRINK_BYTES_PER_WRITE = 16 * 1024
 """Extra space that a write frees if the cache exceeds its limit, as when `MAX_BYTES` is lowered."""
 
@@ -180,11 +182,18 @@ class CacheWriter:
         self.read_buckets.add(marks.bucket_of(key))
         self.written_buckets.add(marks.bucket_of(key))
         self._cursor.execute(
-            "UPDATE raft_cache SET expires = %s, written = %s "
+            "UPDATE raft_cache SET expires = %s, written = max(written, %s) "
             "WHERE namespace = %s AND name = %s AND (expires IS NULL OR expires > %s)",
             [expires, now(), self._namespace, key, now()],
         )
         return bool(self._cursor.rowcount)
+
+    def pin(self, key: str) -> None:
+        """Make an entry the last of its size class to be evicted, until it is replaced."""
+        self._cursor.execute(
+            "UPDATE raft_cache SET written = %s WHERE namespace = %s AND name = %s",
+            [now() + PIN_OFFSET_S, self._namespace, key],
+        )
 
     def remove(self, key: str) -> bool:
         """Delete an entry. Return False if the entry was missing or had expired."""
@@ -205,11 +214,15 @@ class CacheWriter:
 
     def remove_all(self) -> None:
         """Delete all entries in the namespace."""
-        self.written_buckets.add(marks.ALL_KEYS)
+        self.mark_all_keys()
         # Replicate the statement, because the deleted rows may exceed the transaction size limit.
         with self._cursor.db.replication.as_statements():
             self._query(CLEAR_SQL)
         self._query("DELETE FROM raft_cache_usage WHERE namespace = %s")
+
+    def mark_all_keys(self) -> None:
+        """Treat this write as an invalidation of every key (see `marks.py`)."""
+        self.written_buckets.add(marks.ALL_KEYS)
 
     def change_marks(self, changes: marks.MarkChanges) -> None:
         """Record the writer's positions."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from raftdjango.checks.archive import check_archive
 from raftdjango.checks.backups import check_backups
+from raftdjango.checks.cache_libraries import check_cachalot, check_filling_apps, check_throttles
 from raftdjango.checks.caches import check_caches
 from raftdjango.checks.channel_layers import check_channel_layers
 from raftdjango.checks.commands import check_commands
@@ -39,6 +40,7 @@ from raftdjango.checks.web_server import check_health_url, check_static_files
 __all__ = [
     "check_archive",
     "check_backups",
+    "check_cachalot",
     "check_caches",
     "check_channel_layers",
     "check_commands",
@@ -47,6 +49,7 @@ __all__ = [
     "check_deployment",
     "check_directories",
     "check_django",
+    "check_filling_apps",
     "check_health_url",
     "check_leftover_tables",
     "check_middleware",
@@ -59,5 +62,6 @@ __all__ = [
     "check_static_files",
     "check_stock_engine",
     "check_storages",
+    "check_throttles",
     "check_unadopted_files",
 ]

@@ -49,6 +49,7 @@ def test_a_fragment_does_not_make_a_reading_transaction_depend_on_a_majority(cac
     [
         lambda cache, key: cache.delete(key),
         lambda cache, key: cache.delete_many([key]),
+        lambda cache, key: cache.delete_pattern("template.*"),
         lambda cache, key: cache.clear(),
     ],
 )

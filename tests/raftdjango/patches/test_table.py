@@ -38,6 +38,7 @@ OF_OTHERS = {
 }
 """Private names that Django has too, but that the product uses on other objects."""
 SETS_BY_VARIABLE = {
+    "cache/cachalot.py": "the classes in our own compiler module",
     "celery/pauses.py": "attributes of a task",
     "management/migration_transaction.py": "Migration.apply and unapply, which are in the table",
     "middleware/decorators.py": "our own marker on a view",

@@ -6,10 +6,12 @@ import os
 import signal
 import socket
 import subprocess
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+from tests.support.harness.ports import free_ports
+from tests.support.needs import find
 from tests.support.waiting import wait_until
 
 
@@ -72,3 +74,13 @@ class Server:
 
     def close(self) -> None:
         self.kill()
+
+
+@contextmanager
+def running_redis(directory: Path) -> Iterator[str]:
+    """Run an empty Redis server, and yield its URL."""
+    (port,) = free_ports(1)
+    command = [find("redis-server"), "--port", str(port), "--bind", "127.0.0.1", "--save", ""]
+    with closing(Server(command, port=port, log=directory / "redis.log", cwd=directory)) as server:
+        server.start()
+        yield f"redis://127.0.0.1:{port}"

@@ -27,6 +27,7 @@ from django.core.signals import request_finished, request_started
 from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.cache import tables
 from raftdjango.transaction.positions import Position, Receiver
 
 if TYPE_CHECKING:
@@ -163,7 +164,18 @@ def _is_stale(key: str, value: object) -> bool:
     outcome = outcome_of(key)
     if outcome is Outcome.STALE_HIT:
         return not isinstance(value, int | float | str | bytes)
-    return outcome is Outcome.STALE_MISS
+    return outcome is Outcome.STALE_MISS and not _is_request_history(value)
+
+
+def _is_request_history(value: object) -> bool:
+    """Return whether a value is a list that contains only the current time.
+
+    The rate limits of django-allauth and REST framework record a client's first request this way.
+    If that write became a deletion, a machine that is behind would allow unlimited requests.
+    """
+    if not isinstance(value, list) or len(value) != 1:
+        return False
+    return isinstance(value[0], float) and abs(tables.now() - value[0]) < LOOKUP_LIFETIME_S
 
 
 def _forget(keys: Collection[str]) -> None:

@@ -24,6 +24,7 @@ from asgiref.sync import iscoroutinefunction
 from django.db import Error, OperationalError, connections, router, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.client.own_writes import unrecorded
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost, LockNotAcquired
@@ -298,6 +299,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
                 f"the database {held.using!r}. {advice}"
             ) from error
 
+    @untraced()
     def _wait(self, held: HeldLock) -> None:
         deadline = None if self.timeout is None else time.monotonic() + self.timeout
         while not held.is_first():
@@ -342,6 +344,7 @@ class _LeaseRenewer:
                 error,
             )
 
+    @untraced()
     def _run(self) -> None:
         held = self._held_lock
         interval_s = held.lease_s / RENEWALS_PER_LEASE

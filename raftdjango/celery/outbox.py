@@ -30,6 +30,7 @@ from django.db import router, transaction
 from kombu.exceptions import OperationalError, SerializationError, SerializerNotInstalled
 from kombu.utils.json import dumps, loads
 
+from raftdjango.celery.blocked_results import record_uncommitted, required_ids
 from raftdjango.celery.broker import broker_alias
 from raftdjango.celery.changes import ChangeQueue, ChangeTask
 from raftdjango.celery.models import Message
@@ -77,8 +78,11 @@ def send(signature: Signature) -> AsyncResult:
         # The open transactions are on databases without an outbox. Wait for them to commit, so
         # that the task is not sent if they roll back.
         after_commits(save, aliases)
+        for alias in aliases:
+            record_uncommitted(alias, required_ids(result))
     else:
         save()
+        record_uncommitted(outbox, required_ids(result))
     return result
 
 

@@ -18,6 +18,7 @@ from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.celery import on_commit, reuse
+from raftdjango.celery.blocked_results import reject_blocked_joins, reject_blocked_waits
 from raftdjango.celery.broker import SCHEME, broker_alias, sending
 from raftdjango.patches.table import Feature
 from raftdjango.shards.databases import all_shards
@@ -148,6 +149,16 @@ FEATURES = (
         patches={
             "celery.canvas:group.apply_async": sending.batch_group,
             "celery.canvas:chord.apply_async": sending.batch_chord,
+        },
+    ),
+    CeleryFeature(
+        "detect a wait for a result that the caller's transaction blocks",
+        patches={
+            "celery.backends.base:SyncBackendMixin.wait_for_pending": reject_blocked_waits,
+            "celery.backends.base:SyncBackendMixin.iter_native": reject_blocked_waits,
+            "celery.backends.asynchronous:AsyncBackendMixin.wait_for_pending": reject_blocked_waits,
+            "celery.backends.asynchronous:AsyncBackendMixin.iter_native": reject_blocked_waits,
+            "celery.result:ResultSet.join": reject_blocked_joins,
         },
     ),
     CeleryFeature(

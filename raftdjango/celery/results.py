@@ -12,6 +12,7 @@ import logging
 import sys
 import time
 from contextlib import suppress
+from contextvars import copy_context
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ from django.db import IntegrityError, connections, router, transaction
 from django_celery_results.backends.database import DatabaseBackend, trigger_callback
 from django_celery_results.models import ChordCounter, TaskResult
 
+from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.celery.broker.sending import current_batch
 from raftdjango.celery.broker.worker import WorkerProcessState, defer_until_task_ends
 from raftdjango.exceptions import (
@@ -61,6 +63,13 @@ class ResultBackend(DatabaseBackend):  # type: ignore[misc]
             # Inside a transaction a retry can't succeed, because the whole transaction has failed.
             return not _is_in_transaction()
         return bool(super().exception_safe_to_retry(exc))
+
+    def wait_for(self, *args: Any, **kwargs: Any) -> Any:
+        """Poll for a result, hiding all queries from tracers except those of the callback."""
+        if callback := kwargs.get("on_interval"):
+            kwargs["on_interval"] = partial(copy_context().run, callback)
+        with untraced():
+            return super().wait_for(*args, **kwargs)
 
     def chord_error_from_stack(self, *args: Any, **kwargs: Any) -> Any:
         """Mark a chord as failed, unless a replication error has occurred inside a transaction.

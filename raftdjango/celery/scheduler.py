@@ -28,6 +28,7 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler
 
+from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.celery.due_times import DueEntry
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
@@ -119,6 +120,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
                 # if the signal arrived during an SQLite callback.
                 raise SystemExit
 
+    @untraced()
     def _tick(self) -> float:
         try:
             self._maintain_subscriptions()

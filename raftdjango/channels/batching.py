@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from django.db import connections
 
+from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.events.broadcasts import BATCH_SIZE
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class BatchThread(Generic[T]):
             self._condition.notify()
             return self._thread
 
+    @untraced()
     def _run(self) -> None:
         try:
             while self._wait_for_requests():

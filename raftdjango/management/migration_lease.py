@@ -17,6 +17,7 @@ from django.db import connections
 
 from raftdjango.backends.sqlite3.apply_errors import MIGRATION_LOCK_LOST, raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.conf import get_settings
 from raftdjango.entries import FORMAT_VERSION, MigrationLock
 from raftdjango.exceptions import (
@@ -177,6 +178,7 @@ def long_entry(replication: Replication) -> LongEntryStatus | None:
         return None
 
 
+@untraced()
 def current_holder(replication: Replication) -> bytes:
     """Return the id of the lock's holder, or `NO_HOLDER` if the lock appears to be free.
 

@@ -142,6 +142,8 @@ FEATURES = (
                 "create_cursor",
                 "get_connection_params",
                 "get_new_connection",
+                "make_cursor",
+                "queries_logged",
                 "set_autocommit",
                 "set_rollback",
                 "wrap_database_errors",
@@ -161,7 +163,7 @@ FEATURES = (
                 "db.backends.base.base#", "atomic_blocks", "commit_on_exit", "needs_rollback"
             ),
             *_prefixed("db.backends.sqlite3.base#", "init_commands", "transaction_mode"),
-            *_prefixed("db.backends.utils:", "debug_transaction", "strip_quotes"),
+            *_prefixed("db.backends.utils:", "CursorWrapper", "debug_transaction", "strip_quotes"),
             "db.backends.sqlite3.base:FORMAT_QMARK_REGEX",
         ),
         protects_data=True,

@@ -55,6 +55,7 @@ connection.py         a thread-safe `sqlite3` connection that cannot bypass repl
 database_file.py      detects a corrupt or replaced file
 iterator.py           the cursors for `QuerySet.iterator()`
 reuse.py              keeps the SQLite connection open between requests
+tracing.py            hides raftdjango's own polling from tracers and query logs
 forking.py            closes the connections that a forked child inherits
 
 Django's other extension points:

@@ -23,7 +23,7 @@ from django.db.backends.sqlite3 import base as sqlite3
 from django.utils.functional import cached_property, classproperty
 from django.utils.module_loading import import_string
 
-from raftdjango.backends.sqlite3 import forking
+from raftdjango.backends.sqlite3 import forking, tracing
 from raftdjango.backends.sqlite3.capture.guard import Guard
 from raftdjango.backends.sqlite3.client import DatabaseClient
 from raftdjango.backends.sqlite3.connection import LockedConnection
@@ -162,6 +162,17 @@ class ReplicatedDatabaseWrapperMixin:
         cursor.connection = self.connection
         cursor.execute_statement = self.replication.transaction.execute
         return cursor
+
+    @property
+    def queries_logged(self) -> bool:
+        """Whether Django logs queries. It never logs raftdjango's polling (see `tracing.py`)."""
+        return bool(super().queries_logged) and tracing.is_traced()  # type: ignore[misc]
+
+    def make_cursor(self, cursor: Any) -> Any:
+        """Wrap a cursor whose queries are not logged."""
+        if tracing.is_traced():
+            return super().make_cursor(cursor)  # type: ignore[misc]
+        return tracing.UntracedCursorWrapper(cursor, self)
 
     def chunked_cursor(self) -> Any:
         """Return a memory-efficient cursor for `QuerySet.iterator()`. See `iterator.py`."""

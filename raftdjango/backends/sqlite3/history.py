@@ -99,7 +99,7 @@ class HistoryStep:
         return parse(self.sql).kind
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class History:
     """The statements that a transaction has executed so far."""
 

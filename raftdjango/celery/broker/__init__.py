@@ -11,6 +11,7 @@ The broker URL is `raftdjango://`, or `raftdjango://ALIAS` to select the databas
 * `leases.py` detects dead workers, and `poison_check.py` detects messages that crash workers.
 * `cancelling.py` deletes revoked and cancelled tasks.
 * `command.py` implements `celery queues`.
+* `redis_client.py` reports queue lengths to apps that assume a Redis broker.
 * `foreign_options.py` finds settings that only apply to other brokers.
 """
 

@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING
 from django.db import Error, connections, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.celery.broker import notices, poison_check, queues
 from raftdjango.celery.broker.leases import Leases
 from raftdjango.celery.broker.poison_check import PoisonCheck
@@ -214,6 +215,7 @@ class Holder:
         """Return the held messages as a new list, which any thread can safely iterate over."""
         return list(self.held.copy().values())
 
+    @untraced()
     def _run(self) -> None:
         with self._listening:
             self._step_until_closed()

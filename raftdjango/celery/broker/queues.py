@@ -138,6 +138,15 @@ def waiting(using: str, queue: str) -> QuerySet[QueuedTask]:
     return _rows(using).filter(state__in=(State.SCHEDULED, State.READY), queue=queue)
 
 
+def count_due(using: str, queue: str) -> int:
+    """Return the number of messages in a queue that are ready or due, in the local database."""
+    now = connections[using].ops.adapt_datetimefield_value(timezone.now())
+    count = f"SELECT count(*) FROM {TABLE} WHERE queue = ? AND state ="  # noqa: S608
+    sql = f"SELECT ({count} {State.READY}) + ({count} {State.SCHEDULED} AND due_at <= ?)"
+    with local_database(using) as database:
+        return int(database.execute(sql, (queue, queue, now)).fetchall()[0][0])
+
+
 def has_work(using: str, queue_names: Sequence[str]) -> bool:
     """Return whether any of the queues has a message that is ready or due.
 

@@ -34,6 +34,7 @@ from kombu.utils.json import loads
 
 from raftdjango import __version__
 from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.celery.blocked_results import record_uncommitted
 from raftdjango.celery.broker import (
     PREFIX,
     SCHEME,
@@ -44,6 +45,7 @@ from raftdjango.celery.broker import (
 )
 from raftdjango.celery.broker.cancelling import parse_revocation
 from raftdjango.celery.broker.holder import Disposition, HeldMessage, Holder
+from raftdjango.celery.broker.redis_client import RedisClient
 from raftdjango.celery.broker.sending import batched, current_batch, write_with_retry
 from raftdjango.celery.broker.worker import (
     SHUTDOWN_TIMEOUT_S,
@@ -93,6 +95,7 @@ class Channel(virtual.Channel):
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self.using = connection.using
+        self.client = RedisClient(self.using)
         self._pid = os.getpid()
         self._receivers_by_queue: dict[str, Callable[[Any], None]] = {}
         self._no_ack_queues: set[str] = set()
@@ -232,6 +235,9 @@ class Channel(virtual.Channel):
         if in_atomic_block and defer_until_task_ends(message["headers"], write):
             return
         write()
+        # Version 1 of Celery's message protocol has no header with the task ID.
+        if not is_result and (task_id := message["properties"].get("correlation_id")):
+            record_uncommitted(self.using, [task_id])
 
     def _write(self, write: Callable[[], None]) -> None:
         write_with_retry(self.using, write)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import ExitStack
 from unittest import mock
 
 import pytest
@@ -65,6 +66,26 @@ def test_others_write_meanwhile_and_get_other_keys(mode):
         theirs = elsewhere(lambda: open_account("theirs"))
     stored = dict(Booking.objects.values_list("pk", "account__name"))
     assert stored == {mine.pk: "mine", theirs.pk: "theirs"}
+
+
+def test_late_commit_without_the_lock_never_shares_a_key():
+    propose = connection.replication.transaction.committer.propose
+    yielder = ExitStack()
+
+    def create_and_yield():
+        create("yielder")
+        yield_lock()
+
+    def propose_late(write_set):
+        lose_lock()
+        yielder.enter_context(kept_open(create_and_yield))
+        return propose(write_set)
+
+    with mock.patch.object(propose.__self__, "propose", propose_late), transaction.atomic():
+        create("late")
+    with pytest.raises(TransactionConflict):
+        yielder.close()
+    assert names() == ["ada", "late"]
 
 
 def test_key_is_not_reused_after_a_rollback():

@@ -26,8 +26,13 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--clients", type=int, default=6, help="of all nodes together")
     parser.add_argument("--replicas", action="store_true", help="put the clients on replicas")
-    parser.add_argument("--modes", nargs="+", choices=["IMMEDIATE", "unset", "DEFERRED", "mixed"])
-    parser.add_argument("--faults", nargs="+", choices=["none", "lock", "kill"])
+    parser.add_argument(
+        "--previous-release", action="store_true", help="run it on one node and half of the clients"
+    )
+    parser.add_argument(
+        "--modes", nargs="+", choices=["IMMEDIATE", "unset", "KEEP_LOCK", "DEFERRED", "mixed"]
+    )
+    parser.add_argument("--faults", nargs="+", choices=["none", "yields", "lock", "kill"])
     parser.add_argument("--mistake", choices=MISTAKES, default="", help="plant it in the workers")
     parser.add_argument("--judge", type=Path, help="no run: judge the folder of a round again")
     options = parser.parse_args()
@@ -42,7 +47,13 @@ def main() -> int:
     directory, until = Path(tempfile.mkdtemp(prefix="oracle-")), time.monotonic() + options.seconds
     tell(f"seed {options.seed}, in {directory}")
     with closing(
-        Run(directory, options.seed, options.clients, on_replicas=options.replicas)
+        Run(
+            directory,
+            options.seed,
+            options.clients,
+            on_replicas=options.replicas,
+            with_previous_release=options.previous_release,
+        )
     ) as run:
         run.start()
         for number, (mode, faults) in enumerate(cycle(kinds), 1):

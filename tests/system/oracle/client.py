@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import sqlite3
 import time
-from collections.abc import Callable
-from contextlib import closing, nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from itertools import count
 from random import Random
 from typing import Any
@@ -14,10 +14,11 @@ from unittest import mock
 
 from django.conf import settings
 from django.db import connection
+from django.db.transaction import atomic
 from django.test import override_settings
 
 from raftdjango import transaction
-from raftdjango.backends.sqlite3 import large_inserts
+from raftdjango.backends.sqlite3 import executor, large_inserts
 from raftdjango.client.own_writes import recording
 from raftdjango.client.socket import SocketClient
 from raftdjango.consistency import last_write, linearizable
@@ -30,16 +31,20 @@ from tests.system.oracle import schema
 from tests.system.oracle.faults import STALL_S, Faults
 from tests.system.oracle.history import Record, Round
 from tests.system.oracle.mistakes import MISTAKES
+from tests.system.oracle.models import Booking, Key, Sample
 from tests.system.oracle.program import Program
+from tests.system.oracle.yields import HAS_YIELD_LOCK, before_each_query, yield_and_pause
 
 HINTED = {f"oracle_{name}": "id" for name in ("author", "book", "booking", "note", "sample")}
 HINTED["oracle_novel"] = "book_ptr_id"
 SETTINGS = {
     # A busy machine is neither to cost a holder its lock, nor to have a worker begin without it.
     "none": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
+    "yields": {"LOCK_YIELD_MS": 5000, "ELECTION_TIMEOUT_MS": 5000},
     "lock": {},
     "kill": {"COMMIT_TIMEOUT_S": 1.0},  # An election outlasts this, so outcomes are uncertain.
 }
+_open_blocks = ExitStack()
 
 
 def create() -> bool:
@@ -71,12 +76,16 @@ def work(conditions: dict[str, Any], name: str, journal: str, until: float) -> N
     if round_.mistake:
         MISTAKES[round_.mistake]()
     connection.close()
-    mode = None if round_.mode == "mixed" else round_.mode
+    mode = None if round_.mode in {"mixed", "KEEP_LOCK"} else round_.mode
+    overrides = dict(SETTINGS[round_.faults])
+    if round_.mode == "KEEP_LOCK" and HAS_YIELD_LOCK:
+        overrides.pop("LOCK_YIELD_MS", None)  # It would take precedence.
+        overrides["KEEP_LOCK"] = True
     timeout_s = STALL_S - 0.05 if round_.faults == "lock" else 5
     connection.settings_dict["OPTIONS"].update(transaction_mode=mode, timeout=timeout_s)
     file = f"file:{connection.settings_dict['NAME']}?mode=ro"
     with (
-        override_settings(RAFTDJANGO=settings.RAFTDJANGO | SETTINGS[round_.faults]),
+        override_settings(RAFTDJANGO=settings.RAFTDJANGO | overrides),
         # Send even small inserts in chunks, unless keys must be in commit order.
         nullcontext()
         if round_.faults == "none"
@@ -111,6 +120,7 @@ def _run(
         decoded = decode_command(command)
         if isinstance(decoded.body, WriteSet):
             record.answers, record.keys = program.answers, program.keys
+            record.live_keys = program.live_keys
             record.proposal = proposal_id.hex(), decoded.expires_at_ms
             note(record)
             faults.before_proposal()
@@ -120,14 +130,40 @@ def _run(
         mock.patch.object(SocketClient, "propose", noting),
         recording() as written,
         transaction.transaction_mode(mode) if mode else nullcontext(),
-        nullcontext() if round_.faults == "none" else faults.happening(),
+        nullcontext() if round_.faults == "none" else _yielding(program, record, local),
+        faults.happening() if round_.faults in {"lock", "kill"} else nullcontext(),
     ):
         program.run()
+    record.live_keys = program.live_keys
     record.answers, record.keys, record.refusal = program.answers, program.keys, program.refusal
     record.index, record.last = last_write() if written.committed else None, _applied(local)
     if not record.refusal.startswith("CommitUncertain"):
         record.proposal = None
     note(record)
+
+
+@contextmanager
+def _yielding(program: Program, record: Record, local: sqlite3.Connection) -> Iterator[None]:
+    """Make a program call `yield_lock()` at random points, and record the yields and replays."""
+    random = Random(f"yields of {record.seed}")
+    probability = random.choice([0, 0.1, 0.3])
+    replay = executor.replay
+
+    def maybe_yield() -> None:
+        if random.random() < probability and yield_and_pause(random):
+            for key in program.live_keys:
+                record.reserved_keys.setdefault(key, _applied(local))
+            kind = "yield_lock_in_savepoint" if any(connection.savepoint_ids) else "yield_lock"
+            record.faults.append(f"{kind} after {len(program.answers)} steps")
+
+    def recording_replay(*arguments: Any, **options: Any) -> Any:
+        if record.faults and record.faults[-1].startswith("yield_lock"):
+            record.faults.append("replay after yield_lock()")
+        return replay(*arguments, **options)
+
+    program.after_step = maybe_yield
+    with before_each_query(maybe_yield), mock.patch.object(executor, "replay", recording_replay):
+        yield
 
 
 def _applied(local: sqlite3.Connection) -> int:
@@ -140,3 +176,30 @@ def _hints(local: sqlite3.Connection, random: Random) -> dict[str, list[int]]:
         keys = [key for (key,) in local.execute(f"SELECT {column} FROM {table} ORDER BY 1")]
         hints[table] = random.sample(keys, min(3, len(keys)))
     return hints
+
+
+# These scripts run one transaction in steps, so that a test can replace the leader between them.
+
+
+def begin_and_insert(hour: int) -> list[int]:
+    """Begin a transaction that inserts into two tables, and return the new keys."""
+    catch_up()
+    Key.give = lambda new: None
+    _open_blocks.enter_context(atomic())
+    _open_blocks.enter_context(atomic())
+    return [Booking.objects.create(hour=hour).pk, Sample.objects.create(big=hour).pk]
+
+
+def yield_lock() -> None:
+    transaction.yield_lock()
+
+
+def commit() -> None:
+    _open_blocks.close()
+
+
+def stored_keys(hour: int) -> list[int]:
+    catch_up()
+    return [
+        row.pk for row in (*Booking.objects.filter(hour=hour), *Sample.objects.filter(big=hour))
+    ]

@@ -17,9 +17,12 @@ class Round:
     name: str
     """The seeds of its programs begin with this."""
     mode: str | None
-    """This is `OPTIONS["transaction_mode"]`; with "mixed", each program chooses its own."""
+    """`OPTIONS["transaction_mode"]`, "KEEP_LOCK", or "mixed" if each program chooses its mode."""
     faults: str
-    """This is "none"; or "lock", which takes the lock away; or "kill", which also kills."""
+    """One of "none", "yields", "lock" and "kill", each of which includes the earlier faults.
+
+    They respectively do nothing, call `yield_lock()`, take the lock away, and kill processes.
+    """
     seconds: float
     mistake: str = ""
 
@@ -40,6 +43,10 @@ class Record:
     answers: list[str] = field(default_factory=list)
     keys: list[int | None] = field(default_factory=list)
     """Its new objects were told these keys."""
+    live_keys: list[str] = field(default_factory=list)
+    """The value of `Program.live_keys` when the program ended or proposed its commit."""
+    reserved_keys: dict[str, int] = field(default_factory=dict)
+    """The keys that `yield_lock()` has reserved, with the node's applied index at that time."""
     refusal: str = ""
     """The cluster raised this, as stock SQLite would not; the answers are those before it."""
     proposal: tuple[str, int] | None = None

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from raftdjango.backends.sqlite3 import history, proposer
+from raftdjango.backends.sqlite3 import history, keys, proposer
 from raftdjango.entries import WriteSet
 
 
@@ -27,4 +27,14 @@ def careless_replay() -> None:
     mock.patch.object(history.StatementResult, "matches", lambda self, now: True).start()
 
 
-MISTAKES = {"no-reads": no_reads, "careless-replay": careless_replay}
+def no_leases() -> None:
+    """Treat a yielding transaction's keys as reserved without leasing them."""
+
+    def pretend(tracker: keys.KeyTracker, *arguments: Any, **options: Any) -> bool:
+        tracker._first_unreserved_key.clear()
+        return True
+
+    mock.patch.object(keys.KeyTracker, "reserve", pretend).start()
+
+
+MISTAKES = {"no-reads": no_reads, "careless-replay": careless_replay, "no-leases": no_leases}

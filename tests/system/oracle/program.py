@@ -13,7 +13,7 @@ from django.db.models import Model
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from tests.system.oracle import schema
 from tests.system.oracle.history import Record, Round
-from tests.system.oracle.models import Key
+from tests.system.oracle.models import Key, Part
 from tests.system.oracle.steps import COMPOUND, CREATING, SINGLE
 
 REFUSALS = (TransactionConflict, ClusterUnavailable, CommitUncertain)
@@ -32,7 +32,10 @@ class Program:
         self.random = Random(record.seed)
         self.answers: list[str] = []
         self.refusal = ""
+        self.after_step: Callable[[], None] = lambda: None
         self._is_abandoned = False
+        self._first_live = 0
+        """The objects before this position in `_new` may have been rolled back."""
         self._hints = record.hints
         self._given = iter(record.keys if keys_given else ())
         self._new: list[Model] = []
@@ -67,6 +70,15 @@ class Program:
     @property
     def keys(self) -> list[int | None]:
         return [new.id for new in self._new]
+
+    @property
+    def live_keys(self) -> list[str]:
+        """The table and key of each row that the ORM has inserted since the last rollback."""
+        return [
+            f"{new._meta.get_field('id').model._meta.db_table} {new.id}"
+            for new in self._new[self._first_live :]
+            if not new._state.adding and not isinstance(new, Part)
+        ]
 
     def run(self) -> None:
         Key.give = self.give
@@ -119,6 +131,7 @@ class Program:
                 raise Abandon
             if end == 1:
                 self._is_abandoned = True
+                self._first_live = len(self._new)
                 transaction.set_rollback(True)
 
     def _in_savepoint(self, name: str) -> None:
@@ -127,6 +140,7 @@ class Program:
 
     def _step(self, name: str) -> None:
         self._tell(name, STEPS[name](self))
+        self.after_step()
 
     def _catching(self, name: str, action: Callable[[], None]) -> None:
         """Go on after an error, even after a conflict: that block must not seem to commit."""
@@ -138,6 +152,7 @@ class Program:
             self._failed(name, error)
 
     def _failed(self, name: str, error: Exception) -> None:
+        self._first_live = len(self._new)
         said = f"{type(error).__name__}: {error.args[0] if error.args else ''}"
         if isinstance(error, REFUSALS):
             self.refusal = self.refusal or said

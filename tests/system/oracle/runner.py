@@ -5,18 +5,19 @@ from __future__ import annotations
 import json
 import signal
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count, cycle
+from itertools import combinations, count, cycle
 from pathlib import Path
 from random import Random
 from shutil import rmtree
 
-from tests.support.harness import Cluster
+from tests.support.harness import ROOT, Cluster, Worker
 from tests.support.waiting import wait_until
 from tests.system.oracle.contents import copy_for_judge
 from tests.system.oracle.history import AFTER, BEFORE, Record, Round, load
+from tests.system.oracle.previous_release import unpack_previous_release
 
 KINDS = [
     ("IMMEDIATE", "none"),
@@ -31,6 +32,9 @@ KINDS = [
     ("mixed", "none"),
     ("DEFERRED", "lock"),
     ("DEFERRED", "kill"),
+    ("KEEP_LOCK", "none"),
+    ("mixed", "yields"),
+    ("KEEP_LOCK", "lock"),
 ]
 NODE_FAULTS = ["kill leader", "kill follower", "pause leader", "stop leader", "kill all"]
 REPLICA_FAULTS = ["kill replica", "pause replica", "stop replica"]
@@ -40,7 +44,13 @@ class Run:
     """A failed round leaves its journals and both databases in a directory named after it."""
 
     def __init__(
-        self, directory: Path, seed: int, clients: int = 6, *, on_replicas: bool = False
+        self,
+        directory: Path,
+        seed: int,
+        clients: int = 6,
+        *,
+        on_replicas: bool = False,
+        with_previous_release: bool = False,
     ) -> None:
         self._on_replicas = on_replicas
         self.directory, self.seed = directory, seed
@@ -52,11 +62,15 @@ class Run:
             ELECTION_TIMEOUT_MS=600,
             HEARTBEAT_MS=100,
         )
+        self._previous = unpack_previous_release(directory) if with_previous_release else None
+        self.cluster.roots["n3"] = self._previous or ROOT
         self._nodes = [
             f"{'r' if on_replicas else 'n'}{number % 3 + 1}" for number in range(clients)
         ]
         self._random = Random(seed)
         self._node_faults = cycle(NODE_FAULTS + REPLICA_FAULTS * on_replicas)
+        self._leaders = cycle(["n3", "n1", "n3", "n3"])
+        """The leader at the start of each round, if n3 runs the previous release."""
         self._numbers = count(1)
 
     def start(self) -> None:
@@ -67,9 +81,28 @@ class Run:
         cluster.leader()
         if self._on_replicas:
             cluster.add_three_replicas()
-        self._clients = [cluster.worker(node) for node in self._nodes]
+        self._clients = [self._start_client(number) for number in range(len(self._nodes))]
         wait_until(lambda: self._clients[0].call("create"), "the tables")
         cluster.assert_equal(*cluster.machines)
+
+    def _start_client(self, number: int) -> Worker:
+        """Start a client. If releases are mixed, every node gets a client of each release."""
+        cluster = self.cluster
+        node = self._nodes[number]
+        root = self._previous if self._previous and number % 2 else ROOT
+        client = Worker(cluster.environment(node), cluster.log_path(node, "worker.log"), root)
+        cluster.workers.append(client)
+        return client
+
+    def elect(self, name: str) -> None:
+        """Make a node the leader."""
+
+        def has_taken_over() -> bool:
+            if self.cluster.leader() != name:
+                self.cluster.manage("n1", "raftctl", "transfer", name)
+            return self.cluster.leader() == name
+
+        wait_until(has_taken_over, f"{name} to become the leader")
 
     def close(self) -> None:
         self.cluster.close()
@@ -79,6 +112,8 @@ class Run:
         round_ = Round(f"{self.seed}-{next(self._numbers)}", mode, faults, seconds, mistake)
         directory = self.directory / round_.name
         directory.mkdir()
+        if self._previous:
+            self.elect(next(self._leaders))
         stalls, until = self._stalls(), time.monotonic() + seconds
         with ThreadPoolExecutor(len(self._clients)) as threads:
             working = [
@@ -89,14 +124,16 @@ class Run:
                 self._strike(seconds)
             for each in working:
                 each.result()
-        is_calm = faults == "none" and self._stalls() == stalls
+        is_steady = faults in {"none", "yields"} and self._stalls() == stalls
+        is_calm = is_steady and faults == "none"
         records = self._settle(directory)
         (self.directory / BEFORE).rename(directory / BEFORE)
         arguments = [str(directory), vars(round_), is_calm, str(self.directory / BEFORE)]
         (directory / "round.json").write_text(json.dumps(arguments))
         wrong = self._judge.call("judge", *arguments)
-        if is_calm:
-            wrong += list(_unexpected_failures(records))[:3]
+        wrong += list(_shared_keys(records, may_lose_locks=not is_steady))[:3]
+        if is_steady:
+            wrong += list(_unexpected_failures(records, has_yields=not is_calm))[:3]
         self._count(records, is_calm)
         if not wrong:
             rmtree(directory)
@@ -128,7 +165,7 @@ class Run:
                 return
             self.counts["killed workers"] += 1
             self.cluster.dismiss_workers(client)
-            self._clients[number] = self.cluster.worker(self._nodes[number])
+            self._clients[number] = self._start_client(number)
 
     def _strike(self, seconds: float) -> None:
         cluster, fault = self.cluster, next(self._node_faults)
@@ -173,17 +210,51 @@ class Run:
         for record in records:
             outcome = record.refusal.partition(":")[0] or "wrote nothing"
             self.counts["committed" if record.index else outcome] += 1
+            self.counts["committed with reserved keys"] += bool(
+                record.index and record.reserved_keys
+            )
             self.counts.update(f.split()[0] for f in record.faults if not f.startswith("idle"))
 
 
-def _unexpected_failures(records: list[Record]) -> Iterator[str]:
-    """Yield unexpected failures. Without faults, only deferred transactions may conflict."""
+def _unexpected_failures(records: list[Record], *, has_yields: bool) -> Iterator[str]:
+    """Yield unexpected failures. Without faults, only deferred transactions may conflict.
+
+    If programs yield, any transaction may conflict, because it may have to wait for their row
+    locks. Even then, no transaction may lose a key.
+    """
     for record in records:
-        is_deferred = record.conditions.startswith("DEFERRED")
-        if record.refusal and not (
-            is_deferred and record.refusal.startswith("TransactionConflict")
-        ):
+        conflicts: tuple[str, ...] = ()
+        if has_yields:
+            conflicts = ("TransactionConflict", "ConstraintConflict")
+        elif record.conditions.startswith("DEFERRED"):
+            conflicts = ("TransactionConflict",)
+        has_lost_key = "A primary key that was assigned" in record.refusal
+        if has_lost_key or (record.refusal and not record.refusal.startswith(conflicts)):
             yield (
                 f"Program {record.seed} ({record.conditions}) was refused without a fault, "
                 f"after {[answer[:100] for answer in record.answers]}: {record.refusal}"
             )
+
+
+def _shared_keys(records: list[Record], *, may_lose_locks: bool) -> Iterator[str]:
+    """Report each auto-increment key that more than one program has reserved or committed."""
+    owners: dict[str, list[Record]] = defaultdict(list)
+    for record in records:
+        for key in {*record.reserved_keys, *(record.live_keys if record.index else ())}:
+            owners[key].append(record)
+    for key, programs in owners.items():
+        for pair in combinations(programs, 2):
+            if not (may_lose_locks and _is_late_commit(key, *pair)):
+                yield f"The key {key} was given to both {pair[0].seed} and {pair[1].seed}."
+
+
+def _is_late_commit(key: str, *pair: Record) -> bool:
+    """Return whether a program that had lost its lock may have committed a reserved key.
+
+    The manual allows this if the program began before the reservation, and if the program that
+    reserved the key does not commit it too.
+    """
+    committer, reserver = sorted(pair, key=lambda record: key in record.reserved_keys)
+    if key in committer.reserved_keys or (reserver.index and key in reserver.live_keys):
+        return False
+    return committer.first < reserver.reserved_keys[key]

@@ -10,12 +10,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.oracle.mistakes import MISTAKES
+from tests.support.harness import WorkerError
 from tests.system.oracle.runner import KINDS, Run
 
 pytestmark = pytest.mark.cluster
 
-MUST_HAPPEN = ("committed", "wrote nothing", "yield", "unlock", "killed workers", "kill leader")
+YIELDS = ("yield_lock", "yield_lock_in_savepoint", "replay", "committed with reserved keys")
+MUST_HAPPEN = (
+    *YIELDS,
+    "committed",
+    "wrote nothing",
+    "yield",
+    "unlock",
+    "killed workers",
+    "kill leader",
+)
 ROUNDS_MAX = 60
 """Only a very busy machine needs anywhere near this many rounds."""
 
@@ -27,22 +36,79 @@ def run(tmp_path: Path) -> Iterator[Run]:
         yield run
 
 
-def test_cluster_behaves_like_a_single_sqlite_file(run: Run) -> None:
-    for number, (mode, faults) in enumerate(islice(cycle(KINDS), ROUNDS_MAX), 1):
+def play(run: Run, kinds: list[tuple[str | None, str]], events: tuple[str, ...]) -> None:
+    """Play each kind of round, and continue until all the events have happened."""
+    for number, (mode, faults) in enumerate(islice(cycle(kinds), ROUNDS_MAX), 1):
         wrong = run.play(mode, faults, seconds=2.5)
         assert not wrong, "\n".join([*wrong, f"The round's directory is in {run.directory}."])
-        if number >= len(KINDS) and all(run.counts[what] for what in MUST_HAPPEN):
+        if number >= len(kinds) and all(run.counts[event] for event in events):
             return
     pytest.fail(f"Too little has happened: {run.counts}")
+
+
+def test_cluster_behaves_like_a_single_sqlite_file(run: Run) -> None:
+    play(run, KINDS, MUST_HAPPEN)
 
 
 def test_replicas_behave_like_a_single_sqlite_file(tmp_path: Path) -> None:
     with closing(Run(tmp_path, seed=random.randrange(1_000_000), on_replicas=True)) as run:
         run.start()
-        wrong = run.play("mixed", "kill", seconds=2.5)
-        assert not wrong, "\n".join([*wrong, f"The round's directory is in {run.directory}."])
+        play(run, [("mixed", "kill")], ())
+        play(run, [("mixed", "yields")], YIELDS)
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
-def test_oracle_detects_an_injected_bug(run: Run, mistake: str) -> None:
-    assert any(run.play("DEFERRED", "lock", seconds=2, mistake=mistake) for _ in range(ROUNDS_MAX))
+@pytest.mark.needs("git")
+def test_mixed_releases_behave_like_a_single_sqlite_file(tmp_path: Path) -> None:
+    """The previous release leads in the first round, and the current release in the second."""
+    with closing(Run(tmp_path, random.randrange(1_000_000), with_previous_release=True)) as run:
+        run.start()
+        play(run, [("mixed", "yields"), ("KEEP_LOCK", "yields")], YIELDS)
+        run.elect("n3")
+        check_keys_across_a_failover(run)
+
+
+def check_keys_across_a_failover(run: Run) -> None:
+    """Kill the leader between a yield and its replay, and let another transaction insert rows."""
+    cluster = run.cluster
+    survivors = cluster.followers()
+    yielder, other = map(cluster.worker, survivors)
+    keys = yielder.call("begin_and_insert", 100)
+    yielder.call("yield_lock")
+    cluster.kill(*set(cluster.names).difference(survivors))
+    cluster.leader(*survivors)
+    assert other.call("begin_and_insert", 101) == [key + 1 for key in keys]
+    other.call("commit")
+    yielder.call("commit")
+    assert other.call("stored_keys", 100) == keys
+
+
+def test_keys_are_not_shared_after_a_failover(run: Run) -> None:
+    """If the lock is lost before the yield, `yield_lock()` must report the loss of the keys."""
+    cluster = run.cluster
+    survivors = cluster.followers()
+    (leader,) = set(cluster.names).difference(survivors)
+    yielder, other = map(cluster.worker, (leader, survivors[0]))
+    keys = yielder.call("begin_and_insert", 102)
+    cluster.kill(leader)
+    cluster.leader(*survivors)
+    assert other.call("begin_and_insert", 103) == keys
+    other.call("commit")
+    cluster.start(leader)
+    with pytest.raises(WorkerError, match="has since been used by another transaction"):
+        yielder.call("yield_lock")
+    check_keys_across_a_failover(run)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "mode", "faults", "symptom"),
+    [
+        ("no-reads", "DEFERRED", "lock", ""),
+        ("careless-replay", "IMMEDIATE", "yields", ""),
+        ("no-leases", "IMMEDIATE", "yields", "was given to both"),
+    ],
+)
+def test_oracle_detects_an_injected_bug(
+    run: Run, mistake: str, mode: str, faults: str, symptom: str
+) -> None:
+    rounds = (run.play(mode, faults, seconds=2, mistake=mistake) for _ in range(ROUNDS_MAX))
+    assert any(symptom in violation for wrong in rounds for violation in wrong)

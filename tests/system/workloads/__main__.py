@@ -32,6 +32,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--clients", type=int, default=2, help="of each workload, on each node")
     parser.add_argument("--replicas", action="store_true", help="add three, with clients")
+    parser.add_argument("--previous-release", action="store_true", help="run it on two nodes")
     parser.add_argument("--seed", type=int)
     parser.add_argument("--judge", type=Path, help="no run: judge what one has left in a folder")
     options = parser.parse_args(arguments)
@@ -49,6 +50,7 @@ def main(arguments: list[str] | None = None) -> int:
         seconds=options.seconds,
         clients=options.clients,
         replicas=options.replicas,
+        previous_release=options.previous_release,
     )
     directory = Path(tempfile.mkdtemp(prefix="workloads-"))
     tell(f"seed {plan.seed}, in {directory}")

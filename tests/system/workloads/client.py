@@ -15,11 +15,14 @@ from django.db import IntegrityError, connection, connections, models
 
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from tests.system.cluster.growing.scripts import migrate  # noqa: F401 - a script
+from tests.system.oracle.yields import before_each_query, yield_and_pause
 from tests.system.workloads.history import UNEXPECTED, Outcome, Recorder
 from tests.system.workloads.kinds import WORKLOADS
 from tests.system.workloads.kinds.base import Client, Declined
 from tests.system.workloads.models import Element, Numbers
 
+YIELD_PROBABILITY = 0.1
+"""The probability that a client calls `yield_lock()` before a query."""
 PAUSE_S = 0.05
 """A client pauses after `ClusterUnavailable`, or it would fail thousands of times in a row."""
 
@@ -124,8 +127,13 @@ def _run(order: dict[str, Any], recorder: Recorder, stop_file: Path, counts: lis
 def _perform(workload: Any, client: Client, action: str, argument: Any) -> tuple[Any, Any, str]:
     """Return an operation's outcome, result and error. An unexpected error leaves it unknown."""
 
+    def maybe_yield() -> None:
+        if client.rng.random() < YIELD_PROBABILITY:
+            yield_and_pause(client.rng)
+
     try:
-        return Outcome.OK, workload.perform(client, action, argument), ""
+        with before_each_query(maybe_yield):
+            return Outcome.OK, workload.perform(client, action, argument), ""
     except (TransactionConflict, IntegrityError, ClusterUnavailable, Declined) as error:
         return Outcome.FAIL, None, f"{type(error).__name__}: {error}"
     except (CommitUncertain, TimeoutError) as error:

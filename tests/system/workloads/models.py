@@ -80,3 +80,11 @@ class Page(Base):
 
     user = models.CharField(max_length=40, primary_key=True)
     value = models.IntegerField()
+
+
+class Invoice(Base):
+    owner = models.BigIntegerField()
+
+
+class Ticket(Base):
+    owner = models.BigIntegerField()

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.harness import Cluster
+from tests.system.oracle.previous_release import unpack_previous_release
 from tests.system.workloads.cluster import WorkloadCluster
 from tests.system.workloads.history import UNEXPECTED, Operation, Outcome, load, write
 from tests.system.workloads.kinds import WORKLOADS
@@ -36,12 +37,15 @@ class Plan:
     """Of each workload on each node."""
     replicas: bool = False
     """Whether there are three replicas with clients, too."""
+    previous_release: bool = False
+    """Whether two of the nodes and their clients run the previous release."""
 
     def line(self) -> str:
         """What runs it again."""
         return (
             f'make workloads ARGS="--seed {self.seed} --seconds {self.seconds:g} '
             f"{'--replicas ' * self.replicas}"
+            f"{'--previous-release ' * self.previous_release}"
             f"--clients {self.clients} --workloads {' '.join(self.workloads)} "
             f'--faults {" ".join(self.faults) or "none"}"'
         )
@@ -86,6 +90,8 @@ class Report:
 def run(plan: Plan, directory: Path) -> Report:
     """Run a plan on a new cluster; what it throws is wrong with the cluster or the databases."""
     cluster = WorkloadCluster(directory, with_replicas=plan.replicas)
+    if plan.previous_release:
+        cluster.roots |= dict.fromkeys(["n1", "n2"], unpack_previous_release(directory))
     nemesis = Nemesis(cluster, plan.faults, plan.seed)
     try:
         cluster.begin(plan.workloads, plan.clients, plan.seed, plan.seconds)

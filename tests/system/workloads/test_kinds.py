@@ -40,6 +40,7 @@ def balances(**changes: int) -> dict[str, int]:
     return {str(n): BALANCE + changes.get(f"a{n}", 0) for n in ACCOUNTS}
 
 
+KEPT = {"reserved": [["ticket", 1, 7]], "committed": [["ticket", 1, 7]]}
 CREATED = [["x", "me"]]
 BIRTHS = {"parents": [1], "children": [[1, 7]]}
 BORN = [op("parent", 1), op("child", [1, 7])]
@@ -55,6 +56,7 @@ GOOD: list[tuple[str, list[Operation], Any]] = [
     ("append", [op("block", [["append", 1, 5]], [None]), op("block", [["read", 1]], [[5]])], {"1": [5]}),
     ("append-deferred", [op("block", [["append", 1, 5]], [None], at=(0, 1)), op("block", [["read", 1]], [[]], at=(2, 3), node="n2")], {"1": [5]}),
     ("set", [op("create", [1]), failed("create", [2]), unknown("create", [3])], [1]),
+    ("keys", [op("commit", 7, KEPT), unknown("commit", 8)], [["ticket", 1, 7], ["ticket", 2, 8]]),
     ("set", [op("bulk", [1, 2]), unknown("bulk", [3, 4])], [1, 2, 3, 4]),
     ("unique", [op("create", ["x", "me"], ["me", True])], CREATED),
     ("unique", [op("create", ["x", "me"], ["me", True]), op("get or create", ["x", "you"], ["me", False])], CREATED),
@@ -94,6 +96,10 @@ BAD: list[tuple[str, list[Operation], Any, str]] = [
     ("set", [unknown("bulk", [1, 2])], [1], "in part"),
     ("set", [op("create", [1], "resolved")], [], "lost"),
     ("set", [], [1], "never added"),
+    ("keys", [op("roll back", 7, KEPT | {"committed": []}), unknown("statement", 8, at=(10, 11))], [["ticket", 1, 8]], "given to both"),
+    ("keys", [op("commit", 7, KEPT), op("roll back", 8, {"reserved": [["ticket", 1, 8]], "committed": []})], [["ticket", 1, 7]], "given to both"),
+    ("keys", [op("commit", 7, KEPT)], [["ticket", 2, 7]], "the stored rows are"),
+    ("keys", [failed("commit", 7)], [["ticket", 1, 7]], "the stored rows are"),
     ("unique", [op("create", ["x", "me"], ["me", True]), op("create", ["x", "you"], ["you", True])], CREATED, "the owner is me"),
     ("unique", [op("create", ["x", "me"], ["me", True])], [], "the owner is None"),
     ("unique", [], [["x", "me"], ["x", "you"]], "belongs to 2"),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 
 import pytest
 
 from tests.system.workloads.kinds import WORKLOADS
-from tests.system.workloads.runner import HISTORY, Plan, Report, run
+from tests.system.workloads.runner import HISTORY, Plan, Report, narrate, run
 
 pytestmark = pytest.mark.cluster
 
@@ -39,3 +40,13 @@ def test_a_workload_shows_no_violation(report: Report, name: str) -> None:
 
 def test_every_requested_fault_was_injected(report: Report) -> None:
     assert {name for name, *_ in report.faults} == set(FAULTS)
+
+
+@pytest.mark.slow
+@pytest.mark.needs("git")
+def test_workloads_with_replicas_and_the_previous_release(tmp_path: Path) -> None:
+    faults = ("kill-leader", "pause-leader", "isolate-leader", "kill-source")
+    seed = random.randrange(1_000_000)
+    plan = Plan(tuple(WORKLOADS), faults, seed, seconds=30, replicas=True, previous_release=True)
+    mixed = run(plan, tmp_path)
+    assert not mixed.wrong, f"{narrate(mixed)}\nRun it again: {plan.line()}"

@@ -61,10 +61,7 @@ class Judge:
         alias, error = failed["alias"], program["error"]
         if "nowait=True" in error:
             return "would not wait" if self._was_locked(program, failed, failed["ended"]) else ""
-        if "or the raftnode was unavailable" in error and any(
-            each["steps"][-1]["ended"] - each["steps"][0]["began"] > STALL_S
-            for each in self._programs
-        ):
+        if self._was_outage(error):
             return "outage"
         if not error.startswith("TransactionConflict"):
             return ""
@@ -88,6 +85,12 @@ class Judge:
             "deadlock": alias == ALIASES[-1] and self._was_in_deadlock(program),
         }
         return next((reason for reason, applies in reasons.items() if applies), "")
+
+    def _was_outage(self, error):
+        return "or the raftnode was unavailable" in error and any(
+            program["steps"][-1]["ended"] - program["steps"][0]["began"] > STALL_S
+            for program in self._programs
+        )
 
     def _fails_on_stock(self, steps, read_at):
         """The others write at their commits. If the program has the lock then, they would wait."""
@@ -205,6 +208,51 @@ class Judge:
         stock = sqlite3.connect(self._file, timeout=0, isolation_level=None)
         stock.execute("PRAGMA synchronous = OFF")
         return stock
+
+
+class YieldJudge(Judge):
+    """Judges programs that call `yield_lock()`, which has no equivalent on stock SQLite.
+
+    They must still be serializable and keep their keys, and may fail only because of stale reads
+    or locked rows.
+    """
+
+    def __init__(self, *arguments, receipts):
+        """`receipts` maps each database to its receipts' keys, by the value that was written."""
+        super().__init__(*arguments)
+        self._receipts = receipts
+
+    def find_wrong(self):
+        for alias in ALIASES:
+            yield from self._run_one_by_one(alias)
+            yield from self._check_receipts(alias)
+        for program in self._programs:
+            if not program["error"]:
+                self.counts.update(
+                    f"committed after yielding {len(step['yielded'])} locks"
+                    for step in program["steps"]
+                    if step.get("yielded")
+                )
+            elif not self._may_fail(program):
+                yield f"This program has failed although its reads were current: {program}"
+
+    def _check_receipts(self, alias):
+        for program in self._programs:
+            steps = steps_of(program, alias)
+            for step in steps:
+                expected = step.get("receipt") if steps[-1].get("index") else None
+                if "receipt" in step and self._receipts[alias].get(step["value"]) != expected:
+                    yield f"The stored receipt of {step} should have the key {expected}."
+
+    def _may_fail(self, program):
+        error = program["error"]
+        if "nowait=True" in error or "yield_lock() could not lock" in error:
+            return True
+        if self._was_outage(error):
+            return True
+        aliases = {step["alias"] for step in program["steps"]}
+        is_stale = any(list(self._overwritten_at(program, alias)) for alias in aliases)
+        return is_stale and error.startswith("TransactionConflict: Another transaction changed")
 
 
 def steps_of(program, alias):

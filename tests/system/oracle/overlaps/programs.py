@@ -11,8 +11,9 @@ from django.db import Error, connections, transaction
 from django.test import override_settings
 
 from raftdjango.consistency import last_write, linearizable
+from raftdjango.transaction import yield_lock
 from tests.system.oracle.overlaps.judge import ALIASES, KEYS, LOCKS
-from tests.system.oracle.overlaps.models import Cell
+from tests.system.oracle.overlaps.models import Cell, Receipt
 
 PAUSES_S = 0, 0, 0, 0.02, 0.3
 """The longest is more than a reader may be idle."""
@@ -22,6 +23,7 @@ def create():
     for alias in ALIASES:
         with connections[alias].schema_editor() as editor:
             editor.create_model(Cell)
+            editor.create_model(Receipt)
         Cell.objects.using(alias).bulk_create(Cell(pk=key) for key in KEYS)
 
 
@@ -30,7 +32,15 @@ def cells():
         return {each: list(Cell.objects.using(each).values_list("pk", "value")) for each in ALIASES}
 
 
-def work(name, mode, with_row_locks, extra_settings, until):
+def receipts():
+    with linearizable(timeout_s=60):
+        return {
+            alias: dict(Receipt.objects.using(alias).values_list("value", "pk"))
+            for alias in ALIASES
+        }
+
+
+def work(name, mode, with_row_locks, with_yields, extra_settings, until):
     """Run programs until that time of the machine's monotonic clock, and return their steps."""
     for alias in ALIASES:
         connections[alias].close()
@@ -39,12 +49,13 @@ def work(name, mode, with_row_locks, extra_settings, until):
     programs = []
     with override_settings(RAFTDJANGO=settings.RAFTDJANGO | extra_settings):
         while not programs or time.monotonic() < until:
-            programs.append(Program(f"{name}/{len(programs)}").run(with_row_locks))
+            programs.append(Program(f"{name}/{len(programs)}", with_yields).run(with_row_locks))
     return programs
 
 
 class Program:
-    def __init__(self, name):
+    def __init__(self, name, with_yields):
+        self.with_yields = with_yields
         self.name, self.random, self.steps = name, Random(name), []
 
     def run(self, with_row_locks):
@@ -86,9 +97,19 @@ class Program:
             if action == "write":
                 step["value"] = f"{self.name}/{number}"
                 rows.update(value=step["value"])
+                if self.with_yields:
+                    step["receipt"] = Receipt.objects.using(alias).create(value=step["value"]).pk
             else:
                 found = rows.select_for_update(**LOCKS[action]) if action in LOCKS else rows
                 step["value"] = next((cell.value for cell in found), None)
+            if self.with_yields and self.random.random() < 0.5:
+                step["yielded"] = self.yield_locks(self.random.choice([None, None, alias]))
+
+    def yield_locks(self, using):
+        """Call `yield_lock()`, and return the databases whose locks it has released."""
+        held = [alias for alias in ALIASES if connections[alias].replication.has_write_lock]
+        yield_lock(using)
+        return [alias for alias in held if not connections[alias].replication.has_write_lock]
 
     @contextmanager
     def step(self, alias, action, key=None):

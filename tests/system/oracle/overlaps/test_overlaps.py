@@ -11,11 +11,11 @@ from itertools import cycle, islice
 import pytest
 
 from tests.support.harness import STEADY, Cluster
-from tests.system.oracle.overlaps.judge import ALIASES, Judge
+from tests.system.oracle.overlaps.judge import ALIASES, Judge, YieldJudge
 
 pytestmark = pytest.mark.cluster
 
-MODES = [None, "DEFERRED", "IMMEDIATE"]
+MODES = [None, "DEFERRED", "IMMEDIATE", "KEEP_LOCK"]
 ROUND_S, ROUNDS_MAX = 3, 60
 ROUNDS = int(os.environ.get("ORACLE_ROUNDS", len(MODES)))
 
@@ -33,15 +33,25 @@ def play(tmp_path_factory):
         workers = [cluster.worker(name) for name in [*cluster.names] * 2]
         workers[0].call("create")
 
-        def play(mode, **extra):
+        def play(mode, *, with_yields=False, **extra):
+            stock_mode = mode
+            if mode == "KEEP_LOCK":
+                extra["KEEP_LOCK"] = True
+                mode = None
+                stock_mode = "IMMEDIATE"
             seed, before = random.randrange(1_000_000), workers[0].call("cells")
             until = time.monotonic() + ROUND_S
             for number, worker in enumerate(workers):
-                worker.begin("work", f"{seed}/{number}", mode, ALIASES[seed % 2], extra, until)
+                worker.begin(
+                    "work", f"{seed}/{number}", mode, ALIASES[seed % 2], with_yields, extra, until
+                )
             programs = [each for worker in workers for each in worker.result()]
-            judge = Judge(
-                directory / "stock.sqlite3", mode, programs, before, workers[0].call("cells")
-            )
+            after = workers[0].call("cells")
+            arguments = directory / "stock.sqlite3", stock_mode, programs, before, after
+            if with_yields:
+                judge = YieldJudge(*arguments, receipts=workers[0].call("receipts"))
+            else:
+                judge = Judge(*arguments)
             return list(judge.find_wrong()), judge.counts
 
         yield play
@@ -54,6 +64,18 @@ def test_transactions_fail_only_if_they_also_fail_on_sqlite(play):
         assert not wrong, f"With the mode {mode}:\n" + "\n".join(wrong)
         counts += ended
         if number >= ROUNDS and counts["committed"] and counts["fails on SQLite too"]:
+            return
+    pytest.fail(f"Too little has happened: {counts}")
+
+
+def test_transactions_that_yield_in_two_databases_stay_serializable(play):
+    counts = Counter()
+    for number in range(1, ROUNDS + ROUNDS_MAX):
+        mode = random.choice(MODES)
+        wrong, ended = play(mode, with_yields=True)
+        assert not wrong, f"With the mode {mode}:\n" + "\n".join(wrong)
+        counts += ended
+        if number >= ROUNDS / len(MODES) and counts["committed after yielding 2 locks"]:
             return
     pytest.fail(f"Too little has happened: {counts}")
 

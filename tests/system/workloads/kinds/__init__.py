@@ -6,6 +6,7 @@ from tests.system.workloads.kinds.append import Appends, DeferredAppends
 from tests.system.workloads.kinds.bank import Bank
 from tests.system.workloads.kinds.base import Workload
 from tests.system.workloads.kinds.counter import Counters
+from tests.system.workloads.kinds.keys import Keys
 from tests.system.workloads.kinds.own_writes import OwnWrites
 from tests.system.workloads.kinds.parents import Parents
 from tests.system.workloads.kinds.register import Registers
@@ -21,6 +22,7 @@ WORKLOADS: dict[str, Workload] = {
         Appends,
         DeferredAppends,
         Sets,
+        Keys,
         UniqueNames,
         Parents,
         Skew,

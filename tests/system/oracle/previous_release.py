@@ -1,0 +1,21 @@
+"""Prepares the previous release to run the current oracle and workloads."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from shutil import copytree, ignore_patterns
+
+from raftdjango.wire.releases import OLDEST_SUPPORTED
+from tests.support.harness import ROOT, releases
+
+
+def unpack_previous_release(directory: Path) -> Path:
+    """Unpack the sources into a subdirectory, and return its path for `Cluster.roots`."""
+    root = directory / "previous"
+    root.mkdir()
+    releases.unpack(OLDEST_SUPPORTED, root)
+    for package in ("tests/system/oracle", "tests/system/workloads"):
+        copytree(
+            ROOT / package, root / package, ignore=ignore_patterns("*.pyc"), dirs_exist_ok=True
+        )
+    return root

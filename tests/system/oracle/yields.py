@@ -1,0 +1,48 @@
+"""Calls `yield_lock()` at random points of a transaction, for the oracle and the workloads."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from random import Random
+from typing import Any
+
+from django.db import connection
+
+from raftdjango import transaction
+
+HAS_YIELD_LOCK = hasattr(transaction, "yield_lock")
+"""This is False in a process of release 0.5."""
+PAUSES_S = (0, 0, 0.005, 0.03)
+
+
+def yield_and_pause(random: Random) -> bool:
+    """Yield the write lock, and give other transactions time to commit.
+
+    Return whether `yield_lock()` has released the lock, and so has promised that the transaction's
+    keys are reserved. Release 0.5 yields as its watchdog would, which promises nothing.
+    """
+    replication = connection.replication
+    had_lock = replication.has_write_lock
+    if HAS_YIELD_LOCK:
+        transaction.yield_lock(random.choice([None, "default"]))
+        has_yielded = had_lock and replication.transaction.state.voluntary_yield is not None
+        assert not (has_yielded and replication.has_write_lock)
+    else:
+        replication.transaction.yield_lock()
+        has_yielded = False
+    if had_lock:
+        time.sleep(random.choice(PAUSES_S))
+    return has_yielded
+
+
+def before_each_query(callback: Callable[[], object]) -> AbstractContextManager[None]:
+    """Call `callback` before each query or write, even within one call to the ORM."""
+
+    def wrapper(execute: Callable[..., Any], sql: str, *arguments: Any) -> Any:
+        if sql.startswith(("SELECT", "INSERT", "UPDATE", "DELETE")):
+            callback()
+        return execute(sql, *arguments)
+
+    return connection.execute_wrapper(wrapper)

@@ -2,6 +2,10 @@
 
 One process calls `group_send()`, and the listeners are in a process on another machine of a cluster
 of three. Latency is the time until the last listener has a message. Redis saves nothing to disk.
+
+A second table shows how long many synchronous consumers take to connect at once and join two groups.
+They are called through ASGI without a web server. To skip the first table's measurements, pass
+`--listeners` without a value.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import itertools
 import tempfile
 import time
 import uuid
+from bisect import bisect
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
@@ -22,6 +27,9 @@ from tests.support.harness import Cluster, Server, Worker, free_ports
 from tests.support.needs import which
 
 CAPACITY = 1_000_000
+HANDSHAKE_TIMEOUT_S = 5
+"""A connection counts as failed if its consumer takes longer than this to accept it."""
+ROUNDS = 3
 _runner = asyncio.Runner()
 _layer = None
 _channels: list[str] = []
@@ -83,6 +91,39 @@ def send(group: str, count: int, senders: int, pause_s: float) -> None:
     _runner.run(send_all())
 
 
+def connect(count: int) -> tuple[list[float], float]:
+    """Return the time until each consumer has accepted, and the time for all to disconnect."""
+    from asgiref.sync import async_to_sync
+    from channels.generic.websocket import WebsocketConsumer
+    from channels.layers import channel_layers
+
+    class Consumer(WebsocketConsumer):
+        groups = ["everyone"]
+
+        def connect(self) -> None:
+            async_to_sync(self.channel_layer.group_add)(uuid.uuid4().hex, self.channel_name)
+            self.accept()
+
+    async def connect_all() -> tuple[list[float], float]:
+        started_at = time.monotonic()
+        replies = asyncio.Queue()
+        sockets = [asyncio.Queue() for _ in range(count)]
+        accepted_s = []
+        async with asyncio.TaskGroup() as tasks:
+            for socket in sockets:
+                socket.put_nowait({"type": "websocket.connect"})
+                tasks.create_task(Consumer()({"type": "websocket"}, socket.get, replies.put))
+            for _ in sockets:
+                assert (await replies.get())["type"] == "websocket.accept"
+                accepted_s.append(time.monotonic() - started_at)
+            for socket in sockets:
+                socket.put_nowait({"type": "websocket.disconnect", "code": 1000})
+        return accepted_s, time.monotonic() - started_at - accepted_s[-1]
+
+    channel_layers.set("default", _layer)
+    return _runner.run(connect_all())
+
+
 # These functions run in the main process.
 
 
@@ -108,9 +149,27 @@ def measure(sender: Worker, receiver: Worker, listeners: int, scale: float) -> l
     return cells
 
 
+def compare_connections(cluster: Cluster, layers: dict[str, int | None], count: int) -> None:
+    """Print the number of accepted connections in each round, and the median durations."""
+    print(
+        f"\n| layer | of {count} connections, accepted within {HANDSHAKE_TIMEOUT_S} s "
+        "| all connected (s) | all disconnected (s) |\n|---|---|---|---|"
+    )
+    for name, port in layers.items():
+        worker = cluster.worker(cluster.followers()[0], BENCH_SCRIPTS="benchmarks.channel_layer")
+        worker.call("use_layer", port)
+        rounds = [worker.call("connect", count) for _ in range(ROUNDS)]
+        accepted = ", ".join(str(bisect(times, HANDSHAKE_TIMEOUT_S)) for times, _ in rounds)
+        connect_s = median(times[-1] for times, _ in rounds)
+        disconnect_s = median(seconds for _, seconds in rounds)
+        print(f"| {name} | {accepted} | {connect_s:.2f} | {disconnect_s:.2f} |", flush=True)
+        cluster.dismiss_workers()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.channel_layer", description=__doc__)
-    parser.add_argument("--listeners", type=int, nargs="+", default=[1, 1000])
+    parser.add_argument("--listeners", type=int, nargs="*", default=[1, 1000])
+    parser.add_argument("--consumers", type=int, default=200, help="how many connect at once")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the message counts")
     options = parser.parse_args()
     program = which("redis-server") or parser.error("Install redis-server first.")
@@ -138,6 +197,7 @@ def main() -> None:
             cells = measure(*workers, listeners, options.scale)
             print(f"| {name} | {listeners:,} | {' | '.join(cells)} |", flush=True)
             cluster.dismiss_workers()
+        compare_connections(cluster, layers, options.consumers)
 
 
 if __name__ == "__main__":

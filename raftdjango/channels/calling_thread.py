@@ -18,17 +18,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
+def has_calling_thread() -> bool:
+    """Return whether the running coroutine was started through `async_to_sync()`."""
+    return (
+        getattr(AsyncToSync.executors, "current", None) is not None
+        or asyncio.get_running_loop() in AsyncToSync.loop_thread_executors
+    )
+
+
 async def in_calling_thread(function: Callable[[], bool]) -> bool:
     """Call a function in the thread that is waiting in `async_to_sync()`, or else return False.
 
     Without such a thread, `sync_to_async()` would use the thread that all synchronous consumers
     share, and one slow consumer would delay every message.
     """
-    has_calling_thread = (
-        getattr(AsyncToSync.executors, "current", None) is not None
-        or asyncio.get_running_loop() in AsyncToSync.loop_thread_executors
-    )
-    if not has_calling_thread:
+    if not has_calling_thread():
         return False
     has_started = False
 

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 from django.db import Error
 
 from raftdjango.channels.batching import BatchThread
+from raftdjango.channels.catch_ups import CatchUps
 from raftdjango.channels.inboxes import Envelope, Inboxes
 from raftdjango.channels.table import TABLE, Kind, MessageTable, Operation
 from raftdjango.events.broadcasts import Reader
@@ -59,6 +60,7 @@ class Endpoint:
         self.id = uuid.uuid4().hex
         """Identifies this endpoint in the names of its process-specific channels."""
         self.inboxes = Inboxes(table.capacity_of)
+        self.catch_ups = CatchUps(table.catch_up)
         self.writer = BatchThread("raftdjango-channels-writer", self._write)
         self.reader = BatchThread("raftdjango-channels-reader", self._read)
         self.claimer = BatchThread("raftdjango-channels-claimer", self._run_jobs)
@@ -152,7 +154,7 @@ class Endpoint:
         # In a `TestCase`, the test's own thread also calls this method.
         with self._read_lock, self._table.explaining_errors():
             if Read.CONSISTENT in requests:
-                self._table.catch_up()
+                self.catch_ups.run()
             if not self.has_position:
                 self._rows.read()
                 self.has_position = True
@@ -200,6 +202,11 @@ class Endpoint:
                 )
             self._is_behind = bool(unreached)
         self.inboxes.deliver(channels, envelope)
+
+    def can_join_locally(self, group: str, channel: str) -> bool:
+        """Return whether a synchronous consumer can join a group without another catch-up."""
+        # A member must catch up, because another process may just have removed it from the group.
+        return self.catch_ups.covers(channel) and not self.inboxes.is_member(group, channel)
 
     def add_member(self, group: str, channel: str) -> None:
         """Add one of this endpoint's channels to a group."""

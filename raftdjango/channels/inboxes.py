@@ -120,6 +120,11 @@ class Inboxes:
                 self.discard(group, channel)
             return list(memberships)
 
+    def is_member(self, group: str, channel: str) -> bool:
+        """Return whether a channel has a membership in a group, even if it has expired."""
+        with self._lock:
+            return channel in self._groups.get(group, ())
+
     def add(self, group: str, channel: str, expires_at: float) -> None:
         """Add a channel to a group, or renew its membership."""
         with self._lock:

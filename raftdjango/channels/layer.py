@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import uuid
 import weakref
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -25,7 +24,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from raftdjango.backends.sqlite3 import forking
-from raftdjango.channels.calling_thread import in_calling_thread
+from raftdjango.channels.calling_thread import has_calling_thread, in_calling_thread
 from raftdjango.channels.encoding import decode, encode
 from raftdjango.channels.endpoint import Endpoint, Read
 from raftdjango.channels.table import Kind, MessageTable, Operation
@@ -89,7 +88,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
     async def new_channel(self, prefix: str = "specific") -> str:
         """Return the name of a new channel on which only this process can receive."""
         endpoint = self._endpoint
-        channel = f"{prefix}.{endpoint.id}!{uuid.uuid4().hex}"
+        channel = f"{prefix}.{endpoint.id}!{endpoint.catch_ups.new_channel_suffix()}"
         self.require_valid_channel_name(channel)
         if not endpoint.has_position:
             await self._run(endpoint.reader, Read.LOCAL)  # This reports configuration errors.
@@ -158,7 +157,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         endpoint = self._endpoint
         if endpoint.owns(channel):
             # Apply all earlier rows first, so that this change takes effect in order with them.
-            await self._run(endpoint.reader, Read.CONSISTENT)
+            is_local = has_calling_thread() and endpoint.can_join_locally(group, channel)
+            await self._run(endpoint.reader, Read.LOCAL if is_local else Read.CONSISTENT)
             endpoint.add_member(group, channel)
         else:
             kind = Kind.GROUP_ADD if "!" in channel else Kind.MEMBERSHIP

@@ -186,9 +186,11 @@ class MessageTable:
         self.catch_up()
         return replication_of(connections[self.alias]).client.cluster_time_ms()
 
-    def catch_up(self) -> None:
-        """Wait briefly until this machine has applied all commits so far."""
+    def catch_up(self) -> bool:
+        """Wait briefly until this machine has applied all commits. Return False on failure."""
         connection = connections[self.alias]
         connection.ensure_connection()
         with suppress(ClusterUnavailable):
             replication_of(connection).proposer.refresh(CATCH_UP_TIMEOUT_S)
+            return True
+        return False

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -37,6 +38,7 @@ TEST_THREAD_TIMEOUT_S = 1.0
 
 _helpers = PerProcess(ThreadPoolExecutor)
 """The threads start on demand, and each event loop uses one thread at a time."""
+_thread_state = threading.local()
 _UNSET = object()
 
 
@@ -50,6 +52,11 @@ def outside_event_loop(method: Method) -> Method:
         return _call_on_another_thread(self.alias, functools.partial(method, self, *args, **kwargs))
 
     return cast("Method", wrapper)
+
+
+def is_helper_thread() -> bool:
+    """Return whether this thread is running a cache call on behalf of an event loop."""
+    return getattr(_thread_state, "is_helper", False)
 
 
 def _in_event_loop() -> bool:
@@ -80,6 +87,7 @@ def _call_on_another_thread(alias: str, function: Callable[[], T]) -> T:
 
 def _call_and_clean_up(function: Callable[[], T]) -> T:
     """Call a function on a helper thread, and close the connections that must not be reused."""
+    _thread_state.is_helper = True
     try:
         return function()
     finally:

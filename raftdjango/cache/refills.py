@@ -28,6 +28,7 @@ from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.cache import tables
+from raftdjango.cache.event_loop import is_helper_thread
 from raftdjango.transaction.positions import Position, Receiver
 
 if TYPE_CHECKING:
@@ -101,6 +102,8 @@ def _wait_for_writers(positions: set[Position]) -> set[Position]:
 
 
 def _has_just_queried(alias: str) -> bool:
+    if is_helper_thread():
+        return True  # An async view runs its queries on a connection that this thread cannot see.
     connection = connections[alias]
     if connection.connection is None:
         return False

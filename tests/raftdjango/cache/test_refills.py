@@ -186,6 +186,29 @@ def test_a_query_that_ran_before_a_successful_wait_is_not_cached(behind, waits, 
     assert "key" not in behind
 
 
+def test_async_code_is_assumed_to_have_queried_before_a_successful_wait(behind, waits, monkeypatch):
+    async def view():
+        behind.get("key")
+        behind.set("key", "old")
+
+    monkeypatch.setattr(refills, "RECENT_QUERY_S", 0)
+    waits.return_value = True
+    asyncio.run(view())
+    assert "key" not in behind
+
+
+def test_the_first_request_of_a_rate_limit_is_recorded(behind, clock):
+    behind.get_many(["history", "prices"])
+    assert behind.set_many({"history": [clock.seconds], "prices": [9.5]}) == ["prices"]
+
+
+def test_delete_pattern_protects_a_matching_key_that_was_missing(cache):
+    write_at(FAR_AHEAD, lambda: cache.delete_pattern("price:*"))
+    cache.get("price:1")
+    cache.set("price:1", "old")
+    assert "price:1" not in cache
+
+
 @pytest.mark.parametrize(
     "change", [{"cluster": "another"}, {"alias": "unknown"}, {"alias": "plain"}]
 )

@@ -1,0 +1,1 @@
+"""A site that uses the cache through popular libraries. It also runs on the previous release."""

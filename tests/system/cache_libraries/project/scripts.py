@@ -1,0 +1,73 @@
+"""The functions that the test runs in the site's application processes."""
+
+import asyncio
+import os
+import signal
+import socket
+import threading
+
+import uvicorn
+from constance import config
+from django.conf import settings
+from django.contrib.auth.models import User
+from django.core.asgi import get_asgi_application
+from django.core.cache import cache
+from django.core.checks import run_checks
+from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
+from django.core.wsgi import get_wsgi_application
+from PIL import Image
+from sorl.thumbnail import default
+from sorl.thumbnail.images import ImageFile
+from waffle.models import Switch
+
+
+def serve():
+    """Start a WSGI server and an ASGI server in this process, and return their ports."""
+    wsgi = ThreadedWSGIServer(("127.0.0.1", 0), WSGIRequestHandler)
+    wsgi.set_app(get_wsgi_application())
+    listener = socket.create_server(("127.0.0.1", 0))
+    asgi = uvicorn.Server(uvicorn.Config(get_asgi_application(), lifespan="off", log_config=None))
+    threading.Thread(target=wsgi.serve_forever, daemon=True).start()
+    threading.Thread(target=asgi.run, args=[[listener]], daemon=True).start()
+    return {"wsgi": wsgi.server_port, "asgi": listener.getsockname()[1]}
+
+
+def publish(number):
+    """Write a number through each library, which then invalidates its cached value."""
+    if not User.objects.update(first_name=str(number)):
+        User.objects.create(username="ann", first_name=str(number))
+    Switch.objects.update_or_create(name="sale", defaults={"note": str(number)})
+    config.PRICE = number
+    settings.MEDIA_ROOT.mkdir(exist_ok=True)
+    Image.new("RGB", (number, number)).save(settings.MEDIA_ROOT / "photo.png")
+    default.kvstore.set(ImageFile("photo.png", default.storage))
+
+
+def call(method, *arguments):
+    return getattr(cache, method)(*arguments)
+
+
+def check_ids():
+    return [message.id for message in run_checks(include_deployment_checks=True)]
+
+
+def count_under_a_lock(rounds):
+    for _ in range(rounds):
+        with cache.lock("counting", sleep=0.01):
+            cache.set("count", cache.get("count", 0) + 1)
+
+
+def count_in_async_code_around_a_fork():
+    async def increment():
+        return cache.incr("forks", ignore_key_check=True)
+
+    asyncio.run(increment())
+    child = os.fork()
+    if child == 0:
+        try:
+            signal.alarm(60)  # End the child if it waits for a thread of its parent.
+            asyncio.run(increment())
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    return asyncio.run(increment())

@@ -614,12 +614,20 @@ class LockManager:
         elif (
             holds_rows
             and now - requester.rows_granted_at >= ROW_LOCK_TIMEOUT_S
-            and not self.rows.is_waiting(token)
+            and not self._is_exempt_from_row_timeout(token)
         ):
             self.timed_out_count += 1
             self.rows.end(token)
         elif not requester.is_acknowledged and requester.response is None:
             self._repeat_response(token, requester)
+
+    def _is_exempt_from_row_timeout(self, token: bytes) -> bool:
+        """Return whether a transaction is waiting for a lock or holds the write lock.
+
+        Both states have their own time limits. If row locks expired in them, a transaction that
+        finished its payment in time could still conflict, only because other writers were slow.
+        """
+        return self.rows.is_waiting(token) or token in self._queue or token == self.holder
 
     def _sweep_holder(self, token: bytes, now: float) -> None:
         """Under contention, revoke an expired write lock, or ask its holder to yield."""

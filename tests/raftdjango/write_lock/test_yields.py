@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftdjango.node.link.interface import Forward
+from raftdjango.wire.lock_limits import ROW_LOCK_TIMEOUT_S
 from raftdjango.wire.peer_pb2 import LockMessage
 from raftdjango.write_lock.leader import LockManager
 
@@ -64,3 +65,22 @@ def test_holder_can_learn_of_a_waiter_without_a_sweep(monkeypatch, n2, n3, wait,
     assert not n2.keep_alive(b"a").should_yield
     getattr(n3, wait)(b"b")
     assert n2.keep_alive(b"a").should_yield == yields_promptly
+
+
+def test_row_locks_outlast_the_wait_for_the_write_lock_and_the_replay(cluster, n2, n3):
+    limits = {"hold_limit_ms": 60_000, "keep_alive_timeout_ms": 60_000}
+    assert n2.take(b"buyer", 1)
+    assert n3.take(b"slow", **limits)
+    assert not n2.take(b"buyer", **limits)
+    assert not n3.take(b"rival", 1)
+    cluster.pass_time(ROW_LOCK_TIMEOUT_S + 1)
+    assert not n3.has(b"rival")
+
+    n3.end(b"slow")
+    cluster.pass_time(1)
+    assert n2.has(b"buyer")
+    assert not n3.has(b"rival")
+
+    n2.end(b"buyer", keep_rows=True)
+    cluster.pass_time(1)
+    assert n3.has(b"rival")

@@ -57,8 +57,9 @@ ADVICE_BY_YIELD = {
         f"{ROW_LOCK_TIMEOUT_S:g} s."
     ),
     VoluntaryYield.PASSWORD: (
-        "This transaction released the write lock while authenticate() hashed a password. Call "
-        "authenticate() before the transaction's other queries, or keep the lock with "
+        "This transaction released the write lock while authenticate() hashed a password. With "
+        "ATOMIC_REQUESTS, decorate the login view with non_atomic_requests. Otherwise, call "
+        "authenticate() before the transaction begins, or begin the transaction inside "
         'raftdjango.transaction.transaction_mode("IMMEDIATE").'
     ),
 }

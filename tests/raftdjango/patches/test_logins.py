@@ -14,6 +14,7 @@ from django.contrib.auth.views import LoginView
 from django.db import connection, transaction
 from django.test import Client
 from django.urls import path
+from django.utils import timezone
 from django.views.debug import ExceptionReporter
 
 from raftdjango.exceptions import TransactionConflict
@@ -22,7 +23,10 @@ from tests.support.backend.block_support import create, has_lock, names
 from tests.support.backend.helpers import elsewhere, together
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.urls(__name__)]
-urlpatterns = [path("", LoginView.as_view())]
+urlpatterns = [
+    path("", LoginView.as_view()),
+    path("non-atomic/", transaction.non_atomic_requests(LoginView.as_view())),
+]
 
 CREDENTIALS = {"username": "ada", "password": "correct horse"}
 
@@ -97,6 +101,15 @@ def test_queries_of_a_custom_backend_are_replayed(on_hash, settings):
     with pytest.raises(TransactionConflict, match="hashed a password"), transaction.atomic():
         authenticate(**CREDENTIALS).save()
     assert not User.objects.get().is_active
+
+
+def test_advice_for_a_login_view_prevents_the_conflict(on_hash, settings):
+    settings.AUTHENTICATION_BACKENDS = [f"{__name__}.CustomBackend"]
+    write_during_hash(on_hash, lambda: User.objects.update(last_login=timezone.now()))
+    with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
+        with pytest.raises(TransactionConflict, match="non_atomic_requests"):
+            Client().post("/", CREDENTIALS)
+        assert Client().post("/non-atomic/", CREDENTIALS).status_code == 302
 
 
 def test_change_to_an_earlier_read(on_hash, keep_lock):

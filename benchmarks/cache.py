@@ -26,7 +26,7 @@ SETTINGS = "benchmarks.project.with_cache"
 TIMEOUT_S = 3600
 PROCESSES = 12
 SMALL_CACHE_BYTES = 1024 * 1024
-PAGE_BYTES = 4000
+PAGE_BYTES = 4096
 
 
 class Contender:
@@ -113,7 +113,7 @@ def print_table(contenders: dict[str, Contender]) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.cache", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--calls", type=int, default=60, help="calls per operation and round")
     parser.add_argument("--value-bytes", type=int, default=500)
     options = parser.parse_args()

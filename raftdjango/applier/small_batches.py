@@ -25,6 +25,7 @@ from raftdjango.entries import (
     Update,
     WriteSet,
 )
+from raftdjango.system_tables.cache import adjusts_totals_by_key
 from raftdjango.system_tables.errors import EnvironmentFault
 
 if TYPE_CHECKING:
@@ -119,6 +120,8 @@ def _count_write_set_rows(
         return inf
     count = 0.0
     for operation in write_set.operations:
+        if adjusts_totals_by_key(operation):
+            continue  # The write-set also deletes the same keys, and that operation is counted.
         count += _count_operation_rows(operation, table_sql, existing_rows)
         if count == inf:
             break

@@ -10,6 +10,8 @@ They must therefore be correct for any contents of the cache:
 * Concurrent writes choose the same entries to evict, and so free too little space. Eviction starts
   below `MAX_BYTES` to leave room for that. The applier rejects a write that would still exceed the
   limit, and the caller then uses a transaction.
+
+A write that evicts is slower to apply, so one write makes room for many later writes.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from typing import TYPE_CHECKING
 from raftdjango.cache import tables
 from raftdjango.cache.eviction import Eviction
 from raftdjango.entries import BlindDelete, BlindInsert, ChangeWhere
-from raftdjango.system_tables.cache import ENTRIES, POSITIONS, USAGE
+from raftdjango.system_tables.cache import ADJUST_TOTALS_SQL, ENTRIES, POSITIONS, USAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -32,16 +34,16 @@ KEYS_MAX = 500
 """Maximum number of keys in a blind write. Each key is a parameter of one SQL statement."""
 HEADROOM_DIVISOR = 16
 """Eviction starts when less than `MAX_BYTES` divided by this number is free."""
-CONCURRENT_WRITES_MAX = 64
-"""A write frees at most this many times its own size, on behalf of concurrent writes."""
+WRITES_PER_EVICTION = 256
+"""An eviction makes room for up to this many writes of the same size."""
+EVICTION_BYTES_MAX = 1024 * 1024
+"""Maximum space that an eviction frees for later writes."""
+EXPIRED_ROWS_MIN = 16
+"""Expired entries stay until there are this many, unless their space is needed."""
+EXPIRED_ROWS_MAX = 128
+"""Maximum number of expired entries that a write removes without needing their space."""
 
 _TOTAL_COLUMNS = (USAGE.columns.index("small_bytes"), USAGE.columns.index("large_bytes"))
-_ADJUST_TOTALS = (
-    "SET (small_bytes, large_bytes) = ("
-    "SELECT small_bytes + ? - ifnull(sum(size * (1 - is_large)), 0), "
-    "large_bytes + ? - ifnull(sum(size * is_large), 0) "
-    "FROM main.raft_cache WHERE namespace = ? AND {condition}) WHERE namespace = ?"
-)
 
 
 def entry_operations(
@@ -60,10 +62,10 @@ def entry_operations(
     size = sum(row.size for row in rows)
     if len(values) > KEYS_MAX or size > options.entry_bytes_max:
         return None
-    eviction = _plan_eviction(query, options, size, len(rows))
-    if eviction is None:
+    evictions = _make_room(query, options, size)
+    if evictions is None:
         return None
-    return [*_evict(namespace, eviction), *_replace(options, list(values), rows)]
+    return [*evictions, *_replace(options, list(values), rows)]
 
 
 def mark_operations(changes: MarkChanges) -> list[Operation]:
@@ -74,13 +76,22 @@ def mark_operations(changes: MarkChanges) -> list[Operation]:
     return [BlindDelete(POSITIONS, tuple(changes.deleted)), *inserts]
 
 
-def _plan_eviction(query: Query, options: Options, size: int, count: int) -> Eviction | None:
+def _make_room(query: Query, options: Options, size: int) -> list[Operation] | None:
+    """Return the operations that evict entries, or None if that requires a transaction."""
     eviction = Eviction(query, options.namespace, tables.now())
-    if not eviction.has_totals or eviction.total_bytes > options.max_bytes:
+    total_bytes = eviction.total_bytes
+    if not eviction.has_totals or total_bytes > options.max_bytes:
         return None
-    soft_limit = options.max_bytes - options.max_bytes // HEADROOM_DIVISOR
-    target = max(soft_limit - size, eviction.total_bytes - CONCURRENT_WRITES_MAX * size)
-    return eviction if eviction.choose(target, count) else None
+    headroom = options.max_bytes // HEADROOM_DIVISOR
+    target = options.max_bytes - headroom - size
+    if total_bytes > target:
+        spare_bytes = min(WRITES_PER_EVICTION * size, EVICTION_BYTES_MAX)
+        target = max(target - max(0, headroom - size), total_bytes - size - spare_bytes)
+    elif not eviction.has_expired(EXPIRED_ROWS_MIN):
+        return []
+    if not eviction.choose(target, expired_rows=EXPIRED_ROWS_MAX):
+        return None
+    return list(_evict(options.namespace, eviction))
 
 
 def _evict(namespace: str, eviction: Eviction) -> Iterator[Operation]:
@@ -92,7 +103,7 @@ def _evict(namespace: str, eviction: Eviction) -> Iterator[Operation]:
 
 
 def _delete_where(namespace: str, condition: str, params: Row) -> Iterator[Operation]:
-    sql = _ADJUST_TOTALS.format(condition=condition)
+    sql = ADJUST_TOTALS_SQL.format(condition=condition)
     yield ChangeWhere(USAGE, _TOTAL_COLUMNS, sql, (0, 0, namespace, *params, namespace))
     yield ChangeWhere(ENTRIES, (), f"WHERE namespace = ? AND {condition}", (namespace, *params))
 
@@ -102,7 +113,7 @@ def _replace(options: Options, keys: list[str], rows: list[tables.EntryRow]) -> 
     namespace = options.namespace
     size = sum(row.size for row in rows)
     large_bytes = sum(row.size for row in rows if row.is_large)
-    sql = _ADJUST_TOTALS.format(condition=f"name IN ({', '.join('?' * len(keys))})")
+    sql = ADJUST_TOTALS_SQL.format(condition=f"name IN ({', '.join('?' * len(keys))})")
     yield ChangeWhere(
         USAGE,
         _TOTAL_COLUMNS,

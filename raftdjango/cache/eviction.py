@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
     from raftdjango.cache.marks import Query
 
-EXPIRED_ROWS_PER_ENTRY = 2
-"""Number of expired entries that each stored entry removes even if the cache is not full."""
 PAGE_ROWS = 16
 """Number of candidates for eviction that are fetched per query."""
 
@@ -55,16 +53,21 @@ class Eviction:
         """The size of the namespace without the chosen entries."""
         return sum(self._bytes_by_class)
 
-    def choose(self, target_bytes: int, new_entries: int) -> bool:
+    def has_expired(self, count: int) -> bool:
+        """Return whether at least `count` entries have expired."""
+        sql = "SELECT 1 FROM raft_cache WHERE namespace = %s AND expires <= %s LIMIT 1 OFFSET %s"
+        return bool(self._query(sql, [self._namespace, self._now, count - 1]))
+
+    def choose(self, target_bytes: int, expired_rows: int) -> bool:
         """Choose entries until the rest fits in `target_bytes`. Call this method only once.
 
+        Up to `expired_rows` expired entries are chosen even if their space is not needed.
         Return False if the stored totals are too high, because rows were deleted with raw SQL.
         """
         if self.total_bytes > 0 and not self._has_entries(self._fuller_class()):
             return False
-        expired_min = EXPIRED_ROWS_PER_ENTRY * new_entries
         for victim in self._candidates("expires <= %s ORDER BY expires", self._now):
-            if self.total_bytes <= target_bytes and len(self.expired) >= expired_min:
+            if self.total_bytes <= target_bytes and len(self.expired) >= expired_rows:
                 break
             self.expired.append(victim)
             self._bytes_by_class[victim.is_large] -= victim.size

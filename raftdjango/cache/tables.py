@@ -41,6 +41,8 @@ HIDDEN_SUFFIX = b"?"
 """Follows a value that reads must not return. A pickle ends with a period, and ignores the rest."""
 PIN_OFFSET_S = 3e9
 """Added to the write time of a pinned entry, so that it sorts after all other entries."""
+EXPIRED_ROWS_PER_WRITE = 2
+"""Number of expired entries that each stored entry removes even if the cache is not full."""
 SHRINK_BYTES_PER_WRITE = 16 * 1024
 """Extra space that a write frees if the cache exceeds its limit, as when `MAX_BYTES` is lowered."""
 
@@ -254,7 +256,7 @@ class CacheWriter:
         while True:
             eviction = Eviction(self._query_without_replay, self._namespace, now())
             target = max(self._max_bytes, eviction.total_bytes - SHRINK_BYTES_PER_WRITE) - size
-            if eviction.choose(target, new_entries=1):
+            if eviction.choose(target, expired_rows=EXPIRED_ROWS_PER_WRITE):
                 break
             self._recount()
         for victim in eviction.expired + eviction.oldest:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.entries import Statement, Table
+from raftdjango.entries import ChangeWhere, Statement, Table
 from raftdjango.sql.schema import read_table
 
 if TYPE_CHECKING:
@@ -34,6 +34,14 @@ SCHEMA = (
         PRIMARY KEY (bucket, alias, cluster, log_index)) WITHOUT ROWID""",
 )
 CLEAR_SQL = "DELETE FROM raft_cache WHERE namespace = %s"
+ADJUST_TOTALS_SQL = (
+    "SET (small_bytes, large_bytes) = ("
+    "SELECT small_bytes + ? - ifnull(sum(size * (1 - is_large)), 0), "
+    "large_bytes + ? - ifnull(sum(size * is_large), 0) "
+    "FROM main.raft_cache WHERE namespace = ? AND {condition}) WHERE namespace = ?"
+)
+"""Adds the sizes of new entries to the totals, and subtracts the entries that match a condition."""
+_ADJUST_BY_KEY_PREFIX = ADJUST_TOTALS_SQL.partition("{")[0] + "name IN ("
 ENTRIES = Table(
     "raft_cache", ("namespace", "name", "size", "is_large", "written", "expires", "value"), (0, 1)
 )
@@ -58,6 +66,11 @@ def is_cache_operation(operation: Operation) -> bool:
         # Compare only the beginning, because a tracing tool may have appended an SQL comment.
         return operation.sql.startswith(_REPLICATED_STATEMENTS)
     return list(operation.table.columns) == _COLUMNS_BY_TABLE.get(operation.table.name)
+
+
+def adjusts_totals_by_key(operation: Operation) -> bool:
+    """Return whether an operation updates the totals and reads only entries that it names."""
+    return isinstance(operation, ChangeWhere) and operation.sql.startswith(_ADJUST_BY_KEY_PREFIX)
 
 
 def existing_cache_tables(connection: sqlite3.Connection) -> list[str]:

@@ -1,14 +1,18 @@
 """`set()` needs no write lock, but keeps the totals exact and the size within the limit."""
 
 import random
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from unittest import mock
 
 import pytest
 from django.core.cache import caches
 from django.db import connections
 
+from raftdjango.cache.blind import EXPIRED_ROWS_MIN, entry_operations
 from raftdjango.cache.database import CacheDatabase
+from raftdjango.cache.options import Options
+from raftdjango.system_tables.cache import SCHEMA
+from tests.raftdjango.applier.replica import Replica
 from tests.raftdjango.cache.test_tables import PAGE, query, store_pages, used_bytes
 from tests.support.backend.helpers import elsewhere
 
@@ -92,3 +96,23 @@ def test_the_totals_are_corrected_after_rows_are_deleted_with_raw_sql(small, clo
     query("DELETE FROM raft_cache")
     small.set("key", bytes(8000))
     assert used_bytes() < 2 * len(PAGE)
+
+
+def test_expired_entries_are_removed_before_the_cache_is_full(small, clock):
+    small.set_many(dict.fromkeys(range(EXPIRED_ROWS_MIN), 1), 5)
+    clock.seconds += 5
+    small.set("key", 1)
+    assert query("SELECT name FROM raft_cache ORDER BY name") == [(":1:counter",), (":1:key",)]
+    assert used_bytes() > 0
+
+
+def test_a_write_that_evicts_nothing_is_applied_on_the_event_loop():
+    node = Replica(*SCHEMA, "INSERT INTO raft_cache_usage VALUES ('', 0, 0)")
+
+    def read(sql, params):
+        return node.connection.execute(sql.replace("%s", "?"), params).fetchall()
+
+    with closing(node.connection):
+        operations = entry_operations(read, Options("", 65536), {"key": b"value"}, None)
+        node.apply(*operations)  # This loads the schema.
+        assert node.applier.apply_inline(node.entries([node.command(*operations)]))

@@ -9,7 +9,7 @@ import pytest
 from django.db import connections
 
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
-from raftdjango.celery.wait_for_sender import HEADER, wait_for_applied_indexes
+from raftdjango.celery.wait_for_sender import CLUSTERS_HEADER, HEADER, wait_for_applied_indexes
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.transaction.waiting import applied_index
 
@@ -32,6 +32,16 @@ def test_a_machine_that_is_up_to_date_does_not_ask_the_leader() -> None:
     with patch.object(ConsistencyTracker, "refresh") as refresh:
         start_task(ahead_by=0)
     refresh.assert_not_called()
+
+
+def test_an_index_of_another_cluster_needs_no_leader(caplog) -> None:
+    headers = {HEADER: {"default": 1_000_000}, CLUSTERS_HEADER: {"default": "another"}}
+    with (
+        patch("raftdjango.transaction.positions._SELECT_APPLIED", "SELECT 'this cluster', 1"),
+        patch.object(ConsistencyTracker, "refresh") as refresh,
+    ):
+        wait_for_applied_indexes(SimpleNamespace(request=SimpleNamespace(headers=headers)))
+    assert (refresh.call_count, caplog.messages) == (0, [])
 
 
 def test_the_wait_outlasts_an_election(caplog) -> None:

@@ -16,6 +16,8 @@ DEPEND_ON_VERSIONS = (
     "raftdjango/admin",
     "raftdjango/applier/test_digests.py",
     "raftdjango/backends",
+    "raftdjango/cache/test_event_loop.py",
+    "raftdjango/cache/test_failures.py",
     "raftdjango/checks",
     "raftdjango/consistency",
     "raftdjango/events",

@@ -142,8 +142,19 @@ class ReplicatedDatabaseWrapperMixin:
         commands = self.init_commands
         pragmas = self._init_pragmas()
         self.init_commands = [command for command in commands if command not in pragmas]
+        opened: list[LockedConnection] = []
+
+        def open_connection(*args: Any, **kwargs: Any) -> LockedConnection:
+            opened.append(LockedConnection(*args, **kwargs))
+            return opened[0]
+
         try:
-            return super().get_new_connection({**conn_params, "factory": LockedConnection})  # type: ignore[misc,no-any-return]
+            return super().get_new_connection({**conn_params, "factory": open_connection})  # type: ignore[misc,no-any-return]
+        except BaseException:
+            # Django leaves the connection open if its first query fails, as on a corrupt file.
+            for connection in opened:
+                connection.close()
+            raise
         finally:
             self.init_commands = commands
 

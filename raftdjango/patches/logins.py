@@ -4,6 +4,14 @@ A hash takes hundreds of milliseconds. Under `ATOMIC_REQUESTS`, a few login atte
 would therefore block all writers. Only hashes inside an authentication backend release the lock:
 other code may set a password after a side effect that it cannot undo.
 
+Simultaneous logins, as after a double click, must not conflict because of that yield:
+
+* Each login changes `last_login` or a count of failures. If only Django's `ModelBackend` has run
+  queries, the user is simply read again after the hash. Other code cannot be repeated, so logins to
+  one account then take turns, by locking an imaginary row before the backends read anything.
+* Each login replaces the visitor's session. The query that loaded the session is left out of the
+  replay, as if a middleware had run it before the transaction began.
+
 Modules import `authenticate()` and the hashing functions by name, often before any patch is
 applied. The patches therefore wrap functions that those functions call.
 
@@ -14,12 +22,15 @@ other variable.
 from __future__ import annotations
 
 import functools
+import hashlib
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from django.contrib.auth import get_user_model
 from django.core.exceptions import ObjectDoesNotExist
-from django.db import connections
+from django.db import connections, router
+
+from raftdjango.entries import LockedRow
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -27,6 +38,9 @@ if TYPE_CHECKING:
     from django.http import HttpRequest
 
     from raftdjango.backends.sqlite3.voluntary_yields import VoluntaryYields
+
+ACCOUNT_TABLE = "raftdjango_login"
+"""The table name for the row locks on accounts. No such table exists."""
 
 _yielded: ContextVar[set[VoluntaryYields] | None] = ContextVar("raftdjango_login", default=None)
 """The transactions that have yielded for the running backend, or None if no backend is running."""
@@ -37,8 +51,13 @@ def wrap_backends(get_backends: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(get_backends)
     def wrapper(request: HttpRequest | None, /, **credentials: Any) -> Iterator[tuple[Any, str]]:
-        for backend, path in get_backends(request, **credentials):
-            yield (_YieldingBackend(backend) if _transactions() else backend), path
+        backends = list(get_backends(request, **credentials))
+        if not _transactions():
+            return iter(backends)
+        if "password" in credentials:
+            _forget_session_query(request)
+            _wait_for_account([backend for backend, _ in backends], credentials)
+        return ((_YieldingBackend(backend), path) for backend, path in backends)
 
     return wrapper
 
@@ -60,12 +79,48 @@ def yield_before_hashing(get_hasher: Callable[..., Any]) -> Callable[..., Any]:
 
 def _transactions() -> list[VoluntaryYields]:
     """Return this thread's transactions that may yield for a password."""
-    candidates = [
-        connection.replication.transaction.yields
-        for connection in connections.all(initialized_only=True)
-        if hasattr(connection, "replication") and connection.connection is not None
-    ]
-    return [transaction for transaction in candidates if transaction.may_yield_for_password()]
+    return list(filter(None, map(_transaction_of, connections.all(initialized_only=True))))
+
+
+def _transaction_of(connection: Any) -> VoluntaryYields | None:
+    if not hasattr(connection, "replication") or connection.connection is None:
+        return None
+    transaction: VoluntaryYields = connection.replication.transaction.yields
+    return transaction if transaction.may_yield_for_password() else None
+
+
+def _forget_session_query(request: HttpRequest | None) -> None:
+    session: Any = getattr(request, "session", None)
+    if not hasattr(session, "model"):
+        return  # The session is not stored in a database.
+    table = session.model._meta.db_table
+    for transaction in _transactions():
+        transaction.forget_queries(
+            lambda step: (
+                f'FROM "{table}"' in step.sql and session.session_key in (step.params or ())
+            )
+        )
+
+
+def _wait_for_account(backends: list[Any], credentials: dict[str, Any]) -> None:
+    """Wait for other logins to the same account, unless they cannot cause a conflict."""
+    connection: Any = connections[router.db_for_write(get_user_model())]
+    transaction = _transaction_of(connection)
+    if transaction is None:
+        return
+    if transaction.state.history.count or not all(map(_is_model_backend, backends)):
+        fields = {"username", "email", get_user_model().USERNAME_FIELD} & credentials.keys()
+        names = sorted({str(credentials[field]).casefold() for field in fields})
+        key = hashlib.sha256(ascii(names).encode()).digest()
+        with connection.wrap_database_errors:
+            transaction.wait_for_account(LockedRow(ACCOUNT_TABLE, (key,)))
+
+
+def _is_model_backend(backend: Any) -> bool:
+    # This module imports models, so it cannot be imported at startup.
+    from django.contrib.auth.backends import ModelBackend
+
+    return getattr(backend.authenticate, "__func__", None) is ModelBackend.authenticate
 
 
 class _YieldingBackend:
@@ -94,29 +149,24 @@ class _YieldingBackend:
             for transaction, count in statement_counts.items():
                 if transaction in yielded:
                     if should_reload:
-                        transaction.forget_queries_after(count)
+                        transaction.forget_queries(lambda step: True, start=count)
                     # Raise any conflict now, before the view acts on behalf of the user.
                     transaction.after_hashing(replay_now=user is not None)
         return self._reload(user, request, credentials) if should_reload else user
 
     def _is_repeatable(self, user: Any) -> bool:
         """Return whether Django's own code authenticated `user`, so that all it did is known."""
-        # These modules define or import models, so they cannot be imported at startup.
-        from django.contrib.auth.backends import ModelBackend
+        # This module defines a model, so it cannot be imported at startup.
         from django.contrib.auth.base_user import AbstractBaseUser
 
         return (
             user is not None
-            and type(self._backend).authenticate is ModelBackend.authenticate
+            and _is_model_backend(self._backend)
             and type(user).check_password is AbstractBaseUser.check_password
         )
 
     def _reload(self, user: Any, request: HttpRequest | None, credentials: dict[str, Any]) -> Any:
-        """Return the result that `ModelBackend` would return now, usually without another hash.
-
-        Each login updates `last_login`. If the original query were replayed instead, two logins to
-        the same account would conflict, for example after a double click.
-        """
+        """Return the result that `ModelBackend` would return now, usually without another hash."""
         username = credentials.get("username")
         if username is None:
             username = credentials[user.USERNAME_FIELD]

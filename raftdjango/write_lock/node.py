@@ -188,6 +188,8 @@ class Locks:
         """Whether the leader has acknowledged this node's lock report with WELCOME."""
         self._ready_sent_at = 0.0
         self._is_draining = False
+        self._tokens_to_drain: set[bytes] = set()
+        """The transactions that held locks when the shutdown began."""
         self.manager = LockManager(host, self._send, election_timeout_s)
 
     def __contains__(self, token: bytes) -> bool:
@@ -321,8 +323,29 @@ class Locks:
             self._send_to_leader(LockMessage(token=token, kind=LockMessage.END))
 
     def drain(self) -> None:
-        """Prepare for shutdown: ask any local holder to yield, and reject write lock requests."""
+        """Prepare for shutdown: ask any local holder to yield, and reject write lock requests.
+
+        Transactions that depend on their row locks may still finish, because a restart would
+        release those locks, possibly in the middle of a payment.
+        """
         self._is_draining = True
+        self._tokens_to_drain = {
+            token
+            for token, transaction in self._transaction_by_token.items()
+            if transaction.holds_locks
+        }
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the transactions that held locks when `drain` was called have released them."""
+        return not self.is_held_here and not any(map(self._may_finish, self._transaction_by_token))
+
+    def _may_finish(self, token: bytes) -> bool:
+        has_rows = bool(self._transaction_by_token[token].row_lock_reports)
+        return has_rows and token in self._tokens_to_drain
+
+    def _is_rejected_by_shutdown(self, token: bytes) -> bool:
+        return self._is_draining and not self._may_finish(token)
 
     def _should_yield(self, transaction: _Transaction) -> bool:
         others_wait = self._host.now() - transaction.contended_at < CONTENTION_EXPIRY_S
@@ -339,7 +362,7 @@ class Locks:
         """Advance a request: send it to the leader, deliver the grant, or give up."""
         now = self._host.now()
         is_write_lock = not request.params.rows
-        if self._is_draining and is_write_lock:
+        if is_write_lock and self._is_rejected_by_shutdown(token):
             # Give up even if the lock was granted. If the shutdown code has already found no local
             # lock holder, the node no longer accepts commits.
             self._give_up(token, transaction, request)

@@ -50,11 +50,15 @@ KEPT_LOCK_ADVICE = (
     "another database. Read contended rows with select_for_update() before any other query reads "
     "them."
 )
+MISSED_ROW_LOCK_ADVICE = (
+    "yield_lock() found that another transaction had locked this transaction's rows. If many "
+    "transactions queue for the same rows, increase COMMIT_TIMEOUT_S, which limits that wait."
+)
 ADVICE_BY_YIELD = {
     VoluntaryYield.REQUESTED: (
         "This transaction called yield_lock(). To keep other transactions from changing the rows "
         "that it reads, read them with select_for_update() before that call, and continue within "
-        f"{ROW_LOCK_TIMEOUT_S:g} s."
+        f"{ROW_LOCK_TIMEOUT_S:g} s. Row locks are also lost if the local raftnode stops."
     ),
     VoluntaryYield.PASSWORD: (
         "This transaction released the write lock while authenticate() hashed a password. With "
@@ -78,6 +82,8 @@ def _advice(state: TransactionState) -> str:
         return OUTAGE_ADVICE
     if state.voluntary_yield is not None:
         return ADVICE_BY_YIELD[state.voluntary_yield]
+    if state.missed_row_lock:
+        return MISSED_ROW_LOCK_ADVICE
     if mode.name == IMMEDIATE:
         return YIELDED_ADVICE
     if mode.keeps_lock:

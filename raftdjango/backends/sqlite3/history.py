@@ -187,11 +187,14 @@ class History:
                 self.count -= 1
                 return
 
-    def forget_after(self, count: int) -> None:
-        """Remove all but the first `count` steps, provided that they are only queries."""
-        later_steps = self.steps[count:]
-        if self.is_complete and all(step.kind is StatementKind.READ for step in later_steps):
-            del self.steps[count:]
+    def forget_queries(self, is_irrelevant: Callable[[HistoryStep], bool], start: int) -> None:
+        """Remove the matching queries, except for any among the first `start` steps."""
+        if self.is_complete:
+            self.steps[start:] = [
+                step
+                for step in self.steps[start:]
+                if step.kind is not StatementKind.READ or not is_irrelevant(step)
+            ]
             self.count = len(self.steps)
 
     def rewrite(self, old_sql: str, rewrite: Callable[[HistoryStep], HistoryStep]) -> None:

@@ -82,7 +82,7 @@ class LockHold:
     has_progressed: bool = False
     """Whether the transaction has completed a new statement since it acquired the lock."""
     waits_out_of_order: bool = False
-    """Whether the thread is waiting for the lock of a database listed earlier in `DATABASES`."""
+    """Whether the thread is waiting for rows, or for a database listed earlier in `DATABASES`."""
 
     # Only the watchdog changes these attributes.
     is_lost: bool = False

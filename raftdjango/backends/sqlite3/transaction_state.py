@@ -112,6 +112,8 @@ class TransactionState:
         """Whether the transaction ran without the lock because of a leader or raftnode outage."""
         self.voluntary_yield: VoluntaryYield | None = None
         """Set from a voluntary yield until the end of the next replay."""
+        self.missed_row_lock = False
+        """Whether `yield_lock()` has found one of the transaction's rows locked by another."""
         self.was_sent_in_chunks = False
         self.sqlite_lock_wait_s = 0.0
         """Total time spent waiting for another connection to release SQLite's own write lock."""
@@ -246,6 +248,10 @@ class TransactionState:
     def record_voluntary_yield(self, reason: VoluntaryYield) -> None:
         """Record that the transaction has released the write lock of its own accord."""
         self.voluntary_yield = reason
+
+    def record_missed_row_lock(self) -> None:
+        """Record that a row lock was not held, so that a conflict can name the cause."""
+        self.missed_row_lock = True
 
     def record_outage(self) -> None:
         """Record that the write lock was unavailable, so that a conflict can name the cause."""

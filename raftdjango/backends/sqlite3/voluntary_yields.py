@@ -19,6 +19,9 @@ from raftdjango.entries import WaitPolicy
 from raftdjango.wire.lock_limits import LOCKED_ROWS_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftdjango.backends.sqlite3.history import HistoryStep
     from raftdjango.backends.sqlite3.routing import StatementRouter
     from raftdjango.entries import LockedRow
 
@@ -79,6 +82,7 @@ class VoluntaryYields:
             is_current = last_write_index <= executor.local.snapshot().index
             executor.yield_lock(is_voluntary=True)
             if unavailable_rows:
+                state.record_missed_row_lock()
                 self._lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, renew=True)
             elif is_current and state.keys.are_reserved:
                 state.record_voluntary_yield(VoluntaryYield.REQUESTED)
@@ -104,6 +108,21 @@ class VoluntaryYields:
         return self._can_yield() and state.mode.name is None and not state.history.has_writes
 
     @exclusive
+    def wait_for_account(self, account: LockedRow) -> None:
+        """Wait until no other transaction is logging in to the same account."""
+        self._lock_for_queries()
+        lock = self._lock
+        if lock.hold is None:
+            return  # During an outage, a password can still be checked without any lock.
+        _, is_taken = lock.acquire_rows([account], WaitPolicy.NOWAIT, at_once=True)
+        if is_taken:
+            self._yield(VoluntaryYield.PASSWORD)
+            lock.acquire_rows([account], WaitPolicy.WAIT, at_once=True)
+            self.state.resume_locking_for_queries()
+            self._lock_for_queries()
+        lock.locked_rows.discard(account)  # `yield_lock()` does not depend on this lock.
+
+    @exclusive
     def before_hashing(self) -> bool:
         """Release the write lock if that is allowed, and return whether it was released."""
         if self._lock.hold is None or not self.may_yield_for_password():
@@ -112,10 +131,10 @@ class VoluntaryYields:
         return True
 
     @exclusive
-    def forget_queries_after(self, count: int) -> None:
-        """Leave the queries after the first `count` statements out of any replay."""
+    def forget_queries(self, is_irrelevant: Callable[[HistoryStep], bool], start: int = 0) -> None:
+        """Leave the matching queries after the first `start` statements out of any replay."""
         if self.may_yield_for_password():
-            self.state.history.forget_after(count)
+            self.state.history.forget_queries(is_irrelevant, start)
 
     @exclusive
     def after_hashing(self, *, replay_now: bool) -> None:
@@ -130,5 +149,9 @@ class VoluntaryYields:
             return
         state.resume_locking_for_queries()
         if has_read and replay_now:
-            self._executor.prepare(may_lock=True)
-            state.stop_locking_for_queries()
+            self._lock_for_queries()
+
+    def _lock_for_queries(self) -> None:
+        """Acquire the write lock now if the next query would acquire it."""
+        self._executor.prepare(may_lock=True)
+        self.state.stop_locking_for_queries()

@@ -45,6 +45,8 @@ _unreachable_aliases: set[str] = set()
 
 Optional lock requests for these databases do not wait.
 """
+_thread_id_by_row_holder: dict[bytes, int] = {}
+"""The thread of each transaction that holds row locks, keyed by the transaction's token."""
 
 
 class WriteLock:
@@ -187,7 +189,9 @@ class WriteLock:
         later_holds = self._holds_on_later_databases(own_holds)
         holds_to_yield = [hold for hold in later_holds if hold.phase is not HoldPhase.FIRM]
         request.wait_policy = (WaitPolicy.NOWAIT if holds_to_yield else WaitPolicy.WAIT).value
-        request.holds_other_write_lock = not is_query and _keeps_a_lock(own_holds, holds_to_yield)
+        request.holds_other_write_lock = not is_query and (
+            _keeps_a_lock(own_holds, holds_to_yield) or self._holds_rows_in_other_database()
+        )
         try:
             if not is_query:
                 for hold in later_holds:
@@ -202,6 +206,11 @@ class WriteLock:
         finally:
             for hold in later_holds:
                 hold.stop_waiting_out_of_order()
+
+    def _holds_rows_in_other_database(self) -> bool:
+        thread_ids = _thread_id_by_row_holder.copy()
+        thread_ids.pop(self.token, None)
+        return threading.get_ident() in thread_ids.values()
 
     def _holds_on_later_databases(self, holds: list[LockHold]) -> list[LockHold]:
         """Return the holds on databases that are listed after this database in `DATABASES`."""
@@ -285,11 +294,27 @@ class WriteLock:
             skip_apply_wait=at_once,
             caller=callers.current(),
         )
-        state = self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
+        state = self._request_rows(request)
         unavailable_rows = [new_rows[position] for position in state.unavailable_positions]
         if state.granted or not unavailable_rows:
             self.locked_rows.update(set(new_rows).difference(unavailable_rows))
+            _thread_id_by_row_holder[self.token] = threading.get_ident()
         return state.index, unavailable_rows
+
+    def _request_rows(self, request: LockRequest) -> LockState:
+        """Send a request for row locks, taking care to avoid deadlocks between databases.
+
+        The transaction that holds the rows may need one of this thread's write locks to finish.
+        """
+        may_wait = request.wait_policy == WaitPolicy.WAIT.value
+        own_holds = watchdog.holds_for_thread(threading.get_ident()) if may_wait else []
+        try:
+            for hold in own_holds:
+                hold.start_waiting_out_of_order()
+            return self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
+        finally:
+            for hold in own_holds:
+                hold.stop_waiting_out_of_order()
 
     def release_write_lock(self, *, was_idle: bool = False, is_voluntary: bool = False) -> None:
         """Release the write lock, but keep the row locks. The arguments are used for reporting."""
@@ -317,6 +342,7 @@ class WriteLock:
     def forget(self) -> None:
         """Clear the local lock state after a proposal or a disconnection has released the locks."""
         self._drop_hold()
+        _thread_id_by_row_holder.pop(self.token, None)
         self.token = b""
         self._waited_s = 0.0
         self.locked_rows.clear()

@@ -152,7 +152,7 @@ class Replication(Component):
     async def drain(self) -> None:
         """Let pending writes finish and transfer the leadership. Every wait has a timeout."""
         self.locks.drain()
-        await wait_until(lambda: not self.locks.is_held_here, DRAIN_TIMEOUT_S)
+        await wait_until(lambda: self.locks.is_drained, DRAIN_TIMEOUT_S)
         self._state.stopping = True
         failure = RequestFailure(
             FailureReason.STOPPING,

@@ -19,8 +19,9 @@ from django.views.debug import ExceptionReporter
 
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import transaction_mode
-from tests.support.backend.block_support import create, has_lock, names
+from tests.support.backend.block_support import create, has_lock, keeper, names
 from tests.support.backend.helpers import elsewhere, together
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.urls(__name__)]
 urlpatterns = [
@@ -77,6 +78,43 @@ def test_simultaneous_logins_to_one_account_succeed(on_hash):
     with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
         statuses = together(lambda _: Client().post("/", CREDENTIALS).status_code, 4)
     assert statuses == [302] * 4
+
+
+def log_in_after_reading_session(request):
+    request.session.get("basket")
+    return LoginView.as_view()(request)
+
+
+urlpatterns.append(path("with-session/", log_in_after_reading_session))
+
+
+@pytest.mark.parametrize("url", ["/", "/with-session/"])
+def test_double_click_succeeds_with_a_custom_backend(on_hash, settings, url):
+    settings.AUTHENTICATION_BACKENDS = [f"{__name__}.CustomBackend"]
+    session_key = Client().session.session_key
+
+    def wait_for_second_click(is_locked):
+        assert not is_locked
+        wait_until(
+            lambda: on_hash.call_count == 2 or keeper().rows.requested_row_count, "the second click"
+        )
+
+    def click(number):
+        client = Client()
+        client.cookies[settings.SESSION_COOKIE_NAME] = session_key
+        return client.post(url, CREDENTIALS).status_code
+
+    on_hash.side_effect = wait_for_second_click
+    with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
+        assert together(click, 2) == [302, 302]
+
+
+def test_custom_backend_hashes_for_different_accounts_concurrently(on_hash, settings):
+    settings.AUTHENTICATION_BACKENDS = [f"{__name__}.CustomBackend"]
+    all_are_hashing = threading.Barrier(3)
+    on_hash.side_effect = lambda is_locked: all_are_hashing.wait(7)
+    log_in = transaction.atomic(lambda number: authenticate(username=number, password="wrong"))
+    assert together(log_in, 3) == [None] * 3
 
 
 @pytest.mark.parametrize("change", [{"password": "!"}, {"is_active": False}, {"username": "eve"}])

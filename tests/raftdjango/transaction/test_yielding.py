@@ -251,6 +251,24 @@ def test_using_selects_the_databases(using):
     assert Account.objects.using("other").count() == balance() == 1
 
 
+def test_waiter_for_a_row_yields_the_database_that_the_holder_of_the_row_needs():
+    stock = Account.objects.using("other")
+    stock.create(name="stock")
+    row_locks = connections["other"].replication.client.cluster.leader.locks.manager.rows
+
+    def buy(number):
+        with transaction.atomic(), transaction.atomic("other"):
+            create(f"order {number}")
+            item = stock.select_for_update().get()
+            yield_lock()
+            wait_until(lambda: item.balance or row_locks.requested_row_count, "the second buyer")
+            create(f"receipt {number}")
+            stock.update(balance=item.balance + 1)
+
+    together(buy, 2)
+    assert stock.get().balance == 2
+
+
 def test_call_outside_a_transaction_opens_no_connection():
     yield_lock()
     connection.close()

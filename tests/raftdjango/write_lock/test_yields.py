@@ -84,3 +84,16 @@ def test_row_locks_outlast_the_wait_for_the_write_lock_and_the_replay(cluster, n
     n2.end(b"buyer", keep_rows=True)
     cluster.pass_time(1)
     assert n3.has(b"rival")
+
+
+def test_stopping_node_lets_the_holder_of_row_locks_finish(cluster, n2, n3):
+    assert n2.take(b"buyer", 1)
+    assert not n3.take(b"rival", 1)
+    cluster["n2"].stop()
+    cluster.pass_time(1.5)
+    assert not n3.has(b"rival")
+    assert n2.take(b"buyer")
+    n2.write(b"buyer")
+    assert n2.ends[b"buyer"] > 0
+    assert n3.has(b"rival")
+    assert not cluster.await_end("n2")

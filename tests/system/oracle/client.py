@@ -136,7 +136,8 @@ def _run(
         program.run()
     record.live_keys = program.live_keys
     record.answers, record.keys, record.refusal = program.answers, program.keys, program.refusal
-    record.index, record.last = last_write() if written.committed else None, _applied(local)
+    record.index = _commit_index(local, record) if written.committed else None
+    record.last = _applied(local)
     if not record.refusal.startswith("CommitUncertain"):
         record.proposal = None
     note(record)
@@ -164,6 +165,17 @@ def _yielding(program: Program, record: Record, local: sqlite3.Connection) -> It
     program.after_step = maybe_yield
     with before_each_query(maybe_yield), mock.patch.object(executor, "replay", recording_replay):
         yield
+
+
+def _commit_index(local: sqlite3.Connection, record: Record) -> int:
+    """Return the index at which a program's last proposal took effect.
+
+    If the proposal was resent, `last_write()` may be the index of a later duplicate entry.
+    """
+    proposal_id, _ = record.proposal
+    query = "SELECT log_index FROM raftdjango_outcome WHERE proposal_id = ?"
+    rows = local.execute(query, [bytes.fromhex(proposal_id)]).fetchall()
+    return rows[0][0] if rows else last_write()
 
 
 def _applied(local: sqlite3.Connection) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import time
 from collections import Counter, defaultdict
@@ -220,7 +221,7 @@ def _unexpected_failures(records: list[Record], *, has_yields: bool) -> Iterator
     """Yield unexpected failures. Without faults, only deferred transactions may conflict.
 
     If programs yield, any transaction may conflict, because it may have to wait for their row
-    locks. Even then, no transaction may lose a key.
+    locks. Even then, no transaction may lose a key, except in `Part`, which has no AUTOINCREMENT.
     """
     for record in records:
         conflicts: tuple[str, ...] = ()
@@ -228,7 +229,7 @@ def _unexpected_failures(records: list[Record], *, has_yields: bool) -> Iterator
             conflicts = ("TransactionConflict", "ConstraintConflict")
         elif record.conditions.startswith("DEFERRED"):
             conflicts = ("TransactionConflict",)
-        has_lost_key = "A primary key that was assigned" in record.refusal
+        has_lost_key = bool(re.search(r"assigned to a new (?!oracle\.Part )", record.refusal))
         if has_lost_key or (record.refusal and not record.refusal.startswith(conflicts)):
             yield (
                 f"Program {record.seed} ({record.conditions}) was refused without a fault, "

@@ -112,6 +112,7 @@ IMPORTED_INTERNALS = (
     "db.backends.sqlite3.features:DatabaseFeatures",
     "db.backends.sqlite3.operations:DatabaseOperations",
     "db.backends.sqlite3.schema:DatabaseSchemaEditor",
+    "db.backends.utils:CursorWrapper",
     "db.models.deletion:Collector",
     *_prefixed("db.models.sql.compiler:SQL", "Compiler", "AggregateCompiler", "DeleteCompiler"),
     *_prefixed("db.models.sql.compiler:SQL", "InsertCompiler", "UpdateCompiler"),
@@ -163,7 +164,7 @@ FEATURES = (
                 "db.backends.base.base#", "atomic_blocks", "commit_on_exit", "needs_rollback"
             ),
             *_prefixed("db.backends.sqlite3.base#", "init_commands", "transaction_mode"),
-            *_prefixed("db.backends.utils:", "CursorWrapper", "debug_transaction", "strip_quotes"),
+            *_prefixed("db.backends.utils:", "debug_transaction", "strip_quotes"),
             "db.backends.sqlite3.base:FORMAT_QMARK_REGEX",
         ),
         protects_data=True,

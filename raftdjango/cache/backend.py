@@ -21,7 +21,7 @@ from django.utils.functional import cached_property
 
 from raftdjango.cache import refills, tables
 from raftdjango.cache.database import CacheDatabase
-from raftdjango.cache.failures import FailurePolicy, is_page_key
+from raftdjango.cache.failures import VIEW_KEY_PREFIX, FailurePolicy, is_page_key
 from raftdjango.cache.options import ENTRIES_MIN, ENTRY_BYTES_MAX, parse_location, parse_options
 from raftdjango.cache.redis_methods import RedisMethods
 from raftdjango.cache.sessions import SessionEngine, engine_of
@@ -124,11 +124,15 @@ class ReplicatedCache(RedisMethods):
 
     def _set_skippable(self, key: Any, full_key: str, value: Any, timeout: Any) -> None:
         data = self._serialize_if_it_fits(key, full_key, value)
-        if refills.take_stale_keys({full_key: value}):
-            timeout = 0  # This deletes the key.
+        is_fill = is_page_key(key) or self._database.options.fill_only
+        is_stale = bool(refills.take_stale_keys({full_key: value}, is_fill=is_fill))
         if not is_page_key(key):
-            self._store_all({full_key: data}, timeout)
-        elif data is not None:
+            self._store_all({full_key: None if is_stale else data}, timeout)
+            return
+        # If Django misses a page's list of headers, it stores the page without looking it up.
+        if key.startswith(VIEW_KEY_PREFIX) and refills.is_outdated():
+            return
+        if data is not None and not is_stale:
             store = partial(self._try_store, {full_key: data}, timeout)
             self._failures.store_page(partial(self._failures.attempt, store, is_fill=True))
 
@@ -141,7 +145,8 @@ class ReplicatedCache(RedisMethods):
             full_key: self._serialize_if_it_fits(key, full_key, data[key])
             for full_key, key in keys.items()
         }
-        for full_key in refills.take_stale_keys({name: data[key] for name, key in keys.items()}):
+        objects = {full_key: data[key] for full_key, key in keys.items()}
+        for full_key in refills.take_stale_keys(objects, is_fill=self._database.options.fill_only):
             values[full_key] = None
         for full_key in self._store_all(values, timeout):
             del keys[full_key]
@@ -351,6 +356,10 @@ class ReplicatedCache(RedisMethods):
         """Delete all entries in this cache's namespace, regardless of their key prefix."""
         self._failures.cancel_pending_pages()
         self._database.write(tables.CacheWriter.remove_all)
+
+    def close(self, **kwargs: Any) -> None:
+        """Forget the caller's misses. Celery calls this method after each task."""
+        refills.forget_all()
 
     # -- Asynchronous methods ------------------------------------------------------------------
 

@@ -161,17 +161,26 @@ class CacheDatabase:
         A stale refill cannot be skipped, because it is indistinguishable from taking a lock or
         starting a counter. The entry is stored, but hidden from reads.
         """
-        outcome = refills.outcome_of(key)
-        if outcome is refills.Outcome.STALE_MISS:
+        risk = refills.risk_of_refill(key)
+        if not is_fill:
+            threshold = refills.Risk.MACHINE_BEHIND
+        elif self.options.fill_only:
+            threshold = refills.Risk.CALLER_OUTDATED
+        else:
+            threshold = refills.Risk.KEY_INVALIDATED
+        if risk is not None and risk >= threshold:
             value += tables.HIDDEN_SUFFIX
 
         def add_if_missing(writer: tables.CacheWriter) -> bool:
             is_added = writer.add(key, value, expiry(), is_fill=is_fill)
-            if not is_added and outcome is refills.Outcome.MISS:
+            if not is_added and risk is refills.Risk.NONE:
                 writer.reveal(key, value)
             return is_added
 
-        return self.write(add_if_missing)
+        is_added = self.write(add_if_missing)
+        if is_added:
+            refills.forget([key])
+        return is_added
 
     @outside_event_loop
     def store(self, values: Mapping[str, bytes], expiry: Callable[[], float | None]) -> None:

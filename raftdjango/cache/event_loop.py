@@ -59,6 +59,11 @@ def is_helper_thread() -> bool:
     return getattr(_thread_state, "is_helper", False)
 
 
+def call_on_helper_thread(function: Callable[[], T]) -> T:
+    """Call a function on a thread that has its own connections, and wait for the result."""
+    return _helpers.get().submit(_call_and_clean_up, function).result()
+
+
 def _in_event_loop() -> bool:
     try:
         asyncio.get_running_loop()
@@ -78,7 +83,7 @@ def _call_on_another_thread(alias: str, function: Callable[[], T]) -> T:
     try:
         if test_connection is not None and test_connection.in_atomic_block:
             return _call_in_test_transaction(test_connection, in_context)
-        return _helpers.get().submit(_call_and_clean_up, in_context).result()
+        return call_on_helper_thread(in_context)
     finally:
         for variable, value in context.items():
             if variable.get(_UNSET) is not value:
@@ -110,7 +115,7 @@ def _call_in_test_transaction(connection: BaseDatabaseWrapper, function: Callabl
         wait([future], TEST_THREAD_TIMEOUT_S)
         if not future.cancel():
             return future.result()
-    return _helpers.get().submit(_call_and_clean_up, on_connection).result()
+    return call_on_helper_thread(on_connection)
 
 
 def _call_on_connection(connection: BaseDatabaseWrapper, function: Callable[[], T]) -> T:

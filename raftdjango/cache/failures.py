@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftdjango.cache")
 
-PAGE_KEY_PREFIXES = ("views.decorators.cache.", "template.cache.")
+VIEW_KEY_PREFIX = "views.decorators.cache."
+PAGE_KEY_PREFIXES = (VIEW_KEY_PREFIX, "template.cache.")
 """The prefixes of the keys that Django's page cache and the `{% cache %}` tag use."""
 
 _failing_aliases: set[str] = set()

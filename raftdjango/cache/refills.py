@@ -1,25 +1,24 @@
 """Decides whether a write may refill the cache with data that another process has invalidated.
 
-A reader waits briefly for the positions of the writes that it observes. It is *behind* if that wait
-times out, or if its transaction has an older snapshot. The page is then served anyway, but the
-values that the reader computes must not be cached. Other writes must still take effect, because
-they may be invalidations or counters. A write is a *stale refill* in these cases:
+A reader waits briefly for the positions of the writes that it observes. Its data may still be older
+than those writes, for one of two reasons:
 
-* The caller missed the key while it was behind. It may have fallen behind on another key, such as
-  a generation number that is part of this key.
-* The caller missed the key and then fell behind, as happens with nested template fragments.
-* The caller fetched the key in one `get_many()` with another key on which it fell behind, and now
-  stores a compound value. This is how django-cachalot replaces a result whose timestamp is older
-  than the timestamp of its table. A number or a string cannot contain such a timestamp.
+* The *machine* is behind, so the wait times out. This is rare, but it can last for a long time.
+* Only the *caller* is outdated, because its transaction or query began before the write arrived.
+  This happens all the time on a healthy, busy site.
 
-The records follow the caller through a context variable, and last until its request ends.
+A write that follows a miss is usually a refill, but it may also store a one-time code, a counter or
+a lock. The less is known about a write, the higher the `Risk` must be before its value is dropped.
+
+The records follow the caller through context variables, and last until its request or task ends.
 """
 
 from __future__ import annotations
 
+import threading
 import time
 from contextvars import ContextVar
-from enum import Enum, auto
+from enum import IntEnum, auto
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -28,8 +27,8 @@ from django.db import connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.cache import tables
-from raftdjango.cache.event_loop import is_helper_thread
-from raftdjango.transaction.positions import Position, Receiver
+from raftdjango.cache.event_loop import call_on_helper_thread, is_helper_thread
+from raftdjango.transaction.positions import Position, Receiver, open_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -40,30 +39,40 @@ RECENT_QUERY_S = 1.0
 LOOKUPS_MAX = 500
 """Number of earlier lookups that a caller remembers, in addition to those of its latest call."""
 LOOKUP_LIFETIME_S = 600.0
-SHARED_MISS_LIFETIME_S = 10.0
+OUTDATED_LIFETIME_S = 30.0
+"""How long a caller counts as outdated. The limit is for threads that never finish a request."""
 
 
-class Outcome(Enum):
-    """What a lookup implies for the next write of the same key."""
+class Risk(IntEnum):
+    """The evidence that a value for a key was computed from old data, from weakest to strongest."""
 
-    MISS = auto()
-    STALE_MISS = auto()
-    STALE_HIT = auto()
+    NONE = auto()
+    CALLER_OUTDATED = auto()
+    """The caller's data may predate a write to some other key, such as a generation number."""
+    KEY_INVALIDATED = auto()
+    """The caller's data may predate a write to this key."""
+    MACHINE_BEHIND = auto()
+    """The caller has timed out waiting for the writer of any key."""
 
 
 class _Lookup(NamedTuple):
-    outcome: Outcome
+    is_miss: bool
+    risk: Risk
     at: float
+
+
+class _Request(threading.local):
+    """The request whose synchronous code runs on this thread, under either WSGI or ASGI."""
+
+    lookups: dict[str, _Lookup] | None = None
+    """A copy of the risky lookups, because `asyncio.gather()` discards the context of `aget()`."""
 
 
 # These values are replaced rather than modified, because concurrent tasks may have inherited them.
 _lookups: ContextVar[Mapping[str, _Lookup]] = ContextVar("raftdjango_cache_lookups", default={})  # noqa: B039
 _unreached: ContextVar[Collection[Position]] = ContextVar("raftdjango_cache_unreached", default=())
-_shared_misses: dict[str, _Lookup] = {}
-"""The latest stale misses of all callers, in case a refill runs in another context than its miss.
-
-For example, `asyncio.gather()` discards the context of each `aget()` call.
-"""
+_outdated_until: ContextVar[float] = ContextVar("raftdjango_cache_outdated_until", default=0.0)
+_request = _Request()
 _receiver = Receiver()
 
 
@@ -76,21 +85,23 @@ def observe(
     values: Mapping[str, bytes | None], positions_by_key: Mapping[str, list[Position]]
 ) -> None:
     """Wait for the writers of the keys that the caller has read, and record the lookups."""
-    lagging = _wait_for_writers(set(_unreached.get()).union(*positions_by_key.values()))
-    if not lagging and None not in values.values() and _lookups.get().keys().isdisjoint(values):
+    unseen, is_behind = _wait_for_writers(set(_unreached.get()).union(*positions_by_key.values()))
+    forget(values)
+    if not unseen and None not in values.values():
         return
-    now = time.monotonic()
-    lookups = _earlier_lookups(excluded_keys=values)
-    lookups.update({key: _Lookup(Outcome.MISS, now) for key in values if values[key] is None})
-    if lagging:
-        _mark_misses_as_stale(lookups)
-        for key in _companion_keys(positions_by_key, lagging):
-            lookups.setdefault(key, _Lookup(Outcome.STALE_HIT, now))
+    lookups = _recent_lookups()
+    for key, value in values.items():
+        is_invalidated = not unseen.isdisjoint(positions_by_key[key])
+        risk = Risk.KEY_INVALIDATED if is_invalidated else Risk.NONE
+        if value is None or unseen:
+            lookups[key] = _Lookup(value is None, risk, time.monotonic())
+    if is_outdated():
+        _raise_risks(lookups, Risk.MACHINE_BEHIND if is_behind else Risk.CALLER_OUTDATED)
     _lookups.set(lookups)
 
 
-def _wait_for_writers(positions: set[Position]) -> set[Position]:
-    """Return the positions that the caller's data may predate, even after waiting for them."""
+def _wait_for_writers(positions: set[Position]) -> tuple[set[Position], bool]:
+    """Return the positions that the caller's data may predate, and whether a wait timed out."""
     pending = _receiver.unreached(positions)
     # A view often runs its queries before its template misses a fragment.
     too_late = {position for position in pending if _has_just_queried(position.alias)}
@@ -98,7 +109,23 @@ def _wait_for_writers(positions: set[Position]) -> set[Position]:
     if unreached or _unreached.get():
         highest = {position.alias: position for position in sorted(unreached)}
         _unreached.set(tuple(highest.values()))
-    return too_late.union(unreached)
+    if too_late or unreached:
+        _outdated_until.set(time.monotonic() + OUTDATED_LIFETIME_S)
+    return too_late.union(unreached), any(map(_is_machine_behind, _unreached.get()))
+
+
+def _is_machine_behind(position: Position) -> bool:
+    """Return whether the machine itself is missing a position that the caller cannot see."""
+    transaction = open_transaction(position.alias)
+    if transaction is None:
+        return True
+    if transaction.lock.hold:
+        return False  # The lock holder must not wait, and it caught up when it acquired the lock.
+    try:
+        # Only another connection can see beyond the transaction's snapshot.
+        return bool(call_on_helper_thread(lambda: catch_up([position])))
+    except RuntimeError:  # No helper is available after the main thread has exited.
+        return False
 
 
 def _has_just_queried(alias: str) -> bool:
@@ -113,61 +140,57 @@ def _has_just_queried(alias: str) -> bool:
     return transaction.idle_s < RECENT_QUERY_S
 
 
-def _earlier_lookups(excluded_keys: Iterable[str]) -> dict[str, _Lookup]:
-    lookups = dict(_lookups.get())
-    for key in excluded_keys:
-        lookups.pop(key, None)
-    for key in list(islice(lookups, max(0, len(lookups) - LOOKUPS_MAX))):
-        del lookups[key]
-    return lookups
+def _recent_lookups() -> dict[str, _Lookup]:
+    lookups = _lookups.get()
+    return dict(islice(lookups.items(), max(0, len(lookups) - LOOKUPS_MAX), None))
 
 
-def _companion_keys(
-    positions_by_key: Mapping[str, list[Position]], lagging: set[Position]
-) -> set[str]:
-    """Return the keys that were fetched together with a different key whose writer is ahead."""
-    keys = set(positions_by_key)
-    lagging_keys = {key for key in keys if not lagging.isdisjoint(positions_by_key[key])}
-    if not lagging_keys:
-        return set()
-    return keys - lagging_keys if len(lagging_keys) == 1 else keys
-
-
-def _mark_misses_as_stale(lookups: dict[str, _Lookup]) -> None:
-    now = time.monotonic()
-    for key, lookup in _shared_misses.copy().items():
-        if now - lookup.at < SHARED_MISS_LIFETIME_S:
-            break
-        _shared_misses.pop(key, None)
+def _raise_risks(lookups: dict[str, _Lookup], risk: Risk) -> None:
+    """Apply a risk to all lookups, because their values may be nested, like template fragments."""
     for key, lookup in lookups.items():
-        if lookup.outcome is Outcome.MISS:
-            lookups[key] = lookup._replace(outcome=Outcome.STALE_MISS)
-            _shared_misses.pop(key, None)  # Keep the oldest misses first.
-            _shared_misses[key] = lookups[key]
+        if lookup.risk < risk:
+            lookups[key] = lookup._replace(risk=risk)
+    if _request.lookups is not None:
+        _request.lookups.update(lookups)
 
 
-def outcome_of(key: str) -> Outcome | None:
-    """Return the outcome of the lookup that a write of this key would answer, if there is one."""
+def is_outdated() -> bool:
+    """Return whether the caller's data may predate any cache write that it has observed."""
+    return time.monotonic() < _outdated_until.get()
+
+
+def _find(key: str) -> _Lookup | None:
     lookup = _lookups.get().get(key)
-    lifetime_s = LOOKUP_LIFETIME_S
-    if lookup is None:
-        lookup = _shared_misses.get(key)
-        lifetime_s = SHARED_MISS_LIFETIME_S
-    return lookup.outcome if lookup and time.monotonic() - lookup.at < lifetime_s else None
+    if lookup is None and _request.lookups:
+        lookup = _request.lookups.get(key)
+    return lookup if lookup and time.monotonic() - lookup.at < LOOKUP_LIFETIME_S else None
 
 
-def take_stale_keys(values: Mapping[str, object]) -> list[str]:
-    """Return the keys whose values are stale refills. Later writes don't count as refills."""
-    stale_keys = [key for key, value in values.items() if _is_stale(key, value)]
-    _forget(values)
+def risk_of_refill(key: str) -> Risk | None:
+    """Return the risk of refilling a key, or None if the caller has not missed the key."""
+    lookup = _find(key)
+    return lookup.risk if lookup and lookup.is_miss else None
+
+
+def take_stale_keys(values: Mapping[str, object], *, is_fill: bool) -> list[str]:
+    """Return the keys whose values are stale refills. Later writes don't count as refills.
+
+    `is_fill` means that the caller is known to be able to compute the values again.
+    """
+    stale_keys = [key for key, value in values.items() if _is_stale(key, value, is_fill=is_fill)]
+    forget(values)
     return stale_keys
 
 
-def _is_stale(key: str, value: object) -> bool:
-    outcome = outcome_of(key)
-    if outcome is Outcome.STALE_HIT:
-        return not isinstance(value, int | float | str | bytes)
-    return outcome is Outcome.STALE_MISS and not _is_request_history(value)
+def _is_stale(key: str, value: object, *, is_fill: bool) -> bool:
+    lookup = _find(key)
+    if lookup is None or lookup.risk is Risk.NONE:
+        return False
+    if is_fill:
+        # django-cachalot replaces a result that it has found if the table's timestamp is newer.
+        # The timestamps themselves are invalidations, which must be stored.
+        return lookup.is_miss or not isinstance(value, int | float)
+    return lookup.is_miss and lookup.risk >= Risk.KEY_INVALIDATED and not _is_request_history(value)
 
 
 def _is_request_history(value: object) -> bool:
@@ -181,21 +204,28 @@ def _is_request_history(value: object) -> bool:
     return isinstance(value[0], float) and abs(tables.now() - value[0]) < LOOKUP_LIFETIME_S
 
 
-def _forget(keys: Collection[str]) -> None:
+def forget(keys: Collection[str]) -> None:
+    """Stop treating the caller's writes to these keys as refills."""
     lookups = _lookups.get()
-    if lookups.keys().isdisjoint(keys):
-        return
-    remaining = dict(lookups)
-    for key in keys:
-        if remaining.pop(key, None) is _shared_misses.get(key):
-            _shared_misses.pop(key, None)
-    _lookups.set(remaining)
+    if not lookups.keys().isdisjoint(keys):
+        _lookups.set({key: lookup for key, lookup in lookups.items() if key not in keys})
+    if _request.lookups:
+        for key in keys:
+            _request.lookups.pop(key, None)
 
 
-def _forget_request(**kwargs: object) -> None:
-    _forget(_lookups.get())
+def forget_all(**kwargs: object) -> None:
+    """Discard the records of a request or task that has ended."""
+    _lookups.set({})
     _unreached.set(())
+    _outdated_until.set(0.0)
+    _request.lookups = None
 
 
-request_started.connect(_forget_request)
-request_finished.connect(_forget_request)
+def _start_request(**kwargs: object) -> None:
+    forget_all()
+    _request.lookups = {}
+
+
+request_started.connect(_start_request)
+request_finished.connect(forget_all)

@@ -20,11 +20,17 @@ if TYPE_CHECKING:
 
     from django.core.checks import CheckMessage
 
+_FAILS_IN_OUTAGE = (
+    "Pages that use the app {app!r} will fail while the cluster has no majority, because the app "
+    "fills its cache with add()."
+)
+_CACHES_OLD_ROWS = "The app {app!r} can cache outdated rows on a machine that is behind."
 FILLING_APPS = {
-    "constance": ("CONSTANCE_DATABASE_CACHE_BACKEND", None),
-    "waffle": ("WAFFLE_CACHE_NAME", "default"),
+    "cachalot": ("CACHALOT_CACHE", "default", _CACHES_OLD_ROWS),
+    "constance": ("CONSTANCE_DATABASE_CACHE_BACKEND", None, _FAILS_IN_OUTAGE),
+    "waffle": ("WAFFLE_CACHE_NAME", "default", _FAILS_IN_OUTAGE),
 }
-"""The apps that fill a cache with `add()`, with the setting for its alias and the default alias."""
+"""For each app that needs `FILL_ONLY`: its cache setting, the default alias, and the warning."""
 
 
 def _replicated_caches() -> dict[str, Any]:
@@ -78,9 +84,9 @@ def _is_inexact(throttle: Any) -> bool:
 
 @register(Tags.caches, deploy=True)
 def check_filling_apps(**kwargs: Any) -> list[CheckMessage]:
-    """Report apps whose reads would fail without a majority (W065)."""
+    """Report apps that need a cache with the `FILL_ONLY` option (W065)."""
     messages = []
-    for app, (setting, default) in FILLING_APPS.items():
+    for app, (setting, default, message) in FILLING_APPS.items():
         config = _replicated_caches().get(str(getattr(settings, setting, default)))
         if config is None or not apps.is_installed(app):
             continue
@@ -89,8 +95,7 @@ def check_filling_apps(**kwargs: Any) -> list[CheckMessage]:
             messages.append(
                 warning(
                     "W065",
-                    f"Pages that use the app {app!r} will fail while the cluster has no majority, "
-                    "because the app fills its cache with add().",
+                    message.format(app=app),
                     "Add a copy of that cache to CACHES with OPTIONS['FILL_ONLY'] = True, and set "
                     f"{setting} to the alias of the copy.",
                 )

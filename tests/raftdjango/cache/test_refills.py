@@ -1,15 +1,20 @@
 """Which writes take effect when the caller cannot see the data that another writer had seen."""
 
 import asyncio
+from contextlib import contextmanager
+from contextvars import Context
 from unittest import mock
 
 import pytest
 from django.contrib.auth.models import Group
 from django.contrib.sessions.backends.cache import SessionStore
-from django.core.signals import request_finished
+from django.core.cache import close_caches
+from django.core.signals import request_finished, request_started
 from django.db import connections, transaction
+from django.http import HttpResponse
+from django.views.decorators.cache import cache_page
 
-from raftdjango.cache import database, refills
+from raftdjango.cache import ReplicatedCache, database, refills
 from raftdjango.transaction import positions
 from raftdjango.transaction.positions import Position, Receiver
 from tests.raftdjango.cache.test_tables import query
@@ -32,7 +37,6 @@ def waits(monkeypatch):
     monkeypatch.setattr(positions, "WAIT_AGAIN_AFTER_S", 3600)
     monkeypatch.setattr(refills, "CATCH_UP_TIMEOUT_S", 0)
     monkeypatch.setattr(refills, "_receiver", Receiver())
-    monkeypatch.setattr(refills, "_shared_misses", {})
     yield wait_applied
     request_finished.send(None)
 
@@ -78,11 +82,92 @@ def test_a_stale_refill_removes_a_value_that_was_stored_after_the_miss(behind):
     assert "key" not in behind
 
 
-def test_a_timestamp_is_stored_but_a_result_that_was_fetched_with_it_is_not(behind):
-    behind.set_many({"stamp": 2.0, "result": (1.0, "old")})
-    behind.get_many(["stamp", "result"])
-    behind.set_many({"stamp": 3.0, "result": (3.0, "old")})
-    assert behind.get_many(["stamp", "result"]) == {"stamp": 3.0}
+@pytest.fixture
+def fill_only():
+    return ReplicatedCache("other", {"OPTIONS": {"FILL_ONLY": True}})
+
+
+def test_a_timestamp_is_stored_but_a_result_that_was_fetched_with_it_is_not(behind, fill_only):
+    fill_only.set_many({"stamp": 2.0, "result": (1.0, "old")})
+    fill_only.get_many(["stamp", "result"])
+    fill_only.set_many({"stamp": 3.0, "result": (3.0, "old")})
+    assert fill_only.get_many(["stamp", "result"]) == {"stamp": 3.0}
+
+
+def test_an_ordinary_cache_never_deletes_a_key_that_the_caller_found(behind):
+    behind.set("cart", ["tea"])
+    behind.get_many(["cart", "banner"])
+    behind.set("cart", ["tea", "milk"])
+    assert behind.get("cart") == ["tea", "milk"]
+
+
+def test_a_miss_does_not_affect_another_thread(behind):
+    request_started.send(None)
+    behind.get("status")
+    elsewhere(lambda: Context().run(behind.set, "status", "done"))
+    assert behind.get("status") == "done"
+
+
+def test_a_miss_does_not_affect_the_next_celery_task(behind):
+    behind.get("status")
+    close_caches()
+    behind.set("status", "done")
+    assert behind.get("status") == "done"
+
+
+def test_a_write_after_a_successful_add_is_not_a_refill(behind):
+    behind.get("webhook")
+    assert behind.add("webhook", "started")
+    behind.set("webhook", "done")
+    assert behind.get("webhook") == "done"
+
+
+@contextmanager
+def older_snapshot(cache, key):
+    """Run a transaction on a healthy machine, and read a key that another request has deleted."""
+
+    def invalidate():
+        Group.objects.create(name="theirs")
+        cache.delete(key)
+
+    with transaction.atomic():
+        Group.objects.count()
+        connections["default"].replication.transaction.yield_lock()
+        elsewhere(invalidate)
+        cache.get(key)
+        yield
+        transaction.set_rollback(True)
+
+
+@pytest.mark.parametrize("method", ["set", "add", "get_or_set"])
+def test_an_older_snapshot_drops_only_known_fills_of_other_keys(cache, fill_only, method):
+    with older_snapshot(cache, "unrelated"):
+        for backend, key in [(cache, "code"), (fill_only, "price")]:
+            backend.get(key)
+            getattr(backend, method)(key, 1)
+    assert cache.get_many(["code", "price"]) == {"code": 1}
+
+
+def test_an_older_snapshot_does_not_hide_the_owner_of_a_lock(cache):
+    with older_snapshot(cache, "lock"):
+        assert cache.add("lock", "token")
+        assert cache.get("lock") == "token"
+
+
+def test_a_stale_page_is_not_stored_if_only_its_list_of_headers_was_missed(behind, rf):
+    cache_page(60)(lambda request: HttpResponse("old"))(rf.get("/"))
+    assert behind.keys("*") == []
+
+
+def test_no_fragment_is_stored_from_a_query_that_ran_before_a_wait(behind, waits, monkeypatch):
+    monkeypatch.setattr(refills, "RECENT_QUERY_S", 3600)
+    waits.return_value = True
+    count = Group.objects.count()
+    for key in ["template.cache.first", "template.cache.second"]:
+        behind.get(key)
+        behind.set(key, count)
+        query("DELETE FROM raft_cache_position")  # Only the first fragment has to wait.
+    assert behind.keys("*") == []
 
 
 def test_an_outer_fragment_is_not_stored_if_an_inner_fragment_is_stale(cache):

@@ -10,6 +10,7 @@ DATABASES["cache"] = {**_main, "NAME": str(Path(_main["NAME"]).with_name("cache.
 _cache = {"BACKEND": "raftdjango.cache.ReplicatedCache", "LOCATION": "cache", "TIMEOUT": None}
 CACHES = {
     "default": _cache,
+    "fill_only": {**_cache, "OPTIONS": {"FILL_ONLY": True}},
     "small": {**_cache, "OPTIONS": {"NAMESPACE": "small", "MAX_BYTES": 65536}},
 }
 CHANNEL_LAYERS = {

@@ -7,7 +7,7 @@ from pathlib import Path
 from asgiref.sync import async_to_sync, sync_to_async
 from channels.layers import get_channel_layer
 from django.core.cache import cache, caches
-from django.core.signals import request_finished
+from django.core.signals import request_finished, request_started
 from django.db import connections, transaction
 
 from raftdjango.backends.sqlite3.consistent_reads import ConsistencyTracker
@@ -68,12 +68,18 @@ def generation():
     return plain(f"generation{cache.get('generation')}")
 
 
+def snapshot():
+    with transaction.atomic():
+        price()
+        return plain(f"snapshot{cache.get('generation')}")
+
+
 def stamp():
-    found = cache.get_many(["stamp", "result"])
+    found = caches["fill_only"].get_many(["stamp", "result"])
     if "result" in found and found["result"][0] == found.get("stamp"):
         return found["result"][1]
     value = price()
-    cache.set_many({"result": (found.get("stamp"), value)})
+    caches["fill_only"].set_many({"result": (found.get("stamp"), value)})
     return value
 
 
@@ -90,6 +96,7 @@ def visit(pages):
     """Request each page, and return the prices that the pages show."""
     prices = {}
     for page in pages:
+        request_started.send(None)
         prices[page] = globals()[page]()
         request_finished.send(None)
     return prices

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.cluster
 
 DELETED = ["plain", "added", "default", "gathered"]
-PAGES = [*DELETED, "early", "generation", "stamp"]
+PAGES = [*DELETED, "early", "generation", "snapshot", "stamp"]
 
 
 @pytest.fixture

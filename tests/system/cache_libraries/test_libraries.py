@@ -86,6 +86,7 @@ def check_advice(site):
     warnings = {"raftdjango.W064", "raftdjango.W065", "raftdjango.W066"}
     worker = site.cluster.worker("n1", IGNORE_ADVICE="1")
     assert warnings <= set(worker.call("check_ids"))
+    assert worker.call("check_ids").count("raftdjango.W065") == 3
     assert warnings.isdisjoint(site.workers["n1"].call("check_ids"))
     # Forking is safe only in this process, which has no server threads.
     assert worker.call("count_in_async_code_around_a_fork") == 3

@@ -10,7 +10,7 @@ OLD_SQLITE := .cache/sqlite-3.34
 EVERY_KIND_OF_WRITE := \
 	tests/system/cluster/test_everyday.py::test_every_kind_of_write_is_replicated_from_every_node
 USE_SQLITE_FEATURES := backends events testing transaction test_exceptions.py test_locks.py \
-	storage/test_backend.py management/test_migration_lease.py \
+	cache/test_blind.py storage/test_backend.py management/test_migration_lease.py \
 	$(addprefix ops/restore/test_,as_of.py rehearsal.py undo.py) \
 	$(addprefix management/commands/test_,dumpdata.py migrate.py migrate_entries.py) \
 	$(addprefix applier/test_,change_recorder.py change_where.py digests.py foreign_keys.py operations.py)

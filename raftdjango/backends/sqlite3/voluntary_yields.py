@@ -58,7 +58,7 @@ class VoluntaryYields:
         state.raise_if_aborted()
         if not self._can_yield() or state.voluntary_yield is VoluntaryYield.REQUESTED:
             return
-        if state.history.has_writes or (self._lock.hold and self._lock.locked_rows):
+        if state.history.has_writes or self._lock.locked_rows:
             self._protect_and_yield()
         elif self._lock.hold is not None:
             self._yield(VoluntaryYield.REQUESTED)

@@ -10,7 +10,7 @@ import pytest
 from django.db import connection, connections, transaction
 from django.db.models import F
 
-from raftdjango.backends.sqlite3 import history, voluntary_yields
+from raftdjango.backends.sqlite3 import history, voluntary_yields, watchdog
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.transaction import transaction_mode, yield_lock
 from raftdjango.wire.application_pb2 import LockEvent
@@ -164,10 +164,13 @@ def test_plain_read_conflicts_with_advice_about_row_locks():
     [(lambda: create("mine"), lambda: create("theirs")), (lock_account, deposit)],
     ids=["key", "row"],
 )
-def test_conflict_after_a_lost_lock_precedes_the_side_effect(mine, theirs):
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_conflict_after_a_lost_lock_precedes_the_side_effect(mine, theirs, is_noticed):
     with pytest.raises(TransactionConflict), transaction.atomic():
         mine()
         lose_lock()
+        if is_noticed:
+            wait_until(lambda: not has_lock(), "the watchdog")
         elsewhere(theirs)
         yield_lock()
         pytest.fail("The side effect was reached.")
@@ -180,6 +183,42 @@ def test_row_whose_lock_request_timed_out_is_not_treated_as_locked(settings):
             lock_account()
             yield_lock()
             pytest.fail("The side effect was reached.")
+
+
+def test_longer_commit_timeout_lets_a_buyer_wait_for_the_row(settings):
+    has_read = threading.Event()
+
+    @transaction.atomic
+    def buy():
+        lock_account()
+        settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 60}
+        has_read.set()
+        yield_lock()
+        deposit()
+
+    def buy_behind_another_buyer(is_ready):
+        holder = kept_open(lambda: lock_account(nowait=True), lambda account: deposit())
+        with holder as commit, beside(buy):
+            wait_until(lambda: is_ready() and keeper().rows.requested_row_count, "the buyer")
+            commit()
+
+    settings.RAFTDJANGO = {"COMMIT_TIMEOUT_S": 0.05}
+    with pytest.raises(TransactionConflict, match="increase COMMIT_TIMEOUT_S"):
+        buy_behind_another_buyer(has_read.is_set)
+    buy_behind_another_buyer(lambda: True)
+    assert balance() == 3
+
+
+def test_short_idle_limit_does_not_wait_for_the_periodic_check():
+    try:
+        with mock.patch.object(watchdog, "CHECK_INTERVAL_S", 3600):
+            with transaction_mode("DEFERRED", timeout=0.001), transaction.atomic():
+                create("mine")
+                elsewhere(lambda: create("theirs"))
+    finally:
+        for thread in list(watchdog._thread_by_alias.values()):
+            thread.wake()
+    assert names() == ["ada", "mine", "theirs"]
 
 
 def test_deadlock_fails_one_transaction_before_its_side_effect():

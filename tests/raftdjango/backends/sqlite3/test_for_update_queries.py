@@ -38,7 +38,7 @@ def accounts() -> list[Account]:
 
 def locked_rows() -> set[tuple[str, Any]]:
     """Tables and keys of the rows that this block has locked so far."""
-    locked = connection.replication.transaction.lock._locked_rows
+    locked = connection.replication.transaction.lock.locked_rows
     assert len(keeper().rows) == len(locked)
     return {(each.table.removeprefix("backend_"), *each.key) for each in locked}
 

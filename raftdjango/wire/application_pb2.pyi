@@ -116,7 +116,7 @@ class GetStatus(_message.Message):
     def __init__(self, activity: bool = ..., of_member: bool = ...) -> None: ...
 
 class LockRequest(_message.Message):
-    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly")
+    __slots__ = ("proposal_id", "hold_limit_ms", "rows", "wait_policy", "skip_apply_wait", "stall_timeout_ms", "optional", "keep_alive_timeout_ms", "holder", "caller", "holds_other_write_lock", "yields_promptly", "holds_yielded_rows")
     PROPOSAL_ID_FIELD_NUMBER: _ClassVar[int]
     HOLD_LIMIT_MS_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +129,7 @@ class LockRequest(_message.Message):
     CALLER_FIELD_NUMBER: _ClassVar[int]
     HOLDS_OTHER_WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
     YIELDS_PROMPTLY_FIELD_NUMBER: _ClassVar[int]
+    HOLDS_YIELDED_ROWS_FIELD_NUMBER: _ClassVar[int]
     proposal_id: bytes
     hold_limit_ms: int
     rows: bytes
@@ -141,7 +142,8 @@ class LockRequest(_message.Message):
     caller: str
     holds_other_write_lock: bool
     yields_promptly: bool
-    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ...) -> None: ...
+    holds_yielded_rows: bool
+    def __init__(self, proposal_id: _Optional[bytes] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., wait_policy: _Optional[int] = ..., skip_apply_wait: bool = ..., stall_timeout_ms: _Optional[int] = ..., optional: bool = ..., keep_alive_timeout_ms: _Optional[int] = ..., holder: _Optional[str] = ..., caller: _Optional[str] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., holds_yielded_rows: bool = ...) -> None: ...
 
 class Unlock(_message.Message):
     __slots__ = ("proposal_id", "keep_rows")
@@ -238,7 +240,7 @@ class Status(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class LockState(_message.Message):
-    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock")
+    __slots__ = ("granted", "index", "unavailable_positions", "waiting", "should_yield", "reason", "stopping", "locked_tables", "waiter_holds_other_write_lock", "waiter_holds_yielded_rows")
     GRANTED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     UNAVAILABLE_POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -248,6 +250,7 @@ class LockState(_message.Message):
     STOPPING_FIELD_NUMBER: _ClassVar[int]
     LOCKED_TABLES_FIELD_NUMBER: _ClassVar[int]
     WAITER_HOLDS_OTHER_WRITE_LOCK_FIELD_NUMBER: _ClassVar[int]
+    WAITER_HOLDS_YIELDED_ROWS_FIELD_NUMBER: _ClassVar[int]
     granted: bool
     index: int
     unavailable_positions: _containers.RepeatedScalarFieldContainer[int]
@@ -257,7 +260,8 @@ class LockState(_message.Message):
     stopping: bool
     locked_tables: _containers.RepeatedScalarFieldContainer[str]
     waiter_holds_other_write_lock: bool
-    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ...) -> None: ...
+    waiter_holds_yielded_rows: bool
+    def __init__(self, granted: bool = ..., index: _Optional[int] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., waiting: bool = ..., should_yield: bool = ..., reason: _Optional[str] = ..., stopping: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., waiter_holds_other_write_lock: bool = ..., waiter_holds_yielded_rows: bool = ...) -> None: ...
 
 class ErrorResponse(_message.Message):
     __slots__ = ("reason", "message")

@@ -91,6 +91,8 @@ class _Requester:
     hold_limit_s: float = DEFAULT_HOLD_LIMIT_S
     holds_other_write_lock: bool = False
     """Whether the transaction's thread holds the write lock of another database."""
+    holds_yielded_rows: bool = False
+    """Whether the thread has kept row locks in another database through `yield_lock()`."""
     needs_prompt_notice: bool = False
     """Whether to send WANTED as soon as the write lock is contended, instead of in a sweep."""
     release_after: frozenset[bytes] = frozenset()
@@ -382,6 +384,7 @@ class LockManager:
         requester.process_name = message.holder
         requester.hold_limit_s = message.hold_limit_ms / 1000 or DEFAULT_HOLD_LIMIT_S
         requester.holds_other_write_lock = message.holds_other_write_lock
+        requester.holds_yielded_rows = message.holds_yielded_rows
         requester.needs_prompt_notice = message.yields_promptly
         requester.release_after = frozenset()
         requester.appended_leases.clear()
@@ -655,9 +658,9 @@ class LockManager:
 
     def _send_wanted(self, token: bytes, holder: _Requester) -> None:
         notice = LockMessage(token=token, kind=LockMessage.WANTED)
-        notice.holds_other_write_lock = any(
-            self._requester_by_token[waiter].holds_other_write_lock for waiter in self._queue
-        )
+        waiters = [self._requester_by_token[waiter] for waiter in self._queue]
+        notice.holds_other_write_lock = any(waiter.holds_other_write_lock for waiter in waiters)
+        notice.holds_yielded_rows = any(waiter.holds_yielded_rows for waiter in waiters)
         self._send(holder.node_id, notice)
 
     def _reject_overdue_proposals(self, now: float) -> None:

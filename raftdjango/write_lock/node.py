@@ -153,6 +153,7 @@ class _Transaction:
     """The last time that a keep-alive arrived while this node had no entries left to apply."""
     contended_at: float = float("-inf")
     waiter_holds_other_write_lock: bool = False
+    waiter_holds_yielded_rows: bool = False
     confirmed_at: float = float("-inf")
 
     @property
@@ -294,6 +295,7 @@ class Locks:
             granted=True,
             should_yield=self._should_yield(transaction),
             waiter_holds_other_write_lock=transaction.waiter_holds_other_write_lock,
+            waiter_holds_yielded_rows=transaction.waiter_holds_yielded_rows,
         )
 
     def release_after(self, token: bytes, lease_ids: Iterable[bytes]) -> None:
@@ -640,6 +642,7 @@ class Locks:
         elif message.kind == LockMessage.WANTED:
             transaction.contended_at = self._host.now()
             transaction.waiter_holds_other_write_lock = message.holds_other_write_lock
+            transaction.waiter_holds_yielded_rows = message.holds_yielded_rows
         elif message.kind == LockMessage.LOST:
             transaction.write_lock_report = None
             transaction.row_lock_reports = []
@@ -722,6 +725,7 @@ class Locks:
             hold_limit_ms=params.hold_limit_ms,
             holder=params.holder,
             holds_other_write_lock=params.holds_other_write_lock,
+            holds_yielded_rows=params.holds_yielded_rows,
             yields_promptly=params.yields_promptly,
         )
 

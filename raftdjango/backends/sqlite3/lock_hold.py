@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.idle.sampler import IdleSampler
 from raftdjango.backends.sqlite3.modes import READER_HOLD_LIMIT_S
-from raftdjango.wire.application_pb2 import LockEvent
+from raftdjango.wire.application_pb2 import LockEvent, LockState
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.write_lock import WriteLock
@@ -82,7 +82,9 @@ class LockHold:
     has_progressed: bool = False
     """Whether the transaction has completed a new statement since it acquired the lock."""
     waits_out_of_order: bool = False
-    """Whether the thread is waiting for rows, or for a database listed earlier in `DATABASES`."""
+    """Whether the thread is waiting for the lock of a database listed earlier in `DATABASES`."""
+    waits_for_rows: bool = False
+    """Whether the thread is waiting for row locks in another database."""
 
     # Only the watchdog changes these attributes.
     is_lost: bool = False
@@ -124,7 +126,20 @@ class LockHold:
     def stop_waiting_out_of_order(self) -> None:
         self.waits_out_of_order = False
 
+    def start_waiting_for_rows(self) -> None:
+        """Allow the watchdog to yield this lock to a transaction that may hold those rows."""
+        self.waits_for_rows = True
+
+    def stop_waiting_for_rows(self) -> None:
+        self.waits_for_rows = False
+
     # -- The watchdog thread ----------------------------------------------------------------------
+
+    def may_deadlock(self, state: LockState) -> bool:
+        """Return whether a waiter for this lock may hold the lock that this thread waits for."""
+        if self.waits_for_rows:
+            return state.waiter_holds_yielded_rows
+        return self.waits_out_of_order and state.waiter_holds_other_write_lock
 
     def record_heartbeat(self, *, is_granted: bool) -> None:
         """Record whether the leader still regards this transaction as the lock holder."""

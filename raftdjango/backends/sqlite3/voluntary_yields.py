@@ -86,6 +86,7 @@ class VoluntaryYields:
                 self._lock.acquire_rows(rows, WaitPolicy.WAIT, at_once=True, renew=True)
             elif is_current and state.keys.are_reserved:
                 state.record_voluntary_yield(VoluntaryYield.REQUESTED)
+                self._lock.record_requested_yield()
                 return
         executor.prepare(needs_lock=True)  # Blocking other writers is better than failing later.
 

@@ -143,7 +143,7 @@ def _check(hold: LockHold, holder: WriteLock) -> None:
 
 def _enforce_limits(hold: LockHold, holder: WriteLock, state: LockState, held_s: float) -> None:
     """Ask the holder to yield immediately or once it is idle, depending on the lock's state."""
-    may_deadlock = hold.waits_out_of_order and state.waiter_holds_other_write_lock
+    may_deadlock = hold.may_deadlock(state)
     if hold.is_lost or (state.should_yield and (held_s >= hold.limits.total_s or may_deadlock)):
         holder.ask_to_yield(hold, None)
     elif state.should_yield:

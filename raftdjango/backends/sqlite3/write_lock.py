@@ -46,7 +46,7 @@ _unreachable_aliases: set[str] = set()
 Optional lock requests for these databases do not wait.
 """
 _thread_id_by_row_holder: dict[bytes, int] = {}
-"""The thread of each transaction that holds row locks, keyed by the transaction's token."""
+"""The thread of each transaction that has kept row locks through `yield_lock()`, keyed by token."""
 
 
 class WriteLock:
@@ -189,9 +189,8 @@ class WriteLock:
         later_holds = self._holds_on_later_databases(own_holds)
         holds_to_yield = [hold for hold in later_holds if hold.phase is not HoldPhase.FIRM]
         request.wait_policy = (WaitPolicy.NOWAIT if holds_to_yield else WaitPolicy.WAIT).value
-        request.holds_other_write_lock = not is_query and (
-            _keeps_a_lock(own_holds, holds_to_yield) or self._holds_rows_in_other_database()
-        )
+        request.holds_other_write_lock = not is_query and _keeps_a_lock(own_holds, holds_to_yield)
+        request.holds_yielded_rows = self._holds_yielded_rows_in_other_database()
         try:
             if not is_query:
                 for hold in later_holds:
@@ -207,7 +206,7 @@ class WriteLock:
             for hold in later_holds:
                 hold.stop_waiting_out_of_order()
 
-    def _holds_rows_in_other_database(self) -> bool:
+    def _holds_yielded_rows_in_other_database(self) -> bool:
         thread_ids = _thread_id_by_row_holder.copy()
         thread_ids.pop(self.token, None)
         return threading.get_ident() in thread_ids.values()
@@ -298,23 +297,28 @@ class WriteLock:
         unavailable_rows = [new_rows[position] for position in state.unavailable_positions]
         if state.granted or not unavailable_rows:
             self.locked_rows.update(set(new_rows).difference(unavailable_rows))
-            _thread_id_by_row_holder[self.token] = threading.get_ident()
         return state.index, unavailable_rows
 
     def _request_rows(self, request: LockRequest) -> LockState:
         """Send a request for row locks, taking care to avoid deadlocks between databases.
 
         The transaction that holds the rows may need one of this thread's write locks to finish.
+        If it has called `yield_lock()`, it may have charged a card, so this thread yields to it.
         """
         may_wait = request.wait_policy == WaitPolicy.WAIT.value
         own_holds = watchdog.holds_for_thread(threading.get_ident()) if may_wait else []
         try:
             for hold in own_holds:
-                hold.start_waiting_out_of_order()
+                hold.start_waiting_for_rows()
             return self._client().lock(request, timeout_s=get_settings().commit_timeout_s)
         finally:
             for hold in own_holds:
-                hold.stop_waiting_out_of_order()
+                hold.stop_waiting_for_rows()
+
+    def record_requested_yield(self) -> None:
+        """Give the transaction priority in any deadlock that involves its row locks."""
+        if self.locked_rows:
+            _thread_id_by_row_holder[self.token] = threading.get_ident()
 
     def release_write_lock(self, *, was_idle: bool = False, is_voluntary: bool = False) -> None:
         """Release the write lock, but keep the row locks. The arguments are used for reporting."""

@@ -117,8 +117,9 @@ class Executor:
         state = self.state
         if kind in SAVEPOINT_KINDS and not state.is_suspended:
             return
-        # `skip_locked` and `nowait` only lock rows.
-        may_lock = for_update in (None, WaitPolicy.WAIT)
+        # `skip_locked` and `nowait` only lock rows. With `KEEP_LOCK`, that would allow conflicts
+        # that the IMMEDIATE mode prevents.
+        may_lock = for_update in (None, WaitPolicy.WAIT) or state.mode.keeps_lock
         self.prepare(
             writes=kind in WRITE_KINDS, needs_lock=for_update is WaitPolicy.WAIT, may_lock=may_lock
         )

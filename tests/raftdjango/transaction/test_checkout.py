@@ -158,6 +158,13 @@ def test_safe_requests_do_not_keep_the_lock(method, atomic_requests):
     assert phase == ("firm" if method in ("POST", "DELETE") else safe_phase)
 
 
+@pytest.mark.parametrize("option", ["skip_locked", "nowait"])
+def test_keep_lock_applies_to_queries_that_do_not_wait_for_rows(shop, option):
+    with transaction.atomic():
+        assert not shop.Product.objects.select_for_update(**{option: True})
+        assert has_lock()
+
+
 def test_explicit_mode_overrides_keep_lock():
     with transaction_mode("DEFERRED"):
         assert hold_phase() == "none"

@@ -8,6 +8,7 @@ import pytest
 from django.db import connection
 
 from raftdjango.applier import open_database
+from raftdjango.backends.sqlite3 import base
 from raftdjango.node.database.installing import _install_by_renaming
 
 
@@ -20,14 +21,14 @@ def test_connection_opens_a_snapshot_that_was_just_installed(tmp_path, monkeypat
         source.execute("CREATE TABLE installed AS SELECT 7")
     wrapper = connection.copy()
     wrapper.settings_dict["NAME"] = database
-    connect = wrapper._connect
+    connect = base.LockedConnection
 
-    def connect_and_install(params):
-        opened = connect(params)
+    def connect_and_install(*args, **kwargs):
+        opened = connect(*args, **kwargs)
         if snapshot.exists():
             assert _install_by_renaming(snapshot, database)
         return opened
 
-    monkeypatch.setattr(wrapper, "_connect", connect_and_install)
+    monkeypatch.setattr(base, "LockedConnection", connect_and_install)
     with closing(wrapper), wrapper.cursor() as cursor:
         assert cursor.execute("SELECT * FROM installed").fetchall() == [(7,)]

@@ -93,12 +93,12 @@ def _forget_session_query(request: HttpRequest | None) -> None:
     session: Any = getattr(request, "session", None)
     if not hasattr(session, "model"):
         return  # The session is not stored in a database.
+    # Match the session engine's lookup only. The project's own queries must still be replayed.
     table = session.model._meta.db_table
+    lookup = f'WHERE ("{table}"."expire_date" > %s AND "{table}"."session_key" = %s)'
     for transaction in _transactions():
         transaction.forget_queries(
-            lambda step: (
-                f'FROM "{table}"' in step.sql and session.session_key in (step.params or ())
-            )
+            lambda step: lookup in step.sql and session.session_key in (step.params or ())
         )
 
 

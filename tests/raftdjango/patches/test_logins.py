@@ -11,6 +11,7 @@ from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.hashers import MD5PasswordHasher
 from django.contrib.auth.models import User
 from django.contrib.auth.views import LoginView
+from django.contrib.sessions.models import Session
 from django.db import connection, transaction
 from django.test import Client
 from django.urls import path
@@ -107,6 +108,17 @@ def test_double_click_succeeds_with_a_custom_backend(on_hash, settings, url):
     on_hash.side_effect = wait_for_second_click
     with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
         assert together(click, 2) == [302, 302]
+
+
+def test_projects_own_query_for_the_session_row_is_replayed(on_hash, rf):
+    request = rf.post("/")
+    request.session = Client().session
+    write_during_hash(on_hash, lambda: Session.objects.update(session_data="theirs"))
+    with pytest.raises(TransactionConflict), transaction.atomic():
+        row = Session.objects.get(pk=request.session.session_key)
+        authenticate(request, **CREDENTIALS)
+        row.save()
+    assert Session.objects.get().session_data == "theirs"
 
 
 def test_custom_backend_hashes_for_different_accounts_concurrently(on_hash, settings):

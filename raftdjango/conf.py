@@ -31,6 +31,8 @@ DRAIN_DIR_VARIABLE = "RAFTDJANGO_DRAIN_DIR"
 """The environment variable that names a directory. The machine drains while it is not empty."""
 SHARDED_APPS = "SHARDED_APPS"
 """The key that `shard_databases()` adds to a `DATABASES` entry to mark it as a shard."""
+RESERVED_FOR = "RESERVED_FOR"
+"""The key that marks a `DATABASES` entry as holding only the `"cache"` or the `"files"`."""
 DEFAULT_URL = "http://127.0.0.1:7001"
 
 
@@ -154,6 +156,13 @@ def replicated_aliases() -> list[str]:
         alias
         for alias, config in django_settings.DATABASES.items()
         if config.get("ENGINE") == ENGINE
+    ]
+
+
+def extra_aliases() -> list[str]:
+    """Return the aliases of the databases that hold only the cache or uploads, and no models."""
+    return [
+        alias for alias in replicated_aliases() if RESERVED_FOR in django_settings.DATABASES[alias]
     ]
 
 

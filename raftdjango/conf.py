@@ -94,6 +94,8 @@ class Settings:
     """The directory or `STORAGES` alias that receives the daily backups."""
     backups_keep: int = 14
     """Number of daily backups to keep for each database."""
+    maintenance: bool = False
+    """Whether the Celery scheduler adds the nightly maintenance tasks to the schedule."""
     alert_after_s: float = 180.0
     """How long the site must be unhealthy before `raftctl alerts` sends an email."""
     deploy: dict[str, Any] = field(default_factory=dict)

@@ -30,12 +30,13 @@ from django_celery_beat.schedulers import DatabaseScheduler
 
 from raftdjango.backends.sqlite3.tracing import untraced
 from raftdjango.celery.due_times import DueEntry
+from raftdjango.celery.maintenance import maintenance
 from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import build_message
 from raftdjango.celery.pauses import PauseTracker
 from raftdjango.celery.sender import Sender, set_transport_defaults
 from raftdjango.celery.subscribing import SubscriptionMaintainer
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost
 from raftdjango.locks import HeldLock
 from raftdjango.models import LockPlace
@@ -103,6 +104,15 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
 
     def setup_schedule(self) -> None:
         """Do nothing. `beat_schedule` is saved only when this scheduler becomes active."""
+
+    def install_default_entries(self, data: Any) -> None:
+        """Add the maintenance tasks, except for those that `beat_schedule` defines itself."""
+        super().install_default_entries(data)
+        if get_settings().maintenance:
+            own_entries = self.app.conf.beat_schedule
+            self.update_from_dict(
+                {name: entry for name, entry in maintenance().items() if name not in own_entries}
+            )
 
     def sync(self) -> None:
         """Do nothing. Due times are saved in the transaction that adds tasks to the outbox."""

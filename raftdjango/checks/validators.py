@@ -122,6 +122,7 @@ VALIDATORS: dict[str, Validator] = {
         lambda value: _is_number(value) and 0 <= value <= 8784,
         "The value must be a number of hours between 0 and 8784.",
     ),
+    "MAINTENANCE": Validator(lambda value: type(value) is bool, "The value must be True or False."),
     "AUTO_RESYNC": Validator(lambda value: type(value) is bool, "The value must be True or False."),
     "ARCHIVE": Validator(
         _is_path, "The value must be the path to a directory or an alias in STORAGES."

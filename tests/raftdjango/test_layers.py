@@ -22,7 +22,7 @@ LAYERS = [
     "cache events locks routers storage testing",
     "consistency models transaction",
     "backends node",
-    "applier archive client write_lock",
+    "applier archive client settings write_lock",
     "conf exceptions system_tables",
     "data_dir",
     "entries wire",

@@ -28,6 +28,7 @@ DEPEND_ON_VERSIONS = (
     "raftdjango/ops/test_named_database.py",
     "raftdjango/ops/health/test_site_view.py",
     "raftdjango/patches",
+    "raftdjango/settings",
     "raftdjango/sql",
     "raftdjango/test_exceptions.py",
     "raftdjango/test_locks.py",

@@ -50,11 +50,12 @@ CHANGED_ON_PURPOSE = {
     ("DATABASES", "default", "ENGINE"): {
         "README.md",
         "adopt.md",
+        "configure.md",
         "manual-deployment.md",
         "tutorial.md",
     },
     ("DATABASES", "default", "NAME"): {"deploy.md", "manual-deployment.md", "tutorial.md"},
-    ("STORAGES", "default", "BACKEND"): {"files.md"},
+    ("STORAGES", "default", "BACKEND"): {"configure.md", "files.md"},
 }
 
 

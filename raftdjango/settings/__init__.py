@@ -1,0 +1,19 @@
+"""Helpers that a project calls at the end of its settings modules.
+
+They only compute ordinary settings, and calling them twice has the same result as calling them
+once. They run before Django is set up, so they must not read `django.conf.settings` or import apps.
+
+    features.py     `configure()`: the database, the cache, uploads, Celery and Channels
+    production.py   `configure_production()`: the machines, secrets, HTTPS and the web server
+    backups.py      the locations of the archive and the daily backups
+    data_paths.py   moves data files out of the checkout
+    error_log.py    sends the exceptions of views to the journal
+    mail.py         the mail server and the recipients of alerts
+    arguments.py    errors for invalid arguments
+    namespace.py    edits the variables of a settings module
+"""
+
+from raftdjango.settings.features import configure
+from raftdjango.settings.production import configure_production
+
+__all__ = ["configure", "configure_production"]

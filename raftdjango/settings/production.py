@@ -1,0 +1,186 @@
+"""`configure_production()`, which computes the settings of the servers."""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import re
+import shlex
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from django.core.exceptions import ImproperlyConfigured
+
+from raftdjango.conf import ENGINE, RESERVED_FOR
+from raftdjango.settings.arguments import reject, settings_helper, string_list
+from raftdjango.settings.backups import use_backups
+from raftdjango.settings.data_paths import move_data
+from raftdjango.settings.error_log import log_errors
+from raftdjango.settings.mail import add_admins, use_mail_server
+from raftdjango.settings.namespace import (
+    BEFORE_FILE_SERVERS,
+    add_cluster_middleware,
+    add_middleware,
+    editable,
+    has_app,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftdjango.settings.namespace import Namespace
+
+SITE_NAME = r"[a-z][a-z0-9_-]{0,30}"
+HOST = r"[A-Za-z0-9][\w.-]*|\[[0-9A-Fa-f:.]+\]"
+ADDRESS = re.compile(rf"(?:(?P<scheme>https?)://)?(?P<host>{HOST})(?::(?P<port>[0-9]+))?/?")
+RAFT_PORT = 7001
+TLS_FILES = {"CA_FILE": "ca.crt", "CERT_FILE": "node.crt", "KEY_FILE": "node.key"}
+
+
+@settings_helper
+def configure_production(
+    settings: Namespace,
+    /,
+    *,
+    name: str,
+    domain: str | Sequence[str],
+    machines: Mapping[str, str],
+    backups: str | os.PathLike[str] | None,
+    alerts: str | Sequence[str] | None,
+    mail: str | None = None,
+    ssh_user: str | None = None,
+    data_dir: str | os.PathLike[str] | None = None,
+    https: bool = True,
+    serve_static: bool = True,
+) -> None:
+    """Turn a project's settings into the settings of a cluster in production.
+
+    Call this function at the end of the production settings, and pass `globals()` as `settings`.
+    """
+    _check_replicated(settings)
+    settings["DEBUG"] = False
+    _use_site(settings, name, ssh_user)
+    _use_machines(settings, name, machines)
+    _read_secrets(settings)
+    _use_domain(settings, domain)
+    move_data(settings, _data_directory(name, data_dir))
+    add_cluster_middleware(settings)
+    log_errors(settings)
+    use_mail_server(settings, mail)
+    if alerts is not None:
+        add_admins(settings, alerts)
+    if backups is not None:
+        use_backups(settings, backups)
+    if https:
+        _require_https(settings)
+    if has_app(settings, "django.contrib.staticfiles"):
+        _use_static_files(settings, serve=serve_static)
+
+
+def _check_replicated(settings: Namespace) -> None:
+    engines = [
+        config.get("ENGINE")
+        for config in settings.get("DATABASES", {}).values()
+        if RESERVED_FOR not in config
+    ]
+    if ENGINE not in engines or not has_app(settings, "raftdjango"):
+        raise ImproperlyConfigured(
+            "The project's database is not replicated. Call configure(globals()) before "
+            "configure_production(), and after any line that sets DATABASES or INSTALLED_APPS."
+        )
+
+
+def _use_site(settings: Namespace, name: object, ssh_user: object) -> None:
+    deploy = editable(settings, "RAFTDJANGO").setdefault("DEPLOY", {})
+    if not isinstance(name, str) or not re.fullmatch(SITE_NAME, name):
+        reject("name")
+    deploy["NAME"] = name
+    if ssh_user is not None:
+        if not isinstance(ssh_user, str) or not re.fullmatch(r"\w[\w.-]*", ssh_user):
+            reject("ssh_user")
+        deploy["SSH_USER"] = ssh_user
+    if application := settings.get("ASGI_APPLICATION"):
+        target = shlex.quote(":".join(application.rsplit(".", 1)))
+        port = deploy.get("PORT", 8000)
+        deploy.setdefault("WEB", f"uvicorn {target} --host 0.0.0.0 --port {port} --workers 4")
+
+
+def _use_machines(settings: Namespace, name: str, machines: object) -> None:
+    if not isinstance(machines, Mapping) or not machines:
+        reject("machines")
+    nodes = {node: _node_url(node, address) for node, address in machines.items()}
+    if len(set(nodes.values())) < len(nodes):
+        reject("machines")
+    options = settings["RAFTDJANGO"]
+    options["NODES"] = nodes
+    # A project that names some of the files relies on the defaults of the others.
+    has_own_files = not options.keys().isdisjoint(TLS_FILES)
+    if not has_own_files and any(url.startswith("https:") for url in nodes.values()):
+        options.update({key: f"/etc/{name}/tls/{file}" for key, file in TLS_FILES.items()})
+
+
+def _node_url(node: object, address: object) -> str:
+    if not isinstance(node, str) or not isinstance(address, str):
+        reject("machines")
+    with suppress(ValueError):
+        address = f"[{ipaddress.IPv6Address(address)}]"
+    match = ADDRESS.fullmatch(address)
+    if match is None:
+        reject("machines")
+    return f"{match['scheme'] or 'https'}://{match['host']}:{match['port'] or RAFT_PORT}"
+
+
+def _read_secrets(settings: Namespace) -> None:
+    # A project may already read its key from a variable of its own, such as `DJANGO_SECRET_KEY`.
+    # Replacing that key would log out all users.
+    key = settings.get("SECRET_KEY")
+    if not key or key not in os.environ.values():
+        # The variables are not set on the developer's computer, which also loads these settings.
+        settings["SECRET_KEY"] = os.environ.get("SECRET_KEY", "")
+    options = settings["RAFTDJANGO"]
+    options.setdefault("SECRET", os.environ.get("RAFTDJANGO_SECRET", ""))
+    options.setdefault("MONITORING_TOKEN", os.environ.get("MONITORING_TOKEN", ""))
+
+
+def _use_domain(settings: Namespace, domain: object) -> None:
+    hosts = [name.lower().removesuffix(".") for name in string_list("domain", domain)]
+    if not hosts or not all(re.fullmatch(rf"\.?{HOST}", host, re.ASCII) for host in hosts):
+        reject("domain")
+    # The domain comes first, because the deploy requests a page from the first host.
+    others = [host for host in settings.get("ALLOWED_HOSTS", ()) if host not in {"*", *hosts}]
+    settings["ALLOWED_HOSTS"] = [*hosts, *others]
+    # Mail servers reject Django's default senders, which are at `localhost`.
+    mail_domain = hosts[0].removeprefix(".").removeprefix("www.")
+    sender = settings.setdefault("DEFAULT_FROM_EMAIL", f"webmaster@{mail_domain}")
+    settings.setdefault("SERVER_EMAIL", sender)
+
+
+def _data_directory(name: str, data_dir: object) -> Path:
+    if data_dir is None:
+        return Path(f"/srv/{name}/data")
+    if not isinstance(data_dir, str | os.PathLike) or not Path(data_dir).root:
+        reject("data_dir")
+    return Path(data_dir)
+
+
+def _require_https(settings: Namespace) -> None:
+    settings.setdefault("SECURE_PROXY_SSL_HEADER", ("HTTP_X_FORWARDED_PROTO", "https"))
+    settings.setdefault("SECURE_SSL_REDIRECT", True)
+    # Projects often derive these settings from the value that `DEBUG` has in development.
+    settings["SESSION_COOKIE_SECURE"] = True
+    settings["CSRF_COOKIE_SECURE"] = True
+
+
+def _use_static_files(settings: Namespace, *, serve: bool) -> None:
+    backend = settings["STORAGES"].get("staticfiles", {}).get("BACKEND", "")
+    if backend.startswith("storages.") or urlsplit(settings.get("STATIC_URL") or "").netloc:
+        return
+    # Each release has its own static files, so they stay in the checkout.
+    if not settings.get("STATIC_ROOT") and "BASE_DIR" in settings:
+        settings["STATIC_ROOT"] = Path(str(settings["BASE_DIR"]), "staticfiles")
+    if serve:
+        path = "whitenoise.middleware.WhiteNoiseMiddleware"
+        add_middleware(settings, path, after=BEFORE_FILE_SERVERS)

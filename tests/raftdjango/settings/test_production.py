@@ -1,0 +1,235 @@
+"""`configure_production()` computes settings that are safe on a server."""
+
+import subprocess
+import sys
+from copy import deepcopy
+from pathlib import Path
+
+import pytest
+from aiosmtpd.controller import Controller
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from raftdjango.fileio.privacy import exposure_reason
+from tests import ROOT
+from tests.raftdjango.settings.projects import (
+    ALL_FEATURES,
+    SECURITY,
+    SQLITE,
+    configured,
+    in_production,
+    project,
+)
+from tests.support.harness.ports import free_ports
+
+DATA = Path("/srv/shop/data")
+WHITENOISE = "whitenoise.middleware.WhiteNoiseMiddleware"
+
+
+@pytest.mark.parametrize("backups", ["/mnt/nas", "s3://bucket"])
+def test_a_second_call_changes_nothing(backups):
+    arguments = {"backups": backups, "mail": "smtp://user@host"}
+    settings = in_production(configured(project(), **ALL_FEATURES), **arguments)
+    assert in_production(configured(deepcopy(settings), **ALL_FEATURES), **arguments) == settings
+
+
+def test_development_values_do_not_reach_production(monkeypatch):
+    monkeypatch.delenv("SECRET_KEY", raising=False)
+    settings = in_production(project(ALLOWED_HOSTS=["*", "a.test"], SESSION_COOKIE_SECURE=False))
+    assert settings["DEBUG"] is False
+    assert settings["SECRET_KEY"] == ""
+    assert settings["ALLOWED_HOSTS"] == ["www.example.com", "a.test"]
+    assert settings["SESSION_COOKIE_SECURE"] is True
+
+
+def test_the_secret_key_comes_from_our_variable_or_from_the_projects(monkeypatch):
+    monkeypatch.setenv("SECRET_KEY", "generated")
+    monkeypatch.setenv("DJANGO_SECRET_KEY", "own")
+    assert in_production(project())["SECRET_KEY"] == "generated"
+    assert in_production(project(SECRET_KEY="own"))["SECRET_KEY"] == "own"
+
+
+def test_the_projects_own_choices_stay():
+    own = {
+        "SECURE_SSL_REDIRECT": False,
+        "SERVER_EMAIL": "robot@example.com",
+        "STATIC_ROOT": "/code/public",
+        "MEDIA_ROOT": "/mnt/media",
+        "EMAIL_BACKEND": "anymail.backends.mailgun.EmailBackend",
+    }
+    options = {"SECRET": "own", "CERT_FILE": "/own.pem", "ARCHIVE": "/own"}
+    settings = in_production(project(**own, RAFTDJANGO=options), backups=None)
+    assert own.items() <= settings.items()
+    assert options.items() <= settings["RAFTDJANGO"].items()
+    assert "KEY_FILE" not in settings["RAFTDJANGO"]
+
+
+def test_the_paths_are_the_ones_that_release_0_5_documented():
+    settings = in_production(configured(project(), **ALL_FEATURES))
+    names = [config["NAME"] for config in settings["DATABASES"].values()]
+    assert names == [DATA / "db.sqlite3", DATA / "cache.sqlite3", DATA / "files.sqlite3"]
+    expected = {
+        "ARCHIVE": "/mnt/nas/archive",
+        "BACKUPS": "/mnt/nas/backups",
+        "CERT_FILE": "/etc/shop/tls/node.crt",
+    }
+    assert expected.items() <= settings["RAFTDJANGO"].items()
+
+
+@pytest.mark.parametrize("checkout", ["laptop", "releases/1/code"])
+def test_data_paths_do_not_depend_on_the_location_of_the_checkout(tmp_path, checkout):
+    root = tmp_path / checkout
+    (root / "src").mkdir(parents=True)
+    (root / "pyproject.toml").touch()
+    settings = project(
+        __file__=str(root / "src/production.py"),
+        BASE_DIR=root / "src",
+        DATABASES={
+            "default": {"ENGINE": SQLITE, "NAME": root / "src/../var/db.sqlite3"},
+            "queue": {"ENGINE": SQLITE, "NAME": "queue.db"},
+            "legacy": {"ENGINE": "django.db.backends.mysql", "NAME": "legacy"},
+        },
+        MEDIA_ROOT=root,
+        LOGGING={"handlers": {"file": {"filename": root / "logs/site.log"}}},
+    )
+    in_production(settings)
+    names = [config["NAME"] for config in settings["DATABASES"].values()]
+    assert names == [DATA / "db.sqlite3", f"{DATA}/queue.db", "legacy"]
+    assert settings["MEDIA_ROOT"] == DATA / "media_root"
+    assert settings["LOGGING"]["handlers"]["file"]["filename"] == DATA / "site.log"
+
+
+def test_data_that_is_already_in_the_data_directory_stays():
+    database = {"ENGINE": SQLITE, "NAME": DATA / "main/db.sqlite3"}
+    settings = in_production(project(BASE_DIR=DATA.parent, DATABASES={"default": database}))
+    assert settings["DATABASES"]["default"]["NAME"] == database["NAME"]
+
+
+def test_two_files_never_get_the_same_path():
+    settings = project()
+    other = settings["DATABASES"]["other"] = {"ENGINE": SQLITE, "NAME": "/code/old/db.sqlite3"}
+    with pytest.raises(ImproperlyConfigured, match="Give one of them another path"):
+        in_production(dict(settings))
+    other["NAME"] = DATA / "old.sqlite3"
+    assert in_production(settings)["DATABASES"]["other"] == other
+
+
+@pytest.mark.parametrize(
+    ("address", "url"),
+    [
+        ("db1.internal", "https://db1.internal:7001"),
+        ("10.0.0.1:9000", "https://10.0.0.1:9000"),
+        ("fd00::1", "https://[fd00::1]:7001"),
+        ("http://[fd00::1]:80/", "http://[fd00::1]:80"),
+    ],
+)
+def test_addresses(address, url):
+    options = in_production(project(), machines={"n1": address})["RAFTDJANGO"]
+    assert options["NODES"] == {"n1": url}
+    assert ("CERT_FILE" in options) == url.startswith("https")
+
+
+@pytest.mark.parametrize(
+    "url",
+    ["s3://b/site?region_name=a", "gs://b/site/?project_id=a", "azure://b/site?account_name=a"],
+)
+@pytest.mark.filterwarnings("ignore:Please install grpcio-status:ImportWarning")
+def test_a_bucket_stays_private_beside_public_media(settings, url):
+    settings.AWS_DEFAULT_ACL = "public-read"
+    settings.AWS_S3_OBJECT_PARAMETERS = {"ACL": "public-read"}
+    settings.GS_DEFAULT_ACL = "publicRead"
+    computed = in_production(project(), backups=url)
+    for key in ("ARCHIVE", "BACKUPS"):
+        config = computed["STORAGES"][computed["RAFTDJANGO"][key]]
+        storage = import_string(config["BACKEND"])(**config["OPTIONS"])
+        assert storage.location == f"site/{key.lower()}"
+        assert exposure_reason(storage) is None
+
+
+def test_a_projects_own_storage_is_not_replaced_with_the_bucket():
+    with pytest.raises(ImproperlyConfigured, match="already has that alias"):
+        in_production(project(STORAGES={"archive": {}}), backups="s3://bucket")
+
+
+def test_whitenoise_serves_only_local_static_files():
+    middleware = in_production(project())["MIDDLEWARE"]
+    assert middleware[middleware.index(SECURITY) + 1] == WHITENOISE
+    assert WHITENOISE not in in_production(project(), serve_static=False)["MIDDLEWARE"]
+    assert WHITENOISE not in in_production(project(STATIC_URL="https://cdn.test/"))["MIDDLEWARE"]
+
+
+def test_an_asgi_project_gets_an_asgi_server():
+    settings = in_production(project(ASGI_APPLICATION="shop.asgi.application"))
+    assert settings["RAFTDJANGO"]["DEPLOY"]["WEB"].startswith("uvicorn shop.asgi:application ")
+
+
+FAILING_SITE = """
+import django, sys
+from django.conf import settings
+from tests.raftdjango.settings.projects import in_production, project
+
+own = project(INSTALLED_APPS=[], MIDDLEWARE=[], ROOT_URLCONF="__main__", **eval(sys.argv[1]))
+if django.VERSION >= (6, 1):
+    own["MAILERS"] = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
+settings.configure(**in_production(own, mail=sys.argv[2]) | {"SECRET_KEY": "a key"})
+django.setup()
+
+from django.test import Client
+from django.urls import path
+
+urlpatterns = [path("", lambda request: 1 / 0)]
+headers = {"Host": "www.example.com", "X-Forwarded-Proto": "https"}
+assert Client(raise_request_exception=False).get("/", headers=headers).status_code == 500
+"""
+CONSOLE = {"version": 1, "handlers": {"console": {"class": "logging.StreamHandler"}}}
+
+
+@pytest.mark.parametrize(
+    "logging",
+    [
+        {},
+        {"version": 1},
+        CONSOLE | {"root": {"handlers": ["console"]}},
+        CONSOLE | {"loggers": {"": {"handlers": ["console"]}, "django": {"propagate": False}}},
+    ],
+    ids=["default", "disabled loggers", "own console", "no propagation"],
+)
+def test_an_exception_is_printed_once_and_emailed(logging):
+    envelopes = []
+
+    class Inbox:
+        async def handle_DATA(self, server, session, envelope):
+            envelopes.append((envelope.mail_from, envelope.rcpt_tos))
+            return "250 OK"
+
+    (port,) = free_ports(1)
+    server = Controller(Inbox(), hostname="127.0.0.1", port=port, ready_timeout=60)
+    server.start()
+    try:
+        arguments = [repr({"LOGGING": logging}), f"smtp://127.0.0.1:{port}"]
+        command = [sys.executable, "-W", "error", "-c", FAILING_SITE, *arguments]
+        result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    finally:
+        server.stop()
+    assert result.returncode == 0, result.stderr
+    assert result.stderr.count("ZeroDivisionError") == 1
+    if "loggers" not in logging:
+        assert envelopes == [("webmaster@example.com", ["ops@example.com"])]
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        ("smtp://me%40example.com@host", (587, "me@example.com", True, False)),
+        ("smtp://me@example.com@host:2525", (2525, "me@example.com", True, False)),
+        ("smtp://me@host:465", (465, "me", False, True)),
+        ("smtps://host", (465, "", False, True)),
+        ("smtp://host:25", (25, "", False, False)),
+    ],
+)
+def test_mail_urls_in_a_project_with_the_older_settings(url, expected):
+    settings = in_production(project(EMAIL_TIMEOUT=5), mail=url)
+    names = ("EMAIL_PORT", "EMAIL_HOST_USER", "EMAIL_USE_TLS", "EMAIL_USE_SSL")
+    assert tuple(settings[name] for name in names) == expected
+    assert settings["EMAIL_TIMEOUT"] == 5
+    assert "MAILERS" not in settings

@@ -6,6 +6,7 @@ implement the operations and are grouped by subject:
     adoption/        adopt
     alerts/          alerts
     backups/         backup, autobackup, and the replay of the archive
+    conversion/      python -m raftdjango convert
     cron/            raftonce
     health/          status, and the data on the admin page
     history/         history

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -13,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
-from tests.support.harness import Server, free_ports
-from tests.support.needs import find
+from tests.support.harness import Server
+from tests.support.postgresql import running_postgresql
 from tests.support.waiting import wait_until
 from tests.system.celery.brokers import Redis
 from tests.system.manual import leaving_project as project
@@ -81,22 +80,8 @@ def running(server):
 
 @pytest.fixture
 def postgresql_port():
-    programs = Path(find("initdb")).resolve().parent
-    (port,) = free_ports(1)
-    user = "postgres" if os.getuid() == 0 else None  # PostgreSQL refuses to run as root.
-    with tempfile.TemporaryDirectory(prefix="postgresql") as data:
-        if user:
-            shutil.chown(data, user)
-        options = ["--auth=trust", "--username=site", "--encoding=UTF8", "--no-sync"]
-        subprocess.run([programs / "initdb", *options, data], user=user, cwd="/", check=True)
-        command = [programs / "postgres", "-F", "-D", data, "-k", data, "-h", "127.0.0.1"]
-        is_ready = [programs / "pg_isready", "-q", "-h", "127.0.0.1", "-p", str(port)]
-        with subprocess.Popen([*command, "-p", str(port)], user=user, cwd="/") as server:
-            try:
-                wait_until(lambda: subprocess.call(is_ready) == 0, "PostgreSQL")
-                yield port
-            finally:
-                server.terminate()
+    with running_postgresql() as port:
+        yield port
 
 
 @pytest.mark.needs("sqlite3")

@@ -13,6 +13,7 @@ from tests import ROOT
 # From the top down, as in docs/internals/architecture.md.  A part may import the parts of later rows.
 LAYERS = [
     "__main__ apps",
+    "init",
     "admin api celery channels management",
     "ops",
     "checks",

@@ -21,6 +21,7 @@ EXCEPTIONS = {
     "raftdjango/node/database/integrity_check.py:lower_priority": "Writes to /proc.",
     "raftdjango/node/raft/watermarks.py:__init__": "Wraps a descriptor from `unsynced.py`.",
     "raftdjango/archive/writing.py:write_base": "Wraps a temporary file.",
+    "raftdjango/init/requirements/wheels.py:_pack": "Writes to memory.",
     "raftdjango/ops/deploy/machine.py:_zip_remote_package": "Writes to memory.",
     "raftdjango/ops/deploy/source.py:write_archive": "Writes to a temporary directory.",
     "raftdjango/ops/deploy/remote/server.py:lock": "Creates a lock file in /run.",

@@ -1,0 +1,1 @@
+"""Set up an existing Django project: `python -m raftdjango init`."""

@@ -1,0 +1,91 @@
+"""Find out how a project manages its packages, and plan the changes accordingly."""
+
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+from packaging.requirements import Requirement
+
+from raftdjango.init.requirements import environment, with_other_tools, with_pip
+from raftdjango.init.requirements.needs import Needs
+from raftdjango.init.requirements.plan import RequirementsPlan
+from raftdjango.init.requirements.with_uv import UvProject, read_toml
+
+DEPLOY_FILES = [
+    "requirements/production.txt",
+    "requirements/prod.txt",
+    "requirements-production.txt",
+    "requirements-prod.txt",
+    "requirements.txt",
+    "requirements/requirements.txt",
+    "requirements/base.txt",
+    "requirements/common.txt",
+    "requirements/main.txt",
+]
+"""The usual names of the file that lists the packages for production, in order of preference."""
+
+
+def plan_requirements(
+    root: Path, *, extras: set[str], packages: set[str], production: bool
+) -> RequirementsPlan:
+    """Plan to add raftdjango with `extras`, and `packages`, to a project. Change nothing.
+
+    `root` is the directory of manage.py. `production` also prepares the project for a deploy.
+    """
+    root = root.resolve()
+    needs = Needs(
+        root=root,
+        directory=root,
+        extras=extras,
+        packages=[Requirement(package) for package in sorted(packages)],
+        production=production,
+    )
+    path = _find_package_list(root)
+    if path:
+        needs = replace(needs, directory=_installer_directory(root, path))
+    if not environment.is_virtual() and (missing := needs.missing()):
+        return needs.manual_plan(
+            [
+                "No virtual environment is active. Activate one, or install these packages:",
+                f"    pip install django=={environment.django_version()} {shlex.join(missing)}",
+            ]
+        )
+    if path is None:
+        return with_pip.plan_new_file(needs)
+    if path == needs.directory / "uv.lock":
+        return UvProject(needs).plan()
+    if path.name in with_other_tools.TOOLS:
+        return with_other_tools.plan(needs, path)
+    return with_pip.plan(needs, path)
+
+
+def _find_package_list(root: Path) -> Path | None:
+    for directory in _project_directories(root):
+        for name in ["uv.lock", *with_other_tools.TOOLS, *DEPLOY_FILES]:
+            if (directory / name).is_file():
+                return directory / name
+    return None
+
+
+def _project_directories(root: Path) -> list[Path]:
+    """Return `root` and those of its parents that belong to the same project."""
+    directories = [root, *root.parents]
+    for position, directory in enumerate(directories):
+        # A repository in the home directory holds the user's configuration files.
+        if (directory / ".git").exists() and directory != Path.home():
+            return directories[: position + 1]
+    return directories[:2] if root.name in ("src", "app", "backend") else [root]
+
+
+def _installer_directory(root: Path, package_list: Path) -> Path:
+    for directory in _project_directories(root):
+        if package_list.is_relative_to(directory):
+            break
+        pyproject = directory / "pyproject.toml"
+        if (
+            package_list.name == "uv.lock"
+            and pyproject.exists()
+            and "project" in read_toml(pyproject)
+        ):
+            break  # The project is a member of a workspace.
+    return directory

@@ -1,0 +1,94 @@
+"""The packages that a project must list and install, whichever tool it uses."""
+
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from raftdjango.init.requirements import environment, wheels
+from raftdjango.init.requirements.plan import Action, RequirementsPlan
+
+
+def with_extras(name: str, extras: Iterable[str]) -> str:
+    joined = ",".join(sorted(extras))
+    return f"{name}[{joined}]" if joined else name
+
+
+@dataclass(frozen=True)
+class Needs:
+    root: Path
+    """The directory of manage.py."""
+    directory: Path
+    """The directory in which developers run their installer: `root` or one of its parents."""
+    extras: set[str]
+    packages: list[Requirement]
+    production: bool
+
+    @property
+    def vendored(self) -> list[wheels.Wheel]:
+        return wheels.required(celery="celery" in self.extras)
+
+    @property
+    def names(self) -> set[str]:
+        names = {wheel.name for wheel in self.vendored}
+        return names | {canonicalize_name(package.name) for package in self.packages}
+
+    def extras_of(self, wheel: wheels.Wheel) -> set[str]:
+        return self.extras if wheel is wheels.RAFTDJANGO else set()
+
+    def lines(self) -> list[str]:
+        """Return the requirements in pip's syntax."""
+        paths = [with_extras(wheel.path, self.extras_of(wheel)) for wheel in self.vendored]
+        return [*paths, *map(str, self.packages)]
+
+    def relative(self, path: Path) -> str:
+        return Path(os.path.relpath(path, self.root)).as_posix()
+
+    def missing(self) -> list[str]:
+        """Return what must be installed on this computer, which already has raftdjango."""
+        extras = self.extras | {"deploy"} if self.production else self.extras
+        paths = {wheel.name: wheel.path for wheel in self.vendored}
+        wanted = [*environment.dependencies("raftdjango", extras), *self.packages]
+        if wheels.BEAT in self.vendored:
+            wanted.append(Requirement(f"{wheels.BEAT.name}=={wheels.BEAT.version}"))
+        missing = [package for package in wanted if not environment.is_installed(package)]
+        return sorted({paths.get(package.name, str(package)) for package in missing})
+
+    def vendor_actions(self) -> list[Action]:
+        actions = []
+        for wheel in self.vendored:
+            reasons = {self.directory: wheel.reason}
+            if self.production:
+                # pip resolves a path from the working directory, not from the requirements file.
+                reasons.setdefault(self.root, "The deploy runs pip in the directory of manage.py.")
+            for directory, reason in reasons.items():
+                path = directory / wheel.path
+                if not path.exists():
+                    description = f"Write {self.relative(path)}. {reason}"
+                    actions.append(Action(description, partial(wheel.write, directory)))
+        return actions
+
+    def install_actions(self, constraints: Iterable[str] = ()) -> list[Action]:
+        missing = self.missing()
+
+        def install() -> None:
+            with environment.keeping_django(constraints) as options:
+                environment.install([*options, *missing], self.directory)
+
+        return [Action(f"Install {', '.join(missing)}.", install)] if missing else []
+
+    def manual_plan(self, instructions: list[str]) -> RequirementsPlan:
+        """Return a plan that changes nothing, and tells the developer what to do instead."""
+        lines = []
+        if not all((self.directory / wheel.path).exists() for wheel in self.vendored):
+            option = " --celery" if "celery" in self.extras else ""
+            lines = [
+                f"Run this command in {self.directory} to put the required wheels into vendor/:",
+                f"    {wheels.COMMAND}{option}",
+            ]
+        deploy_file = self.relative(self.directory / "requirements.txt")
+        return RequirementsPlan(deploy_file, manual_lines=[*lines, *instructions])

@@ -1,0 +1,69 @@
+"""Tell the developer what to add with a tool whose files we don't edit, such as Poetry."""
+
+import re
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftdjango.init.requirements import environment, wheels
+from raftdjango.init.requirements.files import read_with_includes
+from raftdjango.init.requirements.needs import Needs
+from raftdjango.init.requirements.plan import RequirementsPlan
+from raftdjango.init.requirements.with_pip import is_complete
+
+
+@dataclass(frozen=True)
+class Tool:
+    add: str
+    export: str
+
+
+TOOLS = {
+    "poetry.lock": Tool("poetry add", "poetry export --without-hashes -o requirements.txt"),
+    "pdm.lock": Tool("pdm add", "pdm export --prod --without-hashes -o requirements.txt"),
+    "Pipfile.lock": Tool("pipenv install", "pipenv requirements > requirements.txt"),
+    # Only for a member of a workspace, whose lock file belongs to other projects too.
+    "uv.lock": Tool(
+        "uv add", "uv export --no-hashes --no-dev --no-emit-project -o requirements.txt"
+    ),
+}
+
+
+def plan(needs: Needs, lock_path: Path) -> RequirementsPlan:
+    tool = TOOLS[lock_path.name]
+    export_path = needs.directory / "requirements.txt"
+    lines = []
+    if not _is_locked(needs, lock_path):
+        lines += [
+            f"Add these packages to {needs.relative(lock_path)}:",
+            f"    {tool.add} {shlex.join(needs.lines())}",
+        ]
+    if needs.production and not _is_exported(needs, export_path):
+        lines += [
+            "The deploy installs requirements.txt, so export the packages to that file:",
+            f"    {tool.export}",
+            "In that file, each wheel's line must consist of its relative path:",
+            *(f"    {wheel.path}" for wheel in needs.vendored),
+        ]
+    if lines:
+        return needs.manual_plan(lines)
+    actions = [*needs.vendor_actions(), *needs.install_actions()]
+    return RequirementsPlan(needs.relative(export_path), actions=actions)
+
+
+def _is_locked(needs: Needs, path: Path) -> bool:
+    text = path.read_text("utf-8", "replace")
+    # The pattern matches a package's entry in TOML and in JSON.
+    locked = set(re.findall(r'(?m)^(?:name = | +)"([\w-]+)"(?:$|: \{)', text))
+    names = {package.name for package in environment.dependencies("raftdjango", needs.extras)}
+    return f"vendor/{wheels.RAFTDJANGO.stem}" in text and needs.names | names <= locked
+
+
+def _is_exported(needs: Needs, path: Path) -> bool:
+    if not path.exists():
+        return False
+    files = read_with_includes(path)
+    lines = [line.text for line in files[0].lines]
+    return is_complete(needs, files) and all(
+        any(line.startswith(wheel.path) for line in lines) for wheel in needs.vendored
+    )

@@ -8,6 +8,7 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     backups.py      the locations of the archive and the daily backups
     data_paths.py   moves data files out of the checkout
     error_log.py    sends the exceptions of views to the journal
+    log_files.py    sets up logging on a computer without the servers' log directories
     mail.py         the mail server and the recipients of alerts
     arguments.py    errors for invalid arguments
     namespace.py    edits the variables of a settings module

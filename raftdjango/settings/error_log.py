@@ -15,6 +15,7 @@ from raftdjango.settings.namespace import editable
 if TYPE_CHECKING:
     from raftdjango.settings.namespace import Namespace
 
+CONFIG_FUNCTION = "raftdjango.settings.log_files.dict_config"
 HANDLER = "raftdjango.journal"
 STREAM_HANDLER = "logging.StreamHandler"
 LOGGERS = ("django.request", "django.security")
@@ -24,8 +25,9 @@ LOGGERS = ("django.request", "django.security")
 def log_errors(settings: Namespace) -> None:
     """Add a handler to each of `LOGGERS` whose records don't reach a stream already."""
     default_function = global_settings.LOGGING_CONFIG
-    if settings.get("LOGGING_CONFIG", default_function) != default_function:
+    if settings.get("LOGGING_CONFIG", default_function) not in {default_function, CONFIG_FUNCTION}:
         return  # The project sets up logging itself, so `LOGGING` may have any format.
+    settings["LOGGING_CONFIG"] = CONFIG_FUNCTION
     config = editable(settings, "LOGGING")
     if not config:
         config.update(version=1, disable_existing_loggers=False)

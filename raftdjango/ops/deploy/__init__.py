@@ -12,6 +12,7 @@ machine.py        calls the functions of `remote/` on a machine
 preflight.py      the checks that precede any change
 environment.py    decides on the environment variables and secrets
 staging.py        builds the release on every machine, beside the running one
+live_data.py      compares where the installed code and the release store data
 tls.py            decides which certificates to issue
 rollout.py        starts the raftnodes, migrates, and switches one machine at a time
 cluster.py        decides from the cluster's status whether a step is safe

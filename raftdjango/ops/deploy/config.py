@@ -142,7 +142,8 @@ def _visitor_headers() -> dict[str, str]:
 def read_config() -> Config:
     """Return the validated settings. Raise `OperationAborted` if they cannot be deployed."""
     raft_settings = LenientSettings()
-    values = _read_values(raft_settings.valid.get("DEPLOY"))
+    values = read_deploy_setting()
+    _check_has_name(values)
     locations = {key: str(raft_settings.valid.get(key, "")) for key in ("ARCHIVE", "BACKUPS")}
     config = Config(
         nodes=_read_nodes(raft_settings),
@@ -159,13 +160,18 @@ def read_config() -> Config:
     return config
 
 
-def _read_values(values: dict[str, Any] | None) -> dict[str, Any]:
-    if not values or "NAME" not in values:
+def _check_has_name(values: dict[str, Any]) -> None:
+    if "NAME" not in values:
         raise OperationAborted(
             f"The settings in {os.environ.get(ENVIRONMENT_VARIABLE)} do not name the site. Select "
             "your production settings with --settings, or add this to their RAFTDJANGO: "
             '"DEPLOY": {"NAME": "mysite"}'
         )
+
+
+def read_deploy_setting() -> dict[str, Any]:
+    """Return `RAFTDJANGO["DEPLOY"]`. Raise `OperationAborted` if a key or a value is invalid."""
+    values: dict[str, Any] = LenientSettings().valid.get("DEPLOY") or {}
     for key, value in values.items():
         if key not in VALIDATORS:
             suggestions = difflib.get_close_matches(str(key).upper(), VALIDATORS, n=1)
@@ -216,8 +222,9 @@ def check_data_paths(name: str, checkout: Path) -> None:
     for setting, path in paths.items():
         if not Path(path).is_absolute() or Path(path).resolve().is_relative_to(checkout):
             raise OperationAborted(
-                f"{setting} is inside the project's directory, which every deploy replaces. Use "
-                f"an absolute path in /srv/{name}/data in your production settings."
+                f"{setting} is inside the project's directory, which every deploy replaces. In "
+                "your production settings, call configure_production() after the lines that set "
+                f"this path, or use an absolute path in /srv/{name}/data."
             )
 
 

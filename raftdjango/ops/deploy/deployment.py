@@ -21,16 +21,17 @@ from django.conf import ENVIRONMENT_VARIABLE
 
 from raftdjango import __version__
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
-from raftdjango.ops.deploy import environment, preflight, source, staging
+from raftdjango.ops.deploy import environment, live_data, preflight, source, staging
 from raftdjango.ops.deploy.config import check_data_paths, has_static_files, read_config
 from raftdjango.ops.deploy.console import Console, on_each
-from raftdjango.ops.deploy.rollout import Rollout
+from raftdjango.ops.deploy.rollout import Rollout, check_has_safe_order
 from raftdjango.ops.errors import OperationAborted, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from raftdjango.ops.deploy.environment import Environment
+    from raftdjango.ops.deploy.live_data import DataChanges
     from raftdjango.ops.deploy.machine import Machine
     from raftdjango.ops.deploy.remote.releases import Release
     from raftdjango.ops.deploy.remote.survey import MachineState
@@ -44,6 +45,7 @@ class DeployRequest:
     copied_variables: Sequence[str] = ()
     removed_variables: Sequence[str] = ()
     skipped_nodes: Sequence[str] = ()
+    left_behind: Sequence[str] = ()
     dry_run: bool = False
     raftnodes_only: bool = False
     allow_downtime: bool = False
@@ -85,6 +87,8 @@ class _Deployment:
         self._console.say(f"Checking {', '.join(self._nodes)}.")
         machines = self._connect()
         states = preflight.lock_and_survey(config, machines)
+        new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
+        on_each(new_machines, live_data.check_site_name)
         preflight.check_network(config, machines)
         user_id = preflight.choose_user_id(config.name, states.values())
         shared = self._merge_environment(machines, states)
@@ -95,20 +99,36 @@ class _Deployment:
             return self._describe_changes(release_id, states, shared)
         self._console.say(f"Deploying {self._checkout.describe()} as release {release_id}.")
         on_each(machines, lambda item: staging.provision(item, states[item.node], user_id))
-        staging.stage(
-            machines, release_by_node, self._archive, config=config, console=self._console
-        )
+        changes = self._stage(machines, release_by_node)
         rollout = Rollout(
             config=config,
             console=self._console,
             machines=machines,
             states=states,
+            changes=changes,
             release_id=release_id,
             release_by_node=release_by_node,
             allow_downtime=self._request.allow_downtime,
         )
         self._roll_out(rollout, shared)
         return {"release": release_id, "nodes": self._nodes}
+
+    def _stage(
+        self, machines: Sequence[Machine], release_by_node: Mapping[str, Release]
+    ) -> dict[str, DataChanges]:
+        """Build the release, and return what it changes about the data on each machine."""
+        installations = staging.install(machines, release_by_node, self._archive)
+
+        def compare(machine: Machine) -> DataChanges:
+            layout = installations[machine.node]["layout"]
+            return live_data.compare(machine, layout, self._request.left_behind)
+
+        changes = on_each(machines, compare)
+        check_has_safe_order(changes.values(), self._request.skipped_nodes)
+        staging.stage(
+            machines, release_by_node, installations, config=self._config, console=self._console
+        )
+        return changes
 
     def _connect(self) -> list[Machine]:
         """Return the machines, each with Python. A dry run omits those that have none."""
@@ -179,10 +199,10 @@ class _Deployment:
             )
             return
         rollout.check_can_switch()
-        is_fully_migrated = rollout.migrate()
+        rollout.add_databases()
+        rollout.import_uploads()
+        rollout.migrate()
         rollout.switch_machines()
-        if not is_fully_migrated:
-            rollout.migrate_new_databases()
         rollout.verify()
         self._console.say(
             f"Release {rollout.release_id} is running on {', '.join(self._nodes)}. The web servers "
@@ -202,8 +222,8 @@ class _Deployment:
             if not steps:
                 self._console.say(f"{node}: Already running release {release_id}.")
         self._console.say(
-            "A deploy also runs 'check --deploy' and 'migrate', and issues any certificates that "
-            "are missing or due. Nothing was changed."
+            "A deploy also checks that no data would be left behind, runs 'check --deploy' and "
+            "'migrate', and issues any certificates that are missing or due. Nothing was changed."
         )
         return {"changes": changes}
 

@@ -6,6 +6,10 @@
 2. Migrate once, with the new code, while the previous code keeps serving.
 3. Switch one machine at a time, and stop at the first failure. Machines that serve no visitors come
    first, because that costs nothing and makes it safer to restart the others.
+
+A database works only while a majority of the raftnodes serves it. So if a release adds a database,
+the raftnodes are switched before step 2. If it removes a database, the raftnodes are switched only
+after the application processes of all machines.
 """
 
 from __future__ import annotations
@@ -16,17 +20,17 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS
 
-from raftdjango.conf import replicated_aliases
 from raftdjango.ops.deploy import cluster
 from raftdjango.ops.deploy.console import errors_of, on_each
 from raftdjango.ops.deploy.remote import activation, probes, releases, survey
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from raftdjango.ops.deploy.config import Config
     from raftdjango.ops.deploy.console import Console
+    from raftdjango.ops.deploy.live_data import DataChanges
     from raftdjango.ops.deploy.machine import Machine
     from raftdjango.ops.deploy.remote.releases import Release
     from raftdjango.ops.deploy.remote.survey import MachineState
@@ -44,6 +48,23 @@ _DOWNTIME_ADVICE = (
 )
 
 
+def check_has_safe_order(changes: Collection[DataChanges], skipped_nodes: Sequence[str]) -> None:
+    """Raise `OperationAborted` if a database would be removed while some code still uses it."""
+    added = sorted({alias for change in changes for alias in change.added})
+    removed = sorted({alias for change in changes for alias in change.removed})
+    if added and removed:
+        raise OperationAborted(
+            f"This release adds {', '.join(added)} to DATABASES and removes {', '.join(removed)}, "
+            "which cannot be done at once without an outage. The site was not changed. Keep "
+            f"{', '.join(removed)} in DATABASES until the next deploy."
+        )
+    if removed and skipped_nodes:
+        raise OperationAborted(
+            "This release removes a database that the skipped machines still use. The site was not "
+            f"changed. Keep {', '.join(removed)} in DATABASES until you can deploy without --skip."
+        )
+
+
 @dataclass
 class Rollout:
     """The steps of a deploy that affect the running site."""
@@ -53,6 +74,7 @@ class Rollout:
     machines: Sequence[Machine]
     states: Mapping[str, MachineState]
     """The state of each machine before the deploy."""
+    changes: Mapping[str, DataChanges]
     release_id: str
     release_by_node: Mapping[str, Release]
     allow_downtime: bool
@@ -127,45 +149,66 @@ class Rollout:
             machine.call(activation.wait_for_raftnode)
         machine.say("Joined the cluster.")
 
-    # -- Step 2: migrations ------------------------------------------------------------------------
+    def add_databases(self) -> None:
+        """Start the release's new databases, while the previous code keeps serving."""
+        machines = [machine for machine in self.machines if self.changes[machine.node].added]
+        if not machines:
+            return
+        aliases = ", ".join(self.changes[machines[0].node].added)
+        self.console.say(f"Restarting the raftnodes first, to add these databases: {aliases}.")
+        self.switch_raftnodes(machines)
+        on_each(self.machines, self._wait_for_databases)
 
-    def migrate(self) -> bool:
-        """Apply the migrations. Return False if a new database could not be migrated yet.
+    def switch_raftnodes(self, machines: Sequence[Machine]) -> None:
+        """Switch one raftnode at a time to the release, but not the application processes."""
+        for machine in sorted(machines, key=lambda item: self.states[item.node]["is_serving"]):
+            with errors_of(machine.node):
+                if machine.call(activation.must_restart_raftnode, self.release_id):
+                    self._check_can_restart(machine)
+                    machine.call(activation.switch_raftnode, self.release_id)
 
-        A new database exists only when a majority of the raftnodes runs the new release.
-        """
+    def _wait_for_databases(self, machine: Machine) -> None:
+        release = self.release_by_node[machine.node]
+
+        def find_problem() -> str | None:
+            statuses = machine.call(releases.get_release_statuses, release)
+            if not statuses:
+                return "The raftnode does not report its status."
+            missing = sorted(set(statuses) - set(cluster.databases_in_service(statuses)))
+            return f"These databases are not ready: {', '.join(missing)}." if missing else None
+
+        advice = (
+            "Nothing was migrated, and the web servers were not changed. A new database needs a "
+            "majority of the machines, so don't skip too many. For other causes, run 'journalctl "
+            f"-u {machine.site.raftnode_unit}' on this machine. Then deploy again."
+        )
+        self._wait_until(find_problem, advice)
+
+    # -- Step 2: uploads and migrations ------------------------------------------------------------
+
+    def import_uploads(self) -> None:
+        """Import the uploads of all machines, before any code looks for them in the new storage."""
+        # The machines take turns, because they may share a directory.
+        for machine in self.machines:
+            if directories := self.changes[machine.node].imports:
+                with errors_of(machine.node):
+                    release = self.release_by_node[machine.node]
+                    machine.call(releases.import_uploads, release, directories)
+
+    def migrate(self) -> None:
+        """Apply the migrations on one machine."""
         machine = self._find_ready_machine()
         with errors_of(machine.node):
-            in_service = cluster.databases_in_service(self._wait_for_statuses(machine))
-            missing = set(replicated_aliases()) - set(in_service)
+            # An interrupted deploy may have added a database that is not ready yet.
+            self._wait_for_databases(machine)
             machine.say("Migrating.")
             for alias in self.config.migrate:
-                if alias not in missing:
-                    self._migrate_database(machine, alias)
+                self._migrate_database(machine, alias)
             if advice := cluster.restore_advice(self._wait_for_statuses(machine)):
                 raise OperationAborted(
                     f"The web servers were not started or changed. {advice} On this machine, "
                     f"'manage.py' is '{self.config.name}-manage'. Afterwards, deploy again."
                 )
-        return not missing
-
-    def migrate_new_databases(self) -> None:
-        """Wait until the restarted raftnodes have created the new databases, and migrate them."""
-        machine = self._find_ready_machine()
-
-        def find_problem() -> str | None:
-            in_service = cluster.databases_in_service(self._statuses(machine))
-            missing = [alias for alias in replicated_aliases() if alias not in in_service]
-            return f"These databases are not ready: {', '.join(missing)}." if missing else None
-
-        advice = (
-            f"They have not been migrated. Run '{self.config.name}-manage raftctl status' on this "
-            "machine, fix the cause, and deploy again."
-        )
-        with errors_of(machine.node):
-            self._wait_until(find_problem, advice)
-            for alias in self.config.migrate:
-                self._migrate_database(machine, alias)
 
     def _find_ready_machine(self) -> Machine:
         ready: list[Machine] = []
@@ -190,21 +233,46 @@ class Rollout:
 
     def switch_machines(self) -> None:
         """Put the release into service on each machine that does not run it yet."""
-        pending = self._pending_machines()
+        removing = [item for item in self.machines if self.changes[item.node].removed]
+        if removing:
+            aliases = ", ".join(self.changes[removing[0].node].removed)
+            self.console.say(
+                f"Restarting the raftnodes last, to remove these databases: {aliases}. Their "
+                "files stay on the machines."
+            )
+            removing.sort(key=lambda machine: self.states[machine.node]["is_serving"])
+            self._switch(removing, applications_only=True)
+        self._switch(self._pending_machines(), applications_only=False)
+
+    def _switch(self, pending: Sequence[Machine], *, applications_only: bool) -> None:
         for position, machine in enumerate(pending):
             try:
                 with errors_of(machine.node):
                     self._check_can_restart(machine)
-                    machine.call(activation.activate, self.release_id)
+                    self._activate(machine, applications_only=applications_only)
             except OperationAborted as error:
                 raise OperationAborted(
                     f"{error}\n{self._describe_rest(pending, position)}"
                 ) from None
             machine.say(f"Running release {self.release_id}.")
 
+    def _activate(self, machine: Machine, *, applications_only: bool) -> None:
+        changes = self.changes[machine.node]
+        # A raftnode cannot become ready if the others have removed one of its databases already.
+        if applications_only and machine.call(probes.raftnode_problem):
+            applications_only = False
+        machine.call(
+            activation.activate,
+            self.release_by_node[machine.node],
+            changes.imports,
+            applications_only=applications_only,
+        )
+        changes.imports = {}
+
     def check_can_switch(self) -> None:
         """Check the first restart in advance, so that a deploy that must stop migrates nothing."""
-        for machine in self._pending_machines():
+        pending = self._pending_machines()
+        for machine in sorted(pending, key=lambda item: not self.changes[item.node].added):
             with errors_of(machine.node):
                 if machine.call(activation.must_restart_raftnode, self.release_id):
                     self._check_keeps_majority(machine)
@@ -272,7 +340,10 @@ class Rollout:
     # -- Helpers -----------------------------------------------------------------------------------
 
     def _statuses(self, machine: Machine) -> dict[str, Any]:
-        return machine.call(releases.get_statuses, self.release_by_node[machine.node])
+        statuses = machine.call(releases.get_statuses, self.release_by_node[machine.node])
+        # A database that is being removed is expected to lose its majority.
+        obsolete = self.changes[machine.node].obsolete
+        return {alias: status for alias, status in statuses.items() if alias not in obsolete}
 
     def _wait_for_statuses(self, machine: Machine) -> dict[str, Any]:
         """Return the statuses for a decision that must not take silence for an empty cluster."""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.deploy.config import Config
     from raftdjango.ops.deploy.console import Console
     from raftdjango.ops.deploy.machine import Machine
-    from raftdjango.ops.deploy.remote.releases import Build, Release
+    from raftdjango.ops.deploy.remote.releases import Build, Installation, Release
     from raftdjango.ops.deploy.remote.survey import MachineState
 
 CHUNK_BYTES = 1024 * 1024
@@ -32,25 +32,45 @@ def provision(machine: Machine, state: MachineState, user_id: int) -> None:
         machine.call(provisioning.create_user, user_id)
 
 
+def install(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release], archive: Path
+) -> dict[str, Installation]:
+    """Install the release's code and requirements on the machines that don't have them."""
+    done: dict[str, Installation] = dict(_find_builds(machines, release_by_node))
+
+    def install_on(machine: Machine) -> Installation:
+        _upload(machine, archive)
+        packages = next((other["packages"] for other in done.values()), "")
+        return machine.call(releases.install, release_by_node[machine.node], packages)
+
+    # The first machine resolves the requirements. The others install exactly the same versions,
+    # because nodes with different versions of Django could execute different SQL.
+    if not done:
+        done.update(on_each(machines[:1], install_on))
+    done.update(on_each([machine for machine in machines if machine.node not in done], install_on))
+    return done
+
+
 def stage(
     machines: Sequence[Machine],
     release_by_node: Mapping[str, Release],
-    archive: Path,
+    installations: Mapping[str, Installation],
     *,
     config: Config,
     console: Console,
 ) -> None:
-    """Make the release ready to start on all machines."""
+    """Make the installed release ready to start on all machines."""
 
-    def find_build(machine: Machine) -> Build | None:
-        return machine.call(releases.find_build, release_by_node[machine.node]["id"])
+    def build(machine: Machine) -> Build:
+        node = machine.node
+        return machine.call(releases.build, release_by_node[node], installations[node])
 
     def finish(machine: Machine) -> str:
         return machine.call(releases.finish, release_by_node[machine.node], builds[machine.node])
 
-    builds = {node: build for node, build in on_each(machines, find_build).items() if build}
+    builds = _find_builds(machines, release_by_node)
     pending = [machine for machine in machines if machine.node not in builds]
-    _build(pending, builds, release_by_node, archive)
+    builds.update(on_each(pending, build))
     # The system checks require the certificates, but only a built release can tell their paths.
     install_certificates(machines, {node: build["paths"]["tls"] for node, build in builds.items()})
     if pending:
@@ -60,24 +80,13 @@ def stage(
             console.warn(warnings)
 
 
-def _build(
-    pending: Sequence[Machine],
-    builds: dict[str, Build],
-    release_by_node: Mapping[str, Release],
-    archive: Path,
-) -> None:
-    """Build the release on the pending machines, and add the results to `builds`."""
+def _find_builds(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release]
+) -> dict[str, Build]:
+    def find_build(machine: Machine) -> Build | None:
+        return machine.call(releases.find_build, release_by_node[machine.node]["id"])
 
-    def build(machine: Machine) -> Build:
-        _upload(machine, archive)
-        packages = next((other["packages"] for other in builds.values()), "")
-        return machine.call(releases.build, release_by_node[machine.node], packages)
-
-    # The first machine resolves the requirements. The others install exactly the same versions,
-    # because nodes with different versions of Django could execute different SQL.
-    if not builds:
-        builds.update(on_each(pending[:1], build))
-    builds.update(on_each([machine for machine in pending if machine.node not in builds], build))
+    return {node: build for node, build in on_each(machines, find_build).items() if build}
 
 
 def _upload(machine: Machine, archive: Path) -> None:

@@ -65,6 +65,15 @@ class Deploy(Operation):
             action="store_true",
             help="Restart a machine even if the others cannot take over meanwhile.",
         ),
+        Argument(
+            "--leave-behind",
+            action="append",
+            default=[],
+            dest="left_behind",
+            metavar="LOCATION",
+            help="Deploy although the site will no longer use the data at this location. Can be "
+            "used multiple times.",
+        ),
         YES,
     )
     unsupported_options = (
@@ -97,6 +106,7 @@ class Deploy(Operation):
             copied_variables=options.copied,
             removed_variables=options.removed,
             skipped_nodes=options.skipped,
+            left_behind=options.left_behind,
             dry_run=options.dry_run,
             raftnodes_only=options.raftnodes_only,
             allow_downtime=options.allow_downtime,

@@ -15,6 +15,7 @@ from raftdjango.ops.systemd.project import (
     DEFAULT_DRAIN_S,
     DEFAULT_PORT,
     inspect_project,
+    is_worker_missing,
     required_paths,
 )
 
@@ -56,7 +57,8 @@ class Systemd(Operation):
     description = (
         "Generates systemd units for the raftnode, the web server and Celery, and an environment "
         "file for each node in NODES. The command does not install the files and does not "
-        "require a running raftnode."
+        "require a running raftnode. The values in RAFTDJANGO['DEPLOY'] take precedence over the "
+        "defaults below."
     )
     arguments = (
         Argument(
@@ -86,14 +88,12 @@ class Systemd(Operation):
         Argument(
             "--port",
             type=int,
-            default=DEFAULT_PORT,
             metavar="PORT",
             help=f"Port on which gunicorn listens. Defaults to {DEFAULT_PORT}.",
         ),
         Argument(
             "--drain",
             type=int,
-            default=DEFAULT_DRAIN_S,
             metavar="SECONDS",
             help="How long the web server fails its health check before it is stopped. Defaults "
             f"to {DEFAULT_DRAIN_S}.",
@@ -102,8 +102,7 @@ class Systemd(Operation):
             "--celery",
             default="",
             metavar="APP",
-            help="Celery application to run. Defaults to celery.py in the package that contains "
-            "the settings.",
+            help="Celery application to run. Defaults to the application that the project loads.",
         ),
         Argument(
             "--env",
@@ -135,6 +134,7 @@ class Systemd(Operation):
             {
                 "files": [str(path) for path in paths],
                 "notes": project.notes,
+                "is_worker_missing": is_worker_missing(project),
                 "paths": required_paths(project),
             }
         )

@@ -24,7 +24,9 @@ from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE, database_path, r
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_location
 from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.ops.deploy.config import read_deploy_setting
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.systemd.celery_app import find_celery_app
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -79,8 +81,8 @@ def inspect_project(
     web: str = "",
     celery: str = "",
     copied: Sequence[str] = (),
-    port: int = DEFAULT_PORT,
-    drain_s: int = DEFAULT_DRAIN_S,
+    port: int | None = None,
+    drain_s: int | None = None,
 ) -> Project:
     """Inspect the current Django project. The arguments are the options of `raftctl systemd`."""
     if not IS_UNIX:
@@ -88,12 +90,13 @@ def inspect_project(
             "Run this command on one of your servers, because the generated units contain this "
             "machine's paths."
         )
-    _validate_web_options(web, port, drain_s)
     # Read the settings leniently, because this machine may not have a node id or a secret yet.
     raft_settings = LenientSettings()
+    defaults = read_deploy_setting()
+    web, port, drain_s = _web_options(web, port, drain_s, defaults)
     directory, manage_arguments = _find_entry_point()
     project = Project(
-        name=_validate_name(name or directory.name, "--name"),
+        name=_validate_name(name or defaults.get("NAME", directory.name), "--name"),
         user=_validate_name(user or _default_user(), "--user"),
         directory=directory,
         nodes=_node_ids(raft_settings),
@@ -105,7 +108,7 @@ def inspect_project(
     project.commands["raftnode"] = [sys.executable, *manage_arguments, "raftnode"]
     _add_environment(project, raft_settings, copied)
     _add_web_server(project, web)
-    _add_celery(project, celery)
+    _add_celery(project, celery or defaults.get("CELERY", ""))
     _add_writable_directories(project, raft_settings)
     _add_backups_and_alerts(project, raft_settings, [sys.executable, *manage_arguments, "raftctl"])
     return project
@@ -123,6 +126,12 @@ def required_paths(project: Project) -> dict[str, object]:
         "static_root": _absolute_path(settings.STATIC_ROOT),
         "tls": {key.lower(): _absolute_path(path) for key, path in tls_files.items()},
     }
+
+
+def is_worker_missing(project: Project) -> bool:
+    """Return whether tasks would be queued in the cluster, although no unit runs them."""
+    broker_url = str(getattr(settings, "CELERY_BROKER_URL", ""))
+    return broker_url.startswith("raftdjango:") and "celery" not in project.commands
 
 
 def _absolute_path(setting: str | Path | None) -> str:
@@ -144,6 +153,20 @@ def _validate_name(name: str, option: str) -> str:
             "contains only letters, digits, underscores, hyphens and periods."
         )
     return name
+
+
+def _web_options(
+    command: str, port: int | None, drain_s: int | None, defaults: dict[str, Any]
+) -> tuple[str, int, int]:
+    """Complete the web server's options with the values in `DEPLOY`, and validate them."""
+    # An explicit port asks for gunicorn, because any other command contains its own port.
+    if port is None:
+        command = command or defaults.get("WEB", "")
+        port = DEFAULT_PORT if command else defaults.get("PORT", DEFAULT_PORT)
+    if drain_s is None:
+        drain_s = defaults.get("DRAIN_S", DEFAULT_DRAIN_S)
+    _validate_web_options(command, port, drain_s)
+    return command, port, drain_s
 
 
 def _validate_web_options(web_command: str, port: int, drain_s: int) -> None:
@@ -241,7 +264,7 @@ def _auxiliary_directories(project: Project) -> Iterator[Path]:
     # Storage backends download files through this directory, for example to verify a base backup.
     directories.append(settings.FILE_UPLOAD_TEMP_DIR)
     # Log handlers may send email, and authentication backends may use a cache.
-    directories.append(getattr(settings, "EMAIL_FILE_PATH", None))
+    directories += _email_directories()
     directories += [
         cache.get("LOCATION")
         for cache in settings.CACHES.values()
@@ -249,6 +272,15 @@ def _auxiliary_directories(project: Project) -> Iterator[Path]:
     ]
     for directory in filter(None, directories):
         yield (project.directory / directory).resolve()
+
+
+def _email_directories() -> list[str | None]:
+    # Django 6.1 replaces the EMAIL_* settings with MAILERS, and objects to reading the former.
+    mailers = getattr(settings, "MAILERS", {}).values()
+    directories = [mailer.get("OPTIONS", {}).get("file_path") for mailer in mailers]
+    if settings.is_overridden("EMAIL_FILE_PATH"):  # type: ignore[misc]
+        directories.append(getattr(settings, "EMAIL_FILE_PATH", None))
+    return directories
 
 
 def _auxiliary_files() -> list[str | Path | None]:
@@ -329,16 +361,16 @@ def _parse_command(command: str) -> list[str]:
     search_path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
     executable = shutil.which(program, path=search_path)
     if executable is None:
-        raise OperationAborted(f"The program {program!r} specified with --web is not installed.")
+        raise OperationAborted(
+            f"The program {program!r} specified with DEPLOY['WEB'] or --web is not installed. "
+            "Add it to the project's requirements."
+        )
     return [str(Path(executable).absolute()), *arguments]
 
 
 def _add_celery(project: Project, app: str) -> None:
-    # Celery's documentation for Django defines the app in celery.py in the project's package.
     package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
-    directories = getattr(sys.modules.get(package), "__path__", ())
-    if not app and any(Path(directory, "celery.py").exists() for directory in directories):
-        app = package
+    app = app or find_celery_app(package, project.directory)
     if not app:
         if "raftdjango.celery" in settings.INSTALLED_APPS:
             project.notes.append(

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -93,6 +96,43 @@ def test_secret_from_settings_is_not_written_to_env_files(
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"SECRET": "what a file of the project holds"}
     write()
     assert "SECRET" not in (out / "a.env").read_text()
+
+
+def test_options_default_to_the_deploy_setting(write: Write, out: Path, settings: Any) -> None:
+    deploy = {"NAME": "shop", "WEB": "sleep 9000", "PORT": 9000, "DRAIN_S": 77}
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": deploy}
+    write()
+    unit = (out / "shop-web.service").read_text()
+    assert "sleep 9000" in unit
+    assert "/run/shop-web 77" in unit
+
+    shutil.rmtree(out)
+    write("--name=other", "--port=8000", "--drain=0")
+    unit = (out / "other-web.service").read_text()
+    assert "0.0.0.0:8000" in unit
+    assert "/run/other-web 0" in unit
+
+
+def test_raftnode_may_write_the_files_of_a_mailer(write: Write, out: Path, settings: Any) -> None:
+    settings.MAILERS = {"default": {"OPTIONS": {"file_path": "/srv/mail"}}}
+    write()
+    assert "-/srv/mail" in (out / "mysite-raftnode.service").read_text()
+
+
+def test_celery_app_is_found_in_any_module_that_the_project_loads(
+    write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
+) -> None:
+    settings.CELERY_BROKER_URL = "raftdjango://"
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop_settings")
+    monkeypatch.setattr(sys, "argv", [str(tmp_path / "manage.py")])
+    assert json.loads(write("--json"))["is_worker_missing"]
+
+    shutil.rmtree(out)
+    celery_app(tmp_path, "shop_worker", "'celery.beat:Scheduler'", monkeypatch)
+    (tmp_path / "shop_tasks.py").write_text("from shop_worker import app")
+    import_module("shop_tasks")
+    assert not json.loads(write("--json", "--name=shop"))["is_worker_missing"]
+    assert "-A shop_worker:app worker" in (out / "shop-celery.service").read_text()
 
 
 def test_a_node_id_in_the_settings_is_pointed_out(write: Write, settings: Any) -> None:

@@ -26,6 +26,7 @@ from tests.system.hosts.lab import LAB_KEY, Lab
 PROGRAMS = ["debootstrap", "git", "haproxy", "ip", "ssh"]
 SCENARIO = Path(__file__).with_name("scenario.py")
 BRIEF = "dry_run or first_install or repeated_deploy or migration or reboot_of_the_leader"
+UPGRADE = "path_of_live_data or databases_are"
 
 
 class LabPlugin:
@@ -33,6 +34,9 @@ class LabPlugin:
 
     def __init__(self, lab: Lab) -> None:
         self._lab = lab
+
+    def pytest_addoption(self, parser: pytest.Parser) -> None:
+        parser.addoption("--installed-release")
 
     def pytest_configure(self, config: pytest.Config) -> None:
         config.stash[LAB_KEY] = self._lab
@@ -47,6 +51,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--brief", action="store_true", help="run only the tests that CI runs")
+    mode.add_argument("--upgrade", metavar="RELEASE", help="start with an earlier release's site")
     mode.add_argument("--shell", action="store_true", help="open a shell instead of running tests")
     mode.add_argument("--up", action="store_true", help="only boot the hosts, and wait for Ctrl-C")
     parser.add_argument("--keep", action="store_true", help="wait for Ctrl-C after the tests")
@@ -83,6 +88,8 @@ def run_in_sandbox(options: argparse.Namespace, pytest_options: list[str]) -> in
             arguments += ["--verbose", "--durations=0", "--tb=short", "--timeout=1800"]
             if options.brief:
                 arguments += ["-k", BRIEF]
+            if options.upgrade:
+                arguments += ["-k", UPGRADE, f"--installed-release={options.upgrade}"]
             status = pytest.main([*arguments, *pytest_options], plugins=[LabPlugin(lab)])
         if options.up or options.keep:
             print("The hosts stay up until you press Ctrl-C or terminate this process.")

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.harness import releases
+from tests.system.hosts import image
 from tests.system.hosts.clients import TIMEOUT_S, Clients, new_session
 from tests.system.hosts.host import Host
 from tests.system.hosts.lab import Lab
@@ -38,6 +40,8 @@ class Checkout:
     def __init__(self, laptop: Laptop, logs: Path) -> None:
         self.laptop = laptop
         self.directory = laptop.home / "mysite"
+        self.raftdjango: Path | None = None
+        """The sources of the release that runs the deploy, instead of the working tree."""
         self._logs = logs
 
     def run(self, script: str) -> str:
@@ -49,6 +53,10 @@ class Checkout:
         assert text.count(old) == 1, f"{name} does not contain {old!r} exactly once."
         path.write_text(text.replace(old, new))
 
+    def append(self, name: str, text: str) -> None:
+        with (self.directory / name).open("a") as file:
+            file.write(f"{text}\n")
+
     def commit(self, message: str) -> None:
         self.run(f"git add --all; git commit --message {shlex.quote(message)}")
 
@@ -58,6 +66,8 @@ class Checkout:
         script = f"cd mysite; exec {command} {shlex.join(options)}"
         if "API_KEY" in options:
             script = f"export API_KEY={API_KEY}; {script}"
+        if self.raftdjango:
+            script = f"export PYTHONPATH={self.raftdjango}; {script}"
         number = len(list(self._logs.glob("deploy-*.log"))) + 1
         log = self._logs / f"deploy-{number:02}.log"
         with log.open("w") as output:
@@ -100,6 +110,25 @@ class Site:
         if self.clients is None:
             self.deploy("--env", "API_KEY")
             self.clients = Clients()
+
+    def install_with_release(self, release: str) -> None:
+        """Install with an earlier raftdjango and its settings. The next deploy upgrades both."""
+        checkout = self.checkout
+        sources = checkout.laptop.home / release
+        sources.mkdir()
+        releases.unpack(release, sources)
+        wheel = image.build_wheel(sources, sources)
+        checkout.run(
+            f"cp {wheel} vendor; cp {sources}/tests/system/hosts/project/mysite/"
+            "{settings,production}.py mysite"
+        )
+        checkout.append("mysite/production.py", 'MEDIA_ROOT = "/srv/mysite/data/media"')
+        checkout.replace("requirements.txt", self.lab.wheel.name, wheel.name)
+        checkout.commit(f"Use raftdjango {release}")
+        checkout.raftdjango = sources
+        self.install()
+        checkout.raftdjango = None
+        checkout.run("git revert --no-edit HEAD")
 
     def commit_new_version(self, checkout: Checkout | None = None) -> None:
         """Commit the checkout's changes, and increase the version that `/about/` shows."""

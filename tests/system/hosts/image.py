@@ -54,15 +54,15 @@ def wheelhouse() -> Path:
     return _cached("wheels", [PYTHON_VERSION, *_requirements()], _download_wheels)
 
 
-def build_wheel(directory: Path) -> Path:
-    """Build raftdjango's wheel from the working tree, and return its path in `directory`."""
+def build_wheel(directory: Path, root: Path = ROOT) -> Path:
+    """Build raftdjango's wheel from the sources in `root`, and return its path in `directory`."""
     # Build from a copy, because concurrent builds would share the working tree's `build` directory.
     source = directory / "source"
     for package in ("raftcore", "raftdjango"):
         ignore = shutil.ignore_patterns("__pycache__")
-        shutil.copytree(ROOT / package, source / package, ignore=ignore)
+        shutil.copytree(root / package, source / package, ignore=ignore)
     for name in ("LICENSE", "README.md", "pyproject.toml", "setup.py"):
-        shutil.copy(ROOT / name, source)
+        shutil.copy(root / name, source)
     options = ["--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir"]
     _run(sys.executable, "-m", "pip", "wheel", *options, "--wheel-dir", directory, source)
     shutil.rmtree(source)

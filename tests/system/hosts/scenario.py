@@ -18,6 +18,7 @@ from email.message import EmailMessage
 
 import pytest
 
+from tests import ROOT
 from tests.system.hosts.clients import URL, new_session
 from tests.system.hosts.deployment import (
     API_KEY,
@@ -36,6 +37,11 @@ from tests.system.hosts.lab import LAB_KEY, Lab
 from tests.system.hosts.waiting import wait_until
 
 SECRET_NAMES = ["API_KEY", "MONITORING_TOKEN", "RAFTDJANGO_SECRET", "SECRET_KEY"]
+AUDIT_DATABASE = """
+DATABASES["audit"] = DATABASES["default"] | {"NAME": "/srv/mysite/data/audit.sqlite3"}
+RAFTDJANGO["DEPLOY"]["MIGRATE"] = ["default", "audit"]
+"""
+AUDIT_QUERY = 'Note.objects.using("audit").create(key=key)\n        '
 
 
 @pytest.fixture(scope="session")
@@ -43,6 +49,8 @@ def project(pytestconfig: pytest.Config) -> Iterator[Site]:
     """Return the site, which may not be installed yet."""
     assert LAB_KEY in pytestconfig.stash, "Run these tests with `make test-hosts`."
     with closing(Site(pytestconfig.stash[LAB_KEY])) as site:
+        if release := pytestconfig.getoption("installed_release"):
+            site.install_with_release(release)
         yield site
 
 
@@ -184,6 +192,17 @@ def test_first_install_reveals_no_secret(site: Site) -> None:
         assert site.lab.laptop.run(f"grep -rlF -e {shlex.quote(secret)} . || true") == ""
 
 
+def test_first_install_logs_exceptions_to_the_journal_and_the_log_file(site: Site) -> None:
+    host = site.hosts[0]
+    with pytest.raises(AssertionError, match="answered 500"):
+        get(host, "/error/")
+
+    line = "RuntimeError: This view always fails."
+    wait_until(lambda: line in host.run("journalctl -u mysite-web"), "the traceback")
+    assert line in host.run("cat /srv/mysite/data/site.log")
+    assert host.run("find /srv/mysite/data -ignore_readdir_race ! -user mysite") == ""
+
+
 def test_repeated_deploy_restarts_nothing(site: Site) -> None:
     before = [(current_release(host), invocations(host)) for host in site.hosts]
     site.deploy()
@@ -315,9 +334,7 @@ def test_replacement_by_an_empty_machine_and_a_backup_afterwards(site: Site) -> 
 def test_added_machine_joins_the_cluster(site: Site) -> None:
     added = site.lab.add_host()
     added.wait_until_booted()
-    third = '        "n3": "https://10.0.0.3:7001",\n'
-    fourth = '        "n4": "https://10.0.0.4:7001",\n'
-    site.checkout.replace("mysite/production.py", third, third + fourth)
+    site.checkout.replace("mysite/production.py", '"10.0.0.3"', '"10.0.0.3", "n4": "10.0.0.4"')
     site.checkout.commit("Add a machine")
 
     site.deploy()
@@ -341,6 +358,65 @@ def test_disabled_raftnode_stays_stopped_when_other_units_restart(site: Site) ->
 
         host.run("systemctl enable --now mysite-raftnode")
         site.wait_until_healthy()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "messages"),
+    [
+        ('name="shop"', ["belongs to the site 'mysite'"]),
+        ('name="mysite", data_dir="/srv/shop"', ["['NAME']", "DATA_DIR", "MEDIA_ROOT"]),
+    ],
+    ids=["name", "data_dir"],
+)
+def test_new_path_of_live_data_stops_the_deploy(
+    site: Site, arguments: str, messages: list[str]
+) -> None:
+    before = [invocations(host) for host in site.hosts]
+    site.checkout.replace("mysite/production.py", 'name="mysite"', arguments)
+
+    result = site.checkout.deploy()
+
+    assert result.status == 1, result.output
+    for message in messages:
+        assert message in result.output
+    assert [invocations(host) for host in site.hosts] == before
+    assert not any(host.path("/srv/shop").exists() for host in site.hosts)
+    site.checkout.run("git restore .")
+
+
+def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) -> None:
+    checkout = site.checkout
+    checkout.replace("mysite/settings.py", "celery=True", "celery=True, cache=True, uploads=True")
+    checkout.append("mysite/production.py", AUDIT_DATABASE)
+    checkout.replace("notes/views.py", "default_storage.save", f"{AUDIT_QUERY}default_storage.save")
+    site.commit_new_version()
+
+    site.deploy()
+
+    acknowledged = set(site.clients.acknowledged)
+    site.clients.assert_no_failures()
+    wait_until(lambda: acknowledged <= set(get(site.hosts[0], "/uploads/")["names"]), "all uploads")
+    assert_tasks_run(site)
+
+    checkout.replace("mysite/settings.py", " cache=True,", "")
+    checkout.replace("mysite/production.py", AUDIT_DATABASE, "")
+    checkout.replace("notes/views.py", AUDIT_QUERY, "")
+    site.commit_new_version()
+
+    site.deploy()
+
+
+def test_data_directory_is_moved_as_the_manual_describes(site: Site) -> None:
+    manual = (ROOT / "docs/ref/deploy.md").read_text().partition("### Move data")[2]
+    commands = re.search(r"(?m)(^    .*\n)+", manual)[0]
+    for host in site.hosts:
+        host.run("mkdir /mnt/disk")
+        host.run(commands)
+        site.wait_until_healthy()
+    site.checkout.replace("mysite/production.py", "https=", 'data_dir="/mnt/disk/mysite", https=')
+    site.commit_new_version()
+
+    site.deploy()
 
 
 def test_databases_are_identical(site: Site) -> None:

@@ -10,6 +10,8 @@ site.py           the site's settings, and where its files are on a machine
 system.py         running programs, reading files and reporting progress
 durable.py        writing and deleting files so that the change survives a power failure
 survey.py         the state of the machine and its network; changes nothing
+installed.py      the code that the installed units run, and whether a path has data
+layout.py         a script for a release's own Python, which prints where the settings store data
 provisioning.py   packages, the user, directories and certificates
 releases.py       builds a release beside the running one, and runs its management commands
 services.py       the systemd units, and the files that define them

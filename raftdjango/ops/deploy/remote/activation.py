@@ -4,6 +4,9 @@ A machine runs whichever release its installed files name (see `services.Files`)
 of those files is replaced, all of them are saved in the rollback record. That record is deleted
 only when the machine is in service again. So if the machine loses power during a switch, the next
 deploy sees that the switch is unfinished, repeats it, and can still return to the last good state.
+
+The raftnode can also be switched before or after the application processes. In between, it has an
+environment file of its own, so that every service can restart with the variables of its release.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from .releases import Release
     from .services import Files
     from .site import Site
 
@@ -71,13 +75,54 @@ def must_restart_raftnode(site: Site, release_id: str) -> bool:
     return services.is_active(unit) and not services.runs_in(unit, site.releases / release_id)
 
 
-def activate(site: Site, release_id: str) -> None:
-    """Put a release into service. If that fails, roll back and raise `StepFailed`."""
+def switch_raftnode(site: Site, release_id: str) -> None:
+    """Restart only the raftnode with a release. If that fails, roll back and raise `StepFailed`."""
+    files = services.raftnode_files(site, _files_of(site, release_id))
+    previous_files = services.installed_files(site)
+    _drain(site)
+    progress("Restarting the raftnode.")
+    try:
+        _restart_raftnode(site, files)
+    except (StepFailed, OSError) as error:
+        outcome = "The raftnode is running the previous release again."
+        try:
+            _restart_raftnode(site, previous_files)
+        except (StepFailed, OSError) as second_error:
+            outcome = f"The previous raftnode does not work either. {second_error}"
+        raise StepFailed(f"{error}\n{outcome}") from None
+    finally:
+        durable.remove(site.drain_file)
+
+
+def _restart_raftnode(site: Site, files: Files) -> None:
+    _install(site, files)
+    services.stop([site.raftnode_unit])
+    wait_for_raftnode(site)
+    _return_to_service(site, [StartedUnit(site.raftnode_unit)])
+
+
+def activate(
+    site: Site, release: Release, uploads: dict[str, str], *, applications_only: bool = False
+) -> None:
+    """Put a release into service. If that fails, roll back and raise `StepFailed`.
+
+    `uploads` has the directories to import, by the alias of their storage.
+    """
+    release_id = release["id"]
     files = _files_of(site, release_id)
     previous_files = _save_for_rollback(site)
     keep_raftnode = services.runs_in(site.raftnode_unit, site.releases / release_id)
+    if applications_only:
+        raftnode_files = services.raftnode_files(site, services.installed_files(site))
+        # The raftnode's files are installed first, because its variables are about to be replaced.
+        files = raftnode_files | files | raftnode_files
+        keep_raftnode = True
     try:
-        _switch(site, files, keep_raftnode=keep_raftnode)
+        _stop_applications(site)
+        # The previous code can save no more uploads now. It is still installed, so the next deploy
+        # repeats an import that is interrupted.
+        releases.import_uploads(site, release, uploads)
+        _start(site, files, keep_raftnode=keep_raftnode)
     except (StepFailed, OSError) as error:
         # The deploy has not checked that the cluster can do without a raftnode that was kept.
         keep_raftnode = keep_raftnode and probes.raftnode_problem(site) is None
@@ -85,7 +130,8 @@ def activate(site: Site, release_id: str) -> None:
         raise StepFailed(f"{error}\n{outcome}") from None
     durable.set_link(site.current_link, site.releases / release_id)
     durable.remove(_rollback_path(site))
-    releases.prune(site, release_id)
+    if not applications_only:
+        releases.prune(site, release_id)
 
 
 def _files_of(site: Site, release_id: str) -> Files:
@@ -120,7 +166,8 @@ def _roll_back(site: Site, files: Files, *, keep_raftnode: bool) -> str:
         return "This machine has no previous release to return to, so it serves no visitors."
     progress("Returning to the previous release.")
     try:
-        _switch(site, files, keep_raftnode=keep_raftnode)
+        _stop_applications(site)
+        _start(site, files, keep_raftnode=keep_raftnode)
     except (StepFailed, OSError) as error:
         # Leave the machine as it was found. Its health URL decides whether it gets visitors.
         units = services.permanent_units(site, files)
@@ -135,25 +182,38 @@ def _roll_back(site: Site, files: Files, *, keep_raftnode: bool) -> str:
 # -- Switching -------------------------------------------------------------------------------------
 
 
-def _switch(site: Site, files: Files, *, keep_raftnode: bool) -> None:
-    """Take the machine out of service, install the files, and put it back into service."""
+def _stop_applications(site: Site) -> None:
     _drain(site)
     progress("Restarting the services.")
     # The application processes need the raftnode in order to finish their work.
     services.stop(_application_units(site))
-    services.remove_other_units(site, files)
+
+
+def _install(site: Site, files: Files) -> None:
     services.install_files(site, files)
+    if str(site.raftnode_env_file) not in files and site.raftnode_env_file.exists():
+        durable.remove(site.raftnode_env_file)
+
+
+def _start(site: Site, files: Files, *, keep_raftnode: bool) -> None:
+    """Install the files, and put the machine back into service."""
+    services.remove_other_units(site, files)
+    _install(site, files)
     if not keep_raftnode:
         services.stop([site.raftnode_unit])
     wait_for_raftnode(site)
     web = _start_web_server(site)
     # Celery starts last, so that code which cannot even serve a page never takes a task.
     started = [StartedUnit(unit) for unit in services.permanent_units(site, files)]
+    _return_to_service(site, [web, *started])
+
+
+def _return_to_service(site: Site, units: list[StartedUnit]) -> None:
     durable.remove(site.drain_file)
     progress("Back in service. Watching the services.")
     # The load balancer needs this time to notice the machine before the next one is drained.
     time.sleep(max(site.drain_s, OBSERVATION_MIN_S))
-    for unit in (web, *started):
+    for unit in units:
         unit.check()
 
 

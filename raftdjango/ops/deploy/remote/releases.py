@@ -16,23 +16,26 @@ import re
 import shlex
 import shutil
 import tempfile
+from importlib.resources import files as package_files
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from . import durable
 from .provisioning import create_directory
 from .site import UNIT_DIRECTORY
-from .system import StepFailed, progress, read_text, run, try_run
+from .system import StepFailed, progress, quote_output, read_text, run, try_run
 
 if TYPE_CHECKING:
     from subprocess import CompletedProcess
 
+    from .layout import Layout
     from .services import Files
     from .site import Site
 
 RELEASES_KEPT = 3
 RELEASE_ID_PATTERN = re.compile(r"[0-9a-f]{12}")
 RETRY_ADVICE = "Fix the cause, and deploy again."
+STATUS_ARGUMENTS = ["raftctl", "status", "--all", "--json", "--skip-checks", "--timeout", "10"]
 MANAGE_SCRIPT = """\
 #!/bin/sh
 # Runs a management command as the site's user, with the environment of the site's services.
@@ -60,11 +63,18 @@ class Release(TypedDict):
     has_static_files: bool
 
 
-class Build(TypedDict):
-    """The result of building a release on one machine."""
+class Installation(TypedDict):
+    """The result of installing a release's code and requirements on one machine."""
 
     packages: str
     """The versions of the installed packages, in the format of a pip constraints file."""
+    layout: Layout
+    """This key is missing from the records of release 0.5."""
+
+
+class Build(Installation):
+    """The result of building a release on one machine."""
+
     files: Files
     paths: dict[str, Any]
     """The paths that the settings name on this machine, from `raftctl systemd --json`."""
@@ -102,8 +112,8 @@ def upload(site: Site, offset: int, data: str) -> None:
         file.write(base64.b64decode(data))
 
 
-def build(site: Site, release: Release, packages: str) -> Build:
-    """Unpack the uploaded code, install its requirements and generate its units.
+def install(site: Site, release: Release, packages: str) -> Installation:
+    """Unpack the uploaded code and install its requirements, without touching the site's data.
 
     `packages` lists the versions that another machine has installed for this release, if any.
     """
@@ -111,9 +121,45 @@ def build(site: Site, release: Release, packages: str) -> Build:
     progress("Installing the requirements.")
     installed_packages = _install_requirements(site, release, packages)
     _check_version(release, installed_packages)
+    layout = load_layout(
+        _python(site, release),
+        user=site.name,
+        cwd=_project_directory(site, release),
+        environment=release["environment"],
+    )
+    return {"packages": installed_packages, "layout": layout}
+
+
+def load_layout(python: str | Path, *, cwd: str | Path, **options: Any) -> Layout:
+    """Return where the project in `cwd` stores data. The options are those of `try_run()`."""
+    script = package_files(__package__).joinpath("layout.py").read_text(encoding="utf-8")
+    result = try_run([python, "-c", script], cwd=cwd, **options)
+    if result.returncode:
+        raise StepFailed(f"The settings in {cwd} cannot be loaded:\n{quote_output(result.stderr)}")
+    return cast("Layout", parse_json(result.stdout))
+
+
+def build(site: Site, release: Release, installation: Installation) -> Build:
+    """Create the directories of an installed release, and generate its units."""
+    # Every management command opens the log files, including the command that generates the units.
+    _create_directories(site, log_directories(installation["layout"]))
     files, paths = _generate_files(site, release)
-    _create_directories(site, release, paths)
-    return {"packages": installed_packages, "files": files, "paths": paths}
+    _create_directories(site, [Path(path) for path in paths["writable"]])
+    if release["has_static_files"] and paths["static_root"]:
+        create_directory(site, Path(paths["static_root"]))
+    return {**installation, "files": files, "paths": paths}
+
+
+def log_directories(layout: Layout) -> list[Path]:
+    """Return the directories of the log files, preceded by the data directories that contain them.
+
+    A data directory that was merely created as a parent would belong to root.
+    """
+    directories = {Path(file).parent for file in layout["log_files"]}
+    parents = {parent for directory in directories for parent in directory.parents}
+    data_directories = {Path(file).parent for file in layout["databases"].values()}
+    data_directories.update(map(Path, [*layout["storages"].values(), *layout["others"].values()]))
+    return sorted(directories | (parents & data_directories))
 
 
 def _unpack(site: Site, release_id: str) -> None:
@@ -165,6 +211,12 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
             f"The release has no web server. Add gunicorn to {release['requirements']} or, for "
             "ASGI or another server, set DEPLOY['WEB'] to the server's command."
         )
+    if report["is_worker_missing"]:
+        raise StepFailed(
+            "CELERY_BROKER_URL queues tasks in the cluster, but no worker would run them, because "
+            "the project's Celery app was not found. Set RAFTDJANGO['DEPLOY']['CELERY'] to the "
+            "value that you pass to 'celery -A'."
+        )
     files = {str(UNIT_DIRECTORY / unit): text for unit, text in units.items() if text}
     files[str(site.env_file)] = release["env_file"]
     files[str(site.manage_script)] = MANAGE_SCRIPT.format(
@@ -186,8 +238,8 @@ def parse_json(output: str) -> dict[str, Any]:
     return {}
 
 
-def _create_directories(site: Site, release: Release, paths: dict[str, Any]) -> None:
-    for directory in map(Path, paths["writable"]):
+def _create_directories(site: Site, directories: list[Path]) -> None:
+    for directory in map(Path.resolve, directories):
         if directory.is_relative_to(site.releases.resolve()):
             raise StepFailed(
                 f"Your settings have the site write to {directory}, but the code's directory is "
@@ -195,8 +247,6 @@ def _create_directories(site: Site, release: Release, paths: dict[str, Any]) -> 
                 f"/srv/{site.name}/data, for databases, uploads and log files."
             )
         create_directory(site, directory)
-    if release["has_static_files"] and paths["static_root"]:
-        create_directory(site, Path(paths["static_root"]))
 
 
 def finish(site: Site, release: Release, result: Build) -> str:
@@ -240,15 +290,35 @@ def manage(site: Site, release: Release, arguments: list[str]) -> str:
     return _run_python(site, release, ["manage.py", *arguments]).stdout
 
 
+def import_uploads(site: Site, release: Release, directories: dict[str, str]) -> None:
+    """Copy the files in each directory to the release's storage that has the given alias."""
+    for alias, directory in directories.items():
+        if try_run(["test", "-d", directory], user=site.name).returncode:
+            continue
+        progress(f"Importing the uploads in {directory}.")
+        result = _run_python(
+            site,
+            release,
+            ["manage.py", "raftfiles", "import", directory, f"--storage={alias}"],
+            advice=f"If files were skipped, rename them or move them out of {directory} on this "
+            "machine. Then deploy again.",
+        )
+        progress(result.stdout.strip())
+
+
 def get_statuses(site: Site, release: Release) -> dict[str, Any]:
     """Return the raftnode's status for each database, or an empty dictionary if it gives none."""
-    arguments = ["raftctl", "status", "--all", "--json", "--skip-checks", "--timeout", "10"]
     # The installed release knows which databases the running raftnode has. A site that was set up
     # by hand has no script for it.
     if site.manage_script.exists():
-        return parse_json(try_run([site.manage_script, *arguments], user=site.name).stdout)
+        return parse_json(try_run([site.manage_script, *STATUS_ARGUMENTS], user=site.name).stdout)
+    return get_release_statuses(site, release)
+
+
+def get_release_statuses(site: Site, release: Release) -> dict[str, Any]:
+    """Return the status of each of the release's databases, or an empty dictionary on failure."""
     try:
-        return parse_json(manage(site, release, arguments))
+        return parse_json(manage(site, release, STATUS_ARGUMENTS))
     except StepFailed:
         return {}
 

@@ -22,18 +22,30 @@ the script for management commands."""
 
 def installed_files(site: Site) -> Files:
     """Return the files that are installed at present."""
-    paths = [site.env_file, site.manage_script, *(UNIT_DIRECTORY / unit for unit in site.units)]
+    paths = [site.env_file, site.raftnode_env_file, site.manage_script]
+    paths += [UNIT_DIRECTORY / unit for unit in site.units]
     contents = {str(path): read_text(path) for path in paths}
     return {path: text for path, text in contents.items() if text is not None}
 
 
 def install_files(site: Site, files: Files) -> None:
     """Install the given files, and leave the site's other files as they are."""
-    modes = {site.env_file: 0o640, site.manage_script: 0o755}
+    modes = {site.env_file: 0o640, site.raftnode_env_file: 0o640, site.manage_script: 0o755}
     for name, text in files.items():
         path = Path(name)
         durable.write_text(path, text, mode=modes.get(path, 0o644), group_of=site.name)
     run(["systemctl", "daemon-reload"])
+
+
+def raftnode_files(site: Site, files: Files) -> Files:
+    """Return files that run the raftnode of `files` without affecting the other services."""
+    unit_path = str(UNIT_DIRECTORY / site.raftnode_unit)
+    own_env_file = str(site.raftnode_env_file)
+    env_file = own_env_file if own_env_file in files[unit_path] else str(site.env_file)
+    return {
+        own_env_file: files.get(env_file, ""),
+        unit_path: files[unit_path].replace(f"={env_file}\n", f"={own_env_file}\n"),
+    }
 
 
 def remove_other_units(site: Site, files: Files) -> None:

@@ -51,6 +51,11 @@ class Site:
         return Path("/etc", f"{self.name}.env")
 
     @property
+    def raftnode_env_file(self) -> Path:
+        """The raftnode's variables, while it runs a different release than the other services."""
+        return Path("/etc", f"{self.name}.raftnode.env")
+
+    @property
     def manage_script(self) -> Path:
         """The script with which operators run management commands."""
         return Path("/usr/local/bin", f"{self.name}-manage")

@@ -18,6 +18,7 @@ from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.remote import (
     activation,
     durable,
+    installed,
     probes,
     releases,
     services,
@@ -31,17 +32,21 @@ from raftdjango.ops.subcommands.operation import Dialog
 RAFTNODE = "shop-raftnode.service"
 WEB = "shop-web.service"
 CELERY = "shop-celery.service"
+MEDIA = "/data/media"
 REAL_CALLS = {
     activation.activate,
     activation.active_release,
     activation.must_restart_raftnode,
     activation.start_raftnode,
+    activation.switch_raftnode,
     activation.wait_for_raftnode,
+    installed.find_code,
+    installed.find_other_sites,
     releases.find_build,
     survey.get_state,
     survey.is_raftnode_running,
 }
-CHANGING_CALLS = {"activate", "start_raftnode", "build", "finish", "manage"}
+CHANGING_CALLS = {"activate", "start_raftnode", "switch_raftnode", "install", "finish", "manage"}
 IGNORED_CALLS = {"lock", "open_ports", "check_connections", "close_ports", "create_user"}
 
 
@@ -62,6 +67,7 @@ class RootedSite(Site):
     current_link = _below_root("current_link")
     records = _below_root("records")
     env_file = _below_root("env_file")
+    raftnode_env_file = _below_root("raftnode_env_file")
     manage_script = _below_root("manage_script")
     drain_file = _below_root("drain_file")
 
@@ -77,6 +83,7 @@ class Host:
         self.enabled = set()
         self.running = {}
         """The project that each running unit was started with."""
+        self.environments = {}
         self.starts = []
         self.cluster = None
         self.is_up = True
@@ -84,6 +91,8 @@ class Host:
         """How many of the next status requests get no response."""
         self.failing_path = None
         """A file whose next write fails because the disk is full."""
+        self.uploads = set()
+        """The names of the files in `MEDIA`."""
         self._upload = b""
 
     # -- The interface of `Machine` ----------------------------------------------------------------
@@ -97,7 +106,7 @@ class Host:
     def start(self):
         pass
 
-    def call(self, function, *args):
+    def call(self, function, *args, **kwargs):
         self.fleet.enter(self)
         self.fleet.step("call" if function.__name__ in CHANGING_CALLS else "query")
         args = json.loads(json.dumps(args))
@@ -105,7 +114,7 @@ class Host:
             return None
         try:
             if function in REAL_CALLS or function in self.fleet.probe_calls:
-                return json.loads(json.dumps(function(self.site, *args)))
+                return json.loads(json.dumps(function(self.site, *args, **kwargs)))
             return getattr(self, function.__name__)(*args)
         except (system.StepFailed, OSError) as error:
             raise OperationAborted(str(error)) from None
@@ -115,16 +124,23 @@ class Host:
     def upload(self, offset, data):
         self._upload = base64.b64decode(data)
 
-    def build(self, release, packages):
+    def install(self, release, packages):
         (self.site.releases / release["id"]).mkdir(parents=True, exist_ok=True)
         project = json.loads(self._upload) | {"release": release["id"]}
         self.fleet.projects[release["id"]] = project
-        unit = f"{release['id']}\n[Install]"
+        return {"packages": "", "layout": project["layout"]}
+
+    def build(self, release, installation):
+        project = self.fleet.projects[release["id"]]
+        unit = (
+            f"{release['id']}\nWorkingDirectory={self.site.releases / release['id']}\n"
+            f"EnvironmentFile={self.site.env_file}\nExecStart=python\n[Install]"
+        )
         files = {str(self.unit_directory / name): unit for name in project["units"]}
         files[str(self.site.env_file)] = release["env_file"]
         files[str(self.site.manage_script)] = release["id"]
         tls = dict.fromkeys(["ca_file", "cert_file", "key_file"], "")
-        return {"packages": "", "files": files, "paths": {"tls": tls}}
+        return {**installation, "files": files, "paths": {"tls": tls}}
 
     def finish(self, release, build):
         self.write(self.site.records / f"{release['id']}.json", json.dumps(build))
@@ -141,25 +157,36 @@ class Host:
             fleet.members.pop(arguments[2])
         return ""
 
+    def read_layout(self, code, environment):
+        return self.fleet.projects[Path(code["directory"]).name]["layout"]
+
+    def is_left_behind(self, old_path, new_location):
+        return old_path != MEDIA or bool(self.uploads)
+
+    def import_uploads(self, release, directories):
+        if directories:
+            assert directories == {"default": MEDIA}
+            assert self.can_write("files")
+            self.fleet.imported |= self.uploads
+
     def get_statuses(self, release):
+        script = self.site.manage_script
+        return self.get_release_statuses({"id": script.read_text()} if script.exists() else release)
+
+    def get_release_statuses(self, release):
         fleet = self.fleet
         if self.silent_polls or RAFTNODE not in self.running:
             self.silent_polls = max(0, self.silent_polls - 1)
             return {}
-        up = {host.node for host in fleet.running_members()}
-        members = [
-            {"id": node, "address": url, "voter": True, "state": "up" if node in up else "down"}
-            for node, url in fleet.members.items()
-        ]
         state = "healthy" if fleet.has_majority() else "read-only"
         health = {"state": state, "summary": f"The cluster is {state}.", "problems": fleet.problems}
         return {
             alias: {
                 "cluster_id": self.cluster if alias in fleet.databases else None,
-                "members": members if self.cluster else [],
+                "members": fleet.member_states(alias) if self.cluster else [],
                 "health": health,
             }
-            for alias in self.running[RAFTNODE]["databases"]
+            for alias in fleet.projects[release["id"]]["databases"]
         }
 
     # -- The operating system ----------------------------------------------------------------------
@@ -202,7 +229,10 @@ class Host:
     def _start_unit(self, unit):
         if unit not in self.running:
             self.starts.append(unit)
-            project = self.fleet.projects[(self.unit_directory / unit).read_text().split()[0]]
+            text = (self.unit_directory / unit).read_text()
+            project = self.fleet.projects[text.split()[0]]
+            env_file = Path(text.partition("EnvironmentFile=")[2].splitlines()[0])
+            self.environments[unit] = env_file.read_text()
             if project["crashes"] != unit:
                 self.running[unit] = project
 
@@ -222,6 +252,11 @@ class Host:
     def raftnode_problem(self):
         is_ready = self in self.fleet.running_members() and self.fleet.has_majority()
         return None if is_ready else "not ready"
+
+    def can_write(self, alias):
+        hosts = self.fleet.hosts_with(alias)
+        has_majority = len(hosts) > len(self.fleet.members) // 2
+        return self in hosts and has_majority and alias in self.fleet.databases
 
     def web_status(self):
         if WEB not in self.running:
@@ -252,6 +287,9 @@ class Fleet:
         self.databases = set()
         self.new_database_delay_s = 0
         self.migrated = set()
+        self.imported = set()
+        self.layout = {}
+        """The parts of the next release's layout that differ from the defaults."""
         self.problems = []
         self.now = 0
         self.on_step = lambda kind: None
@@ -268,7 +306,18 @@ class Fleet:
         self.hosts[node] = Host(self, node, self.directory / str(self._hosts_created))
 
     def deploy(self, version, *, crashes="", page=200, units=(RAFTNODE, WEB, CELERY), **request):
+        layout = {
+            "nodes": list(self.config.nodes.values()),
+            "groups": {alias: alias for alias in self.config.migrate},
+            "databases": {alias: f"/data/{alias}" for alias in self.config.migrate},
+            "storages": {"default": MEDIA},
+            "others": {
+                "RAFTDJANGO['DATA_DIR']": "/data/raft",
+                "RAFTDJANGO['ARCHIVE']": "remote:bucket/archive",
+            },
+        }
         self.project = {
+            "layout": layout | self.layout,
             "version": version,
             "crashes": crashes,
             "page": page,
@@ -284,6 +333,7 @@ class Fleet:
         for host in self.hosts.values():
             assert host.versions() == dict.fromkeys(units, version)
             assert host.enabled == set(units)
+            assert not host.site.raftnode_env_file.exists()
             assert host.web_status() == "ok"
         secrets = {
             host.site.env_file.read_text().replace(f"={host.node}\n", "")
@@ -300,12 +350,25 @@ class Fleet:
         serving = [host for host in self.hosts.values() if host.web_status() == "ok"]
         assert serving
         for host in serving:
-            assert ("default", host.running[WEB]["version"]) in self.migrated
+            for alias in host.running[WEB]["databases"]:
+                assert (alias, host.running[WEB]["version"]) in self.migrated
+                assert host.can_write(alias)
 
     # -- The cluster -------------------------------------------------------------------------------
 
     def running_members(self):
         return [host for host in self.hosts.values() if host.cluster and RAFTNODE in host.running]
+
+    def hosts_with(self, alias):
+        hosts = self.running_members()
+        return [host for host in hosts if alias in host.running[RAFTNODE]["databases"]]
+
+    def member_states(self, alias):
+        up = {host.node for host in self.hosts_with(alias)}
+        return [
+            {"id": node, "address": url, "voter": True, "state": "up" if node in up else "down"}
+            for node, url in self.members.items()
+        ]
 
     def has_majority(self):
         return len(self.running_members()) > len(self.members) // 2
@@ -339,7 +402,7 @@ class Fleet:
 
     def enter(self, host):
         self.current = host
-        for module in (activation, services, survey):
+        for module in (activation, installed, services, survey):
             module.UNIT_DIRECTORY = host.unit_directory
 
     def _sleep(self, seconds):
@@ -379,6 +442,9 @@ class Fleet:
         def raftnode_problem(site):
             return self.current.raftnode_problem()
 
+        def import_uploads(site, release, directories):
+            self.current.import_uploads(release, directories)
+
         self.probe_calls = {raftnode_problem, probes.is_serving}
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
         checkout = SimpleNamespace(root=Path(), project_directory=Path(), describe=lambda: "code")
@@ -406,7 +472,9 @@ class Fleet:
                 "web_status": lambda site: self.current.web_status(),
                 "get_page": get_page,
             },
-            rollout: {"time": clock, "replicated_aliases": lambda: self.config.migrate},
+            rollout: {"time": clock},
+            installed: {"UNIT_DIRECTORY": None},
+            releases: {"import_uploads": import_uploads},
             console: {"start_threads": _run_in_turn},
             preflight: {"connect": self._connect},
             source: {

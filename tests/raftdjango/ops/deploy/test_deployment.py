@@ -1,6 +1,7 @@
 """Whole deploys to simulated machines."""
 
 import itertools
+import json
 import random
 from contextlib import suppress
 
@@ -8,7 +9,7 @@ import pytest
 
 from raftdjango.ops.deploy.environment import parse_env_file
 from raftdjango.ops.errors import OperationAborted, UsageError
-from tests.raftdjango.ops.deploy.fleet import CELERY, RAFTNODE, WEB, Fleet, Interrupted
+from tests.raftdjango.ops.deploy.fleet import CELERY, MEDIA, RAFTNODE, WEB, Fleet, Interrupted
 
 
 @pytest.fixture
@@ -184,8 +185,11 @@ def test_site_is_not_started_on_an_empty_cluster_if_the_archive_has_data(new_fle
     assert not any(WEB in host.starts for host in fleet.hosts.values())
 
 
+# -- Adding and removing databases -----------------------------------------------------------------
+
+
 @pytest.mark.parametrize("delay_s", [0, 40])
-def test_new_database_is_migrated_once_it_exists(fleet, delay_s):
+def test_new_database_is_ready_before_any_code_uses_it(fleet, delay_s):
     fleet.config.migrate.append("files")
     fleet.new_database_delay_s = delay_s
     fleet.require_availability()
@@ -199,6 +203,162 @@ def test_new_database_that_never_forms_fails_the_deploy(fleet):
     with pytest.raises(OperationAborted, match="files"):
         fleet.deploy(2)
     fleet.new_database_delay_s = 0
+    fleet.deploy(2)
+    fleet.assert_runs(2)
+
+
+@pytest.mark.parametrize("is_reverted", [False, True])
+@pytest.mark.parametrize("unit", [RAFTNODE, WEB])
+@pytest.mark.parametrize("scenario", ["add database", "remove database"])
+def test_broken_release_that_changes_the_databases(new_fleet, scenario, unit, is_reverted):
+    fleet = new_fleet()
+    prepare(fleet, scenario)
+    databases = fleet.project["databases"]
+    fleet.require_availability()
+    with pytest.raises(OperationAborted, match="previous release"):
+        fleet.deploy(2, crashes=unit)
+    for host in fleet.hosts.values():
+        host.power_off()
+        host.boot()
+        assert host.web_status() == "ok"
+    if is_reverted:
+        fleet.config.migrate[:] = databases
+    version = 1 if is_reverted else 3
+    fleet.deploy(version)
+    fleet.assert_runs(version)
+
+
+def test_each_service_keeps_the_variables_of_its_own_release(fleet, monkeypatch):
+    monkeypatch.setenv("NEW_VARIABLE", "a value")
+    fleet.config.migrate.append("files")
+    with pytest.raises(OperationAborted):
+        fleet.deploy(2, page=500, copied_variables=["NEW_VARIABLE"])
+    for host in fleet.hosts.values():
+        host.power_off()
+        host.boot()
+        assert host.versions() == {RAFTNODE: 2, WEB: 1, CELERY: 1}
+        assert "NEW_VARIABLE" in host.environments[RAFTNODE]
+        assert "NEW_VARIABLE" not in host.environments[WEB]
+
+
+def test_skipped_machine_gets_a_new_database_before_the_others_restart(fleet):
+    fleet.config.migrate.append("files")
+    fleet.require_availability()
+    fleet.deploy(2, skipped_nodes=["n3"])
+    fleet.deploy(3)
+    fleet.assert_runs(3)
+
+
+def test_database_is_not_removed_while_a_skipped_machine_may_use_it(new_fleet):
+    fleet = new_fleet()
+    prepare(fleet, "remove database")
+    fleet.require_availability()
+    with pytest.raises(OperationAborted, match="Keep files in DATABASES"):
+        fleet.deploy(2, skipped_nodes=["n3"])
+    fleet.deploy(2)
+    fleet.assert_runs(2)
+
+
+def test_databases_are_not_added_and_removed_at_once(new_fleet):
+    fleet = new_fleet()
+    prepare(fleet, "remove database")
+    fleet.config.migrate.append("cache")
+    fleet.require_availability()
+    with pytest.raises(OperationAborted, match="Keep files in DATABASES"):
+        fleet.deploy(2)
+    fleet.config.migrate.append("files")
+    fleet.deploy(2)
+    fleet.config.migrate.remove("files")
+    fleet.deploy(3)
+    fleet.assert_runs(3)
+
+
+# -- Live data -------------------------------------------------------------------------------------
+
+
+def delete_recorded_layouts(fleet):
+    """Make the records look like those of release 0.5."""
+    for host in fleet.hosts.values():
+        for path in host.site.records.glob("*.json"):
+            record = json.loads(path.read_text())
+            del record["layout"]
+            path.write_text(json.dumps(record))
+
+
+@pytest.mark.parametrize(
+    ("layout", "location"),
+    [
+        ({"databases": {"default": "/new/default"}}, "/data/default"),
+        ({"groups": {"default": "new"}}, "/data/default"),
+        ({"groups": {}}, "/data/default"),
+        ({"groups": {"new": "new"}, "databases": {"new": "/data/default"}}, "/data/default"),
+        ({"others": {"RAFTDJANGO['DATA_DIR']": "/new/raft"}}, "/data/raft"),
+    ],
+)
+def test_replicated_data_is_never_left_behind(fleet, layout, location):
+    delete_recorded_layouts(fleet)
+    fleet.layout = layout
+    kinds = set()
+    fleet.on_step = kinds.add
+    with pytest.raises(OperationAborted, match=f"^n1, n2, n3: .*{location}"):
+        fleet.deploy(2, left_behind=[location])
+    assert "change" not in kinds
+    fleet.layout = {}
+    fleet.deploy(2)
+    fleet.assert_runs(2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "old", "new"),
+    [
+        ("storages", "default", MEDIA, "/new/media"),
+        ("storages", "default", MEDIA, "remote:bucket"),
+        ("storages", "default", "/data", "replicated:default/default"),
+        ("storages", "default", "remote:bucket", "replicated:default/default"),
+        ("storages", "default", "replicated:default/default", MEDIA),
+        ("databases", "local", "/data/local", "/new/local"),
+        ("others", "RAFTDJANGO['ARCHIVE']", "remote:bucket/archive", "remote:other/archive"),
+    ],
+)
+def test_other_data_is_left_behind_only_on_request(fleet, kind, key, old, new):
+    locations = fleet.project["layout"][kind]
+    fleet.layout = {kind: locations | {key: old}}
+    fleet.deploy(2, left_behind=[MEDIA])
+    fleet.hosts["n3"].uploads.add("photo")
+    fleet.layout = {kind: locations | {key: new}}
+    with pytest.raises(OperationAborted, match=f"--leave-behind {old}\n"):
+        fleet.deploy(3)
+    fleet.assert_runs(2)
+    fleet.deploy(3, left_behind=[old])
+    fleet.assert_runs(3)
+
+
+def test_installed_settings_that_cannot_be_loaded_do_not_prevent_a_repair(fleet):
+    def read_layout(code, environment):
+        raise OperationAborted("The settings cannot be loaded.")
+
+    delete_recorded_layouts(fleet)
+    fleet.hosts["n1"].read_layout = read_layout
+    with pytest.raises(OperationAborted, match="--leave-behind") as error:
+        fleet.deploy(2)
+    fleet.deploy(2, left_behind=[str(error.value).split()[-1]])
+    fleet.assert_runs(2)
+
+
+def test_uploads_are_imported_including_those_that_arrive_during_the_deploy(fleet):
+    fleet.config.migrate.append("files")
+    fleet.layout = {"storages": {"default": "replicated:files/default"}}
+    fleet.hosts["n3"].uploads.add("old photo")
+    names = itertools.count()
+
+    def upload(kind):
+        for host in fleet.hosts.values():
+            if host.versions().get(WEB) == 1:
+                host.uploads.add(next(names))
+            if host.versions().get(WEB) == 2:
+                assert {"old photo", *host.uploads} <= fleet.imported
+
+    fleet.on_step = upload
     fleet.deploy(2)
     fleet.assert_runs(2)
 
@@ -293,8 +453,14 @@ def test_invalid_options(new_fleet, request_options, message):
 
 
 def prepare(fleet, scenario):
+    if scenario == "remove database":
+        fleet.config.migrate.append("files")
     if scenario != "install":
         fleet.deploy(1)
+    if scenario == "remove database":
+        fleet.config.migrate.remove("files")
+    if scenario == "add database":
+        fleet.config.migrate.append("files")
     if scenario == "replace":
         fleet.add_host("n2", "http://elsewhere.invalid:7001")
     if scenario == "grow":
@@ -330,8 +496,16 @@ def deploy_until(fleet, kind, count, *, is_available, **project):
     return False
 
 
-@pytest.mark.parametrize("kind", ["call", "change"])
-@pytest.mark.parametrize("scenario", ["install", "update", "replace"])
+@pytest.mark.parametrize(
+    ("scenario", "kind"),
+    [
+        *itertools.product(["install", "update", "replace"], ["call", "change"]),
+        ("add database", "call"),
+        ("remove database", "call"),
+        pytest.param("add database", "change", marks=pytest.mark.slow),
+        pytest.param("remove database", "change", marks=pytest.mark.slow),
+    ],
+)
 def test_rerun_completes_a_deploy_that_was_interrupted_at_any_step(new_fleet, scenario, kind):
     is_available = scenario != "install"
     for count in itertools.count():
@@ -351,7 +525,7 @@ def test_rerun_completes_a_deploy_that_was_interrupted_at_any_step(new_fleet, sc
 def test_series_of_interrupted_and_broken_deploys(new_fleet, seed):
     rng = random.Random(seed)
     fleet = new_fleet()
-    prepare(fleet, rng.choice(["update", "replace", "grow"]))
+    prepare(fleet, rng.choice(["update", "replace", "grow", "add database", "remove database"]))
     for version in range(2, 8):
         fault = rng.choice([{}, {}, {"crashes": WEB}, {"crashes": CELERY}, {"page": 500}])
         kind = rng.choice(["call", "change"])

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from raftdjango.celery.maintenance import maintenance
+from raftdjango.settings import configure
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 
@@ -16,11 +16,6 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.messages",
     "django.contrib.staticfiles",
-    "rest_framework",
-    "raftdjango",
-    "raftdjango.celery",
-    "django_celery_beat",
-    "django_celery_results",
     "notes",
 ]
 MIDDLEWARE = [
@@ -47,12 +42,17 @@ TEMPLATES = [
 ]
 ROOT_URLCONF = "mysite.urls"
 WSGI_APPLICATION = "mysite.wsgi.application"
-DATABASES = {"default": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": BASE_DIR / "db.sqlite3"}}
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": BASE_DIR / "db.sqlite3"}}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 STATIC_URL = "static/"
 TIME_ZONE = "UTC"
+MEDIA_ROOT = BASE_DIR / "media"
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "handlers": {"file": {"class": "logging.FileHandler", "filename": BASE_DIR / "site.log"}},
+    "root": {"handlers": ["file"], "level": "INFO"},
+}
+CELERY_BEAT_SCHEDULE = {"tick": {"task": "notes.tasks.tick", "schedule": 5}}
 
-CELERY_BROKER_URL = "raftdjango://"
-CELERY_RESULT_BACKEND = "raftdjango.celery.results.ResultBackend"
-CELERY_BEAT_SCHEDULER = "raftdjango.celery.Scheduler"
-CELERY_BEAT_SCHEDULE = maintenance() | {"tick": {"task": "notes.tasks.tick", "schedule": 5}}
+configure(globals(), celery=True)

@@ -5,6 +5,8 @@ from notes import views
 urlpatterns = [
     path("admin/", admin.site.urls),
     path("about/", views.about),
+    path("error/", views.error),
+    path("uploads/", views.upload_list),
     path("notes/", views.note_list),
     path("notes/<slug:key>/", views.note_detail),
     path("notes/<slug:key>/publish/", views.publish_note),

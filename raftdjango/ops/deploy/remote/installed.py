@@ -1,0 +1,81 @@
+"""Find the code that the installed units run, and the data on the machine. This changes nothing."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, TypedDict
+
+from . import releases
+from .site import UNIT_DIRECTORY
+from .system import read_text, run, try_run
+
+if TYPE_CHECKING:
+    from .layout import Layout
+    from .site import Site
+
+
+class Code(TypedDict):
+    """The copy of a project that a unit runs."""
+
+    user: str
+    python: str
+    directory: str
+    env_file: str
+    """The contents of the environment file."""
+    layout: Layout | None
+    """None if the unit was installed by hand or by release 0.5, which recorded no layout."""
+
+
+def find_code(site: Site, unit: str) -> Code | None:
+    """Return the code that a unit runs, or None if the unit is not installed."""
+    text = read_text(UNIT_DIRECTORY / unit) or ""
+    values = dict(re.findall(r"^(\w+)=(.+)$", text.replace("%%", "%"), re.MULTILINE))
+    if not {"WorkingDirectory", "ExecStart"} <= values.keys():
+        return None
+    directory = Path(values["WorkingDirectory"])
+    program = Path(shlex.split(values["ExecStart"].removesuffix("\\"))[0])
+    code: Code = {
+        "user": values.get("User", site.name),
+        "python": str(program.with_name("python3")),
+        "directory": str(directory),
+        "env_file": read_text(values.get("EnvironmentFile", site.env_file)) or "",
+        "layout": None,
+    }
+    if site.releases.resolve() in directory.parents:
+        release_id = directory.relative_to(site.releases.resolve()).parts[0]
+        if build := releases.find_build(site, release_id):
+            code["python"] = str(site.releases / release_id / ".venv/bin/python")
+            code["env_file"] = build["files"][str(site.env_file)]
+            code["layout"] = build.get("layout")
+    return code
+
+
+def find_other_sites(site: Site) -> dict[str, Code]:
+    """Return the code of the other sites that were deployed to this machine, by name."""
+    sites = {}
+    for records in site.records.parent.glob("*"):
+        other = replace(site, name=records.name)
+        if other != site and (code := find_code(other, other.raftnode_unit)):
+            sites[other.name] = code
+    return sites
+
+
+def read_layout(site: Site, code: Code, environment: dict[str, str]) -> Layout:
+    """Return the layout of code that has no recorded layout, by loading its settings."""
+    return releases.load_layout(
+        code["python"], user=code["user"], cwd=code["directory"], environment=environment
+    )
+
+
+def is_left_behind(site: Site, old_path: str, new_location: str) -> bool:
+    """Return whether a path has data, and the new location is not another name for that path."""
+    # The site's user runs the programs, because root may be unable to read a network file system.
+    if try_run(["test", "-e", old_path], user=site.name).returncode:
+        return False
+    if not try_run(["test", old_path, "-ef", new_location], user=site.name).returncode:
+        return False
+    first_file = ["-name", "lost+found", "-prune", "-o", "!", "-type", "d", "-print", "-quit"]
+    return bool(run(["find", "-H", old_path, *first_file], user=site.name).stdout)

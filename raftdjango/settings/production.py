@@ -22,7 +22,6 @@ from raftdjango.settings.error_log import log_errors
 from raftdjango.settings.mail import add_admins, use_mail_server
 from raftdjango.settings.namespace import (
     BEFORE_FILE_SERVERS,
-    add_cluster_middleware,
     add_middleware,
     editable,
     has_app,
@@ -67,7 +66,6 @@ def configure_production(
     _read_secrets(settings)
     _use_domain(settings, domain)
     move_data(settings, _data_directory(name, data_dir))
-    add_cluster_middleware(settings)
     log_errors(settings)
     use_mail_server(settings, mail)
     if alerts is not None:

@@ -340,6 +340,16 @@ class TestScheduler(SchedulerCase):
             self.scheduler().tick()
         assert PeriodicTask.objects.get(name="each minute").args == '["bob"]'
 
+    def test_maintenance_tasks_are_added_to_the_projects_own_entries(self) -> None:
+        own = {"raftdjango: expired sessions": {"task": greet.name, "schedule": crontab()}}
+        with (
+            self.settings(RAFTDJANGO={"MAINTENANCE": True}),
+            patch.dict(current_app.conf.beat_schedule, own, clear=True),
+        ):
+            self.scheduler().tick()
+        tasks = PeriodicTask.objects.filter(name__startswith="raftdjango:")
+        assert {task.task.rpartition(".")[2] for task in tasks} == {"greet", "rehearse", "verify"}
+
     def test_seconds_to_expire_count_from_the_due_time(self) -> None:
         interval = IntervalSchedule.objects.create(every=60, period="seconds")
         self.task(interval=interval, expire_seconds=70)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from raftdjango.conf import ENGINE
 from raftdjango.node.errors import StartupError
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover, vacuum
@@ -38,12 +39,14 @@ def test_node_rejects_a_shared_database_but_starts_with_its_own(is_link):
 
 
 @pytest.mark.parametrize(
-    ("page", "mark"), [("guides/files.md", '"files"'), ("guides/shards.md", "shard_data")]
+    ("page", "mark"), [("guides/files.md", "import configure"), ("guides/shards.md", "shard_data")]
 )
 def test_the_manual_gives_each_node_of_the_tutorial_its_own_files(page, mark):
     block = next(each for each in Page(page).untaken if mark in each)
-    databases = {"default": {"NAME": Path("/site/n2/db.sqlite3")}}
-    exec(block, {"BASE_DIR": Path("/site"), "INSTALLED_APPS": [], "DATABASES": databases})
+    databases = {"default": {"ENGINE": ENGINE, "NAME": Path("/site/n2/db.sqlite3")}}
+    settings = {"INSTALLED_APPS": [], "DATABASES": databases, "DATABASE_ROUTERS": []}
+    exec(block, settings)
+    databases = settings["DATABASES"]
     assert len(databases) > 1
     assert {each["NAME"].parent for each in databases.values()} == {Path("/site/n2")}
 

@@ -133,7 +133,9 @@ def test_addresses(address, url):
     "url",
     ["s3://b/site?region_name=a", "gs://b/site/?project_id=a", "azure://b/site?account_name=a"],
 )
-@pytest.mark.filterwarnings("ignore:Please install grpcio-status:ImportWarning")
+@pytest.mark.filterwarnings(
+    "ignore:Please install grpcio-status", "ignore:datetime.datetime.utcnow"
+)
 def test_a_bucket_stays_private_beside_public_media(settings, url):
     settings.AWS_DEFAULT_ACL = "public-read"
     settings.AWS_S3_OBJECT_PARAMETERS = {"ACL": "public-read"}

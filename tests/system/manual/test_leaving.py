@@ -119,7 +119,7 @@ print(Permission.objects.filter(content_type__app_label="raftdjango").count())
 @pytest.mark.needs("initdb", "redis-server", "sqlite3")
 def test_leaving_for_postgresql_and_redis(site, postgresql_port, tmp_path):
     page = Page("guides/leaving.md")
-    files = Page("guides/files.md").take('DATABASES["files"]')
+    files = Page("guides/files.md").take("import configure")
     site.configure(project.REPLICATED, files, project.SHARDS_AND_BROKER)
     site.run("python manage.py makemigrations shop; python manage.py migrate")
     before = site.python(

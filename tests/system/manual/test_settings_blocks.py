@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 from django.conf import global_settings
 
+from raftdjango.conf import ENGINE
+from raftdjango.settings import configure
 from tests import ROOT
 
 # The code blocks of the internals are raftdjango's own source, not settings.
@@ -18,7 +20,7 @@ PYTHON_BLOCK = re.compile(r"^ *```python\n(.*?)^ *```$", re.MULTILINE | re.DOTAL
 REQUIRED = {
     "BASE_DIR": Path("/site"),
     "INSTALLED_APPS": ["shop"],
-    "DATABASES": {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "/own/own.db"}},
+    "DATABASES": {"default": {"ENGINE": ENGINE, "NAME": "/own/own.db"}},
 }
 OWN = {
     "BASE_DIR": Path("/site"),
@@ -47,15 +49,14 @@ OWN_WITH_TUPLES = {
     name: tuple(value) if isinstance(value, list) else value for name, value in OWN.items()
 }
 CHANGED_ON_PURPOSE = {
-    ("DATABASES", "default", "ENGINE"): {
+    ("DATABASES", "default", "NAME"): {"tutorial.md"},
+    ("STORAGES", "default", "BACKEND"): {
         "README.md",
         "adopt.md",
         "configure.md",
+        "files.md",
         "manual-deployment.md",
-        "tutorial.md",
     },
-    ("DATABASES", "default", "NAME"): {"deploy.md", "manual-deployment.md", "tutorial.md"},
-    ("STORAGES", "default", "BACKEND"): {"configure.md", "files.md"},
 }
 
 
@@ -72,20 +73,21 @@ def assigned_settings(code):
 
 
 def settings_blocks():
-    """Yield each block. A block that only extends `STORAGES` follows its page's first block."""
     for page in PAGES:
         blocks = map(textwrap.dedent, PYTHON_BLOCK.findall(page.read_text()))
-        blocks = [code for code in blocks if assigned_settings(code)]
+        blocks = [code for code in blocks if assigned_settings(code) or "globals()" in code]
         for number, code in enumerate(blocks):
-            setup = blocks[0] if "public_prefixes" in code else ""
-            yield pytest.param(page.name, setup + code, id=f"{page.name}-{number}")
+            yield pytest.param(page.name, code, id=f"{page.name}-{number}")
 
 
 BLOCKS = list(settings_blocks())
 
 
 def run(code, project):
-    settings = deepcopy(project)
+    """Run a block. All pages but the README assume that `configure()` has been called."""
+    settings = deepcopy(project) | {"configure": configure}
+    if '["ENGINE"] =' not in code:
+        configure(settings)
     django_defaults = deepcopy(global_settings.STORAGES)
     exec(code.replace("from .settings import *", ""), settings)
     assert django_defaults == global_settings.STORAGES

@@ -10,8 +10,10 @@ from tests.support.waiting import wait_until
 from tests.system.recipes.machines import Machine
 
 SETTINGS = """\
-SECRET_KEY = "only for the tests"
-ALLOWED_HOSTS = ["*"]
+from pathlib import Path
+
+BASE_DIR = Path(__file__).resolve().parent.parent
+ALLOWED_HOSTS = [f"10.0.0.{number}" for number in range(10)]
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes"]
 INSTALLED_APPS += ["django.contrib.staticfiles", "raftdjango", "shop"]
 STATIC_URL = "static/"

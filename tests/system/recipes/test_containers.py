@@ -67,7 +67,7 @@ def test_manifests_have_the_settings_that_kubernetes_requires() -> None:
 
 def test_every_code_block_of_the_page_is_tested() -> None:
     page = Page("guides/containers.md")
-    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO =", "# mysite.yaml"):
+    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO |=", "# mysite.yaml"):
         page.take(mark)
     assert not page.untaken, "the page has a block that the tests below do not run"
 
@@ -126,7 +126,7 @@ class Compose:
 @pytest.mark.slow
 def test_compose_recipe_works(network: Network) -> None:
     page = Page("guides/containers.md")
-    write_project(network.project, Page("guides/manual-deployment.md").take("CONN_MAX_AGE"))
+    write_project(network.project, Page("guides/manual-deployment.md").take("configure_production"))
     share_folders(network)
     hosts = [Compose(page, each, f"n{n}") for n, each in enumerate(network.machines, 1)]
     first = hosts[0]
@@ -165,6 +165,7 @@ class Pod:
         sources = [
             ({"fieldRef": {"fieldPath": "metadata.name"}}, self.name),
             ({"secretKeyRef": {"name": "mysite", "key": "RAFTDJANGO_SECRET"}}, SECRET),
+            ({"secretKeyRef": {"name": "mysite", "key": "SECRET_KEY"}}, "the key of Django"),
         ]
         variables = {
             each["name"]: each.get("value") or next(v for s, v in sources if s == each["valueFrom"])
@@ -213,7 +214,9 @@ def await_ready(*pods: Pod) -> None:
 @pytest.mark.slow
 def test_kubernetes_recipe_works(network: Network) -> None:
     page = Page("guides/containers.md")
-    settings = Page("guides/manual-deployment.md").take("CONN_MAX_AGE") + page.take("RAFTDJANGO =")
+    settings = Page("guides/manual-deployment.md").take("configure_production") + page.take(
+        "RAFTDJANGO |="
+    )
     write_project(network.project, settings)
     share_folders(network)
     nodes = manifests(page)["StatefulSet", "mysite"]

@@ -97,7 +97,7 @@ def health(network: Network, machine: Machine) -> tuple[int, object]:
 @pytest.mark.needs("haproxy")
 def test_deployment_checklist_works_as_written(network: Network) -> None:
     page, (first, second, _) = Page("guides/manual-deployment.md"), network.machines
-    write_project(network.project, page.take("CONN_MAX_AGE") + page.take("STATIC_ROOT"))
+    write_project(network.project, page.take("configure_production"))
     install_units(page, network)
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
     start_load_balancer(network, page.take("listen mysite"))
@@ -163,7 +163,7 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
 @pytest.mark.needs("haproxy", "redis-server")
 def test_deployment_works_with_tls_and_celery(network: Network) -> None:
     page, first = Page("guides/manual-deployment.md"), network.machines[0]
-    settings = page.take("CONN_MAX_AGE") + Page("guides/security.md").take("CA_FILE")
+    settings = page.take("configure_production") + Page("guides/security.md").take("CA_FILE")
     write_project(network.project, settings, celery=True)
     install_units(page, network)
     shell(page, first, "python manage.py raftcerts tls")

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import math
+from functools import cached_property
 from typing import Any
 
+from django.core import serializers
 from django.core.management import CommandError
 from django.core.management.commands import loaddata
 from django.db.models import FileField
 
+from raftdjango.exceptions import TransactionTooLarge
+from raftdjango.management.fixtures import RoundedDecimals, exceeds_limit
 from raftdjango.management.uploaded_files import file_databases, reject_files_only_database
 from raftdjango.shards.commands import OneDatabaseCommand
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, is_sharded
@@ -19,6 +23,15 @@ SHARDS_HINT = (
     "The fixture contains data for the shards. Load shard keys with --database shard_keys, and "
     "load other rows into the shard that their key belongs to, for example with --database shard_0."
 )
+TOO_LARGE = (
+    "Nothing was loaded, because the fixtures' transaction exceeds "
+    "RAFTDJANGO['TRANSACTION_BYTES_MAX']. To move a whole database here from PostgreSQL or MySQL, "
+    "run 'python -m raftdjango convert FILE' with the old settings. If you only have the fixtures, "
+    "load them into a plain SQLite file, as described under 'If you only have a fixture' in the "
+    "manual. In both cases, 'manage.py raftctl adopt FILE' then replaces all data in this "
+    "database with the file. To add rows to the existing data instead, split the fixtures into "
+    "smaller files, and load each file with a separate command."
+)
 
 
 class Command(OneDatabaseCommand, loaddata.Command):
@@ -27,8 +40,16 @@ class Command(OneDatabaseCommand, loaddata.Command):
     def handle(self, *fixture_labels: str, **options: Any) -> Any:
         """Load the fixtures in a single transaction."""
         reject_files_only_database(options["database"], FILES_HINT)
-        with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
-            output = super().handle(*fixture_labels, **options)
+        try:
+            with transaction_mode("IMMEDIATE", options["database"], timeout=math.inf):
+                output = super().handle(*fixture_labels, **options)
+        except TransactionTooLarge as error:
+            if getattr(self, "_called_from_command_line", False):
+                raise CommandError(TOO_LARGE) from error
+            error.args = (TOO_LARGE,)
+            raise
+        for warning in self._rounded_decimals.warnings():
+            self.warn(warning)
         # `models` is unset if another app's command did not call Django's `handle()`.
         models = getattr(self, "models", ())
         fields = (field for model in models for field in model._meta.fields)
@@ -42,6 +63,18 @@ class Command(OneDatabaseCommand, loaddata.Command):
                 f"{FILES_HINT}"
             )
         return output
+
+    @cached_property
+    def _rounded_decimals(self) -> RoundedDecimals:
+        return RoundedDecimals()
+
+    def loaddata(self, fixture_labels: Any) -> None:
+        """Load the fixtures, unless they are clearly too large for one transaction."""
+        # Django sets this attribute later, but needs it to find the fixtures.
+        self.serialization_formats = serializers.get_public_serializer_formats()
+        if exceeds_limit(self, fixture_labels):
+            raise TransactionTooLarge(TOO_LARGE)
+        super().loaddata(fixture_labels)
 
     def save_obj(self, obj: Any) -> bool:
         """Save an object, checking for conflicting shard keys and for data of sharded models."""
@@ -60,4 +93,7 @@ class Command(OneDatabaseCommand, loaddata.Command):
         is_excluded = meta.app_config in self.excluded_apps or meta.model in self.excluded_models
         if (is_shard_key or is_sharded(meta.model)) and not is_excluded:
             self.shards_hint = SHARDS_HINT
-        return super().save_obj(obj)
+        is_saved = super().save_obj(obj)
+        if is_saved:
+            self._rounded_decimals.check(row, self.using)
+        return is_saved

@@ -49,7 +49,11 @@ OWN_WITH_TUPLES = {
     name: tuple(value) if isinstance(value, list) else value for name, value in OWN.items()
 }
 CHANGED_ON_PURPOSE = {
-    ("DATABASES", "default", "NAME"): {"tutorial.md"},
+    ("DATABASES", "default", "NAME"): {"from-postgresql.md", "tutorial.md"},
+    **{
+        ("DATABASES", "default", key): {"from-postgresql.md"}
+        for key in ("ENGINE", "OPTIONS", "ATOMIC_REQUESTS", "TEST")
+    },
     ("STORAGES", "default", "BACKEND"): {
         "README.md",
         "adopt.md",

@@ -12,6 +12,7 @@ topic, with the same ranges for errors and warnings:
 * 041-059: security and production
 * 061-079: request handling
 * 091-099: compatibility with Django
+* 101-119: dependencies on one machine or on another server
 """
 
 from __future__ import annotations
@@ -26,15 +27,18 @@ from raftdjango.checks.databases import check_databases, check_unadopted_files
 from raftdjango.checks.dbbackup import check_dbbackup
 from raftdjango.checks.directories import check_directories
 from raftdjango.checks.django_internals import check_django
+from raftdjango.checks.local_state import check_local_state
 from raftdjango.checks.middleware import check_middleware
-from raftdjango.checks.production import check_production
+from raftdjango.checks.production import check_daily_backups, check_email, check_production
 from raftdjango.checks.public_files import check_public_files
 from raftdjango.checks.security import check_deployment, check_secret
+from raftdjango.checks.servers import check_servers
 from raftdjango.checks.settings import check_settings
 from raftdjango.checks.sharded_admin import check_sharded_admin
 from raftdjango.checks.shards import check_leftover_tables, check_shards
 from raftdjango.checks.stock_engine import check_stock_engine
 from raftdjango.checks.storages import check_storages
+from raftdjango.checks.task_queues import check_task_queues
 from raftdjango.checks.web_server import check_health_url, check_static_files
 
 __all__ = [
@@ -44,24 +48,29 @@ __all__ = [
     "check_caches",
     "check_channel_layers",
     "check_commands",
+    "check_daily_backups",
     "check_databases",
     "check_dbbackup",
     "check_deployment",
     "check_directories",
     "check_django",
+    "check_email",
     "check_filling_apps",
     "check_health_url",
     "check_leftover_tables",
+    "check_local_state",
     "check_middleware",
     "check_production",
     "check_public_files",
     "check_secret",
+    "check_servers",
     "check_settings",
     "check_sharded_admin",
     "check_shards",
     "check_static_files",
     "check_stock_engine",
     "check_storages",
+    "check_task_queues",
     "check_throttles",
     "check_unadopted_files",
 ]

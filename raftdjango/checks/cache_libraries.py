@@ -96,7 +96,8 @@ def check_filling_apps(**kwargs: Any) -> list[CheckMessage]:
                 warning(
                     "W065",
                     message.format(app=app),
-                    "Add a copy of that cache to CACHES with OPTIONS['FILL_ONLY'] = True, and set "
+                    "If the app uses the default cache, pass cache=True to configure(). Otherwise, "
+                    "add a copy of that cache to CACHES with OPTIONS['FILL_ONLY'] = True, and set "
                     f"{setting} to the alias of the copy.",
                 )
             )

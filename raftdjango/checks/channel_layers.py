@@ -42,7 +42,7 @@ def _check_layer(setting: str, config: Any) -> CheckMessage | None:
         return error(
             "E076",
             f"{setting} requires Channels, which cannot be imported: {exception}.",
-            "Run: pip install 'raftdjango[channels]'",
+            "Run: pip install channels",
         )
     except (TypeError, ImproperlyConfigured) as exception:
         return error(

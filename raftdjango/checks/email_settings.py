@@ -56,6 +56,13 @@ def find_routes() -> list[Route]:
     return [*direct_routes, default]
 
 
+def default_backend() -> str:
+    """Return the path of the backend that sends the project's own email."""
+    if hasattr(mail, "mailers") and hasattr(settings, "MAILERS"):
+        return str(getattr(settings, "MAILERS", {}).get("default", {}).get("BACKEND", SMTP_BACKEND))
+    return str(settings.EMAIL_BACKEND)
+
+
 def can_email_admins() -> bool:
     """Return whether the settings name administrators and a backend that delivers email."""
     return bool(settings.ADMINS) and any(

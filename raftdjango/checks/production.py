@@ -10,7 +10,7 @@ from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
 from django.db.models import FileField
 
-from raftdjango.checks.email_settings import can_email_admins
+from raftdjango.checks.email_settings import DEVELOPMENT_BACKENDS, can_email_admins, default_backend
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.middleware import find_middleware
@@ -26,6 +26,50 @@ def check_production(**kwargs: Any) -> list[CheckMessage]:
     return list(_check_recommendations(LenientSettings(), list(django_settings.MIDDLEWARE or ())))
 
 
+@register(Tags.compatibility, deploy=True)
+def check_daily_backups(**kwargs: Any) -> list[CheckMessage]:
+    """Warn if the cluster makes no daily backups (W047)."""
+    if LenientSettings().raw.get("BACKUPS"):
+        return []
+    return [
+        warning(
+            "W047",
+            "RAFTDJANGO['BACKUPS'] is not set, so no daily backups are made. Replication does not "
+            "protect data that is deleted by mistake.",
+            "Pass backups='s3://BUCKET' to configure_production(), or set BACKUPS to a directory "
+            "or storage (see docs/guides/backups.md). If you schedule backups yourself, you can "
+            "silence this check.",
+        )
+    ]
+
+
+@register(Tags.compatibility, deploy=True)
+def check_email(**kwargs: Any) -> list[CheckMessage]:
+    """Warn if alerts have no recipients (W048), or if email is not delivered (W049)."""
+    messages = []
+    # A monitoring token does not show that anyone is watching, because every deploy generates one.
+    if not django_settings.ADMINS:
+        messages.append(
+            warning(
+                "W048",
+                "ADMINS is empty, so nobody gets an email when a machine or a backup fails.",
+                "Pass alerts='you@example.com' to configure_production(), or set ADMINS. If "
+                "another system alerts you, you can silence this check.",
+            )
+        )
+    if (backend := default_backend()).startswith(DEVELOPMENT_BACKENDS):
+        messages.append(
+            warning(
+                "W049",
+                f"The email backend {backend} does not deliver email, so alerts and password "
+                "reset links reach nobody.",
+                "Pass mail='smtp://USER@HOST:587' to configure_production(), or configure "
+                "another backend that delivers email.",
+            )
+        )
+    return messages
+
+
 def _check_recommendations(
     settings: LenientSettings, middleware: list[str]
 ) -> Iterator[CheckMessage]:
@@ -34,8 +78,9 @@ def _check_recommendations(
             "W051",
             "RAFTDJANGO['ARCHIVE'] is not set. If data is deleted by mistake or all disks fail, "
             "you will lose every write made since the last backup.",
-            "Set ARCHIVE to a directory or storage that would survive the loss of the cluster's "
-            "machines. See docs/guides/archive.md.",
+            "Pass backups='s3://BUCKET' to configure_production(), or set ARCHIVE to a directory "
+            "or storage that would survive the loss of the cluster's machines. "
+            "See docs/guides/archive.md.",
         )
     if not settings.raw.get("MONITORING_TOKEN") and not can_email_admins():
         yield warning(
@@ -43,7 +88,8 @@ def _check_recommendations(
             "Neither email alerts nor RAFTDJANGO['MONITORING_TOKEN'] are configured. Without "
             "monitoring, the failure of one machine can go unnoticed until a second failure "
             "causes an outage.",
-            "Set ADMINS, configure an email backend that delivers email, and run 'manage.py "
+            "Pass the arguments 'alerts' and 'mail' to configure_production(), or set ADMINS and "
+            "an email backend. Unless you use the generated systemd units, also run 'manage.py "
             "raftctl alerts' on every machine. Alternatively, set MONITORING_TOKEN and use "
             "Prometheus (see docs/guides/monitoring.md). If you monitor the cluster with "
             "'manage.py raftctl status --check' instead, you can silence this check.",
@@ -53,7 +99,8 @@ def _check_recommendations(
             "W053",
             "ClusterErrorMiddleware is not in MIDDLEWARE. During an outage, views that write to "
             "the database will return HTTP 500, and clients will not know whether to retry.",
-            "Add 'raftdjango.middleware.ClusterErrorMiddleware' near the beginning of MIDDLEWARE.",
+            "Call configure(globals()) after any line that sets MIDDLEWARE, or add "
+            "'raftdjango.middleware.ClusterErrorMiddleware' near the beginning of MIDDLEWARE.",
         )
     if len(settings.nodes) == 1:
         return
@@ -62,21 +109,23 @@ def _check_recommendations(
             "W054",
             "ReadYourWritesMiddleware is not in MIDDLEWARE. Users may not see their own changes "
             "if their next request is served by a different machine.",
-            "Add 'raftdjango.middleware.ReadYourWritesMiddleware' to MIDDLEWARE, directly after "
+            "Call configure(globals()) after any line that sets MIDDLEWARE, or add "
+            "'raftdjango.middleware.ReadYourWritesMiddleware' to MIDDLEWARE, directly after "
             "HealthCheckMiddleware. If each user is always served by the same machine, you can "
             "silence this check.",
         )
-    if field_names := _fields_with_local_files():
+    if field_names := fields_with_local_files():
         yield warning(
             "W055",
             f"Files uploaded to {', '.join(field_names)} are stored in a local directory, which "
             "is not replicated. Each file will be available only on the machine that received it.",
-            "Use ReplicatedStorage or an object store (see docs/guides/files.md). If all "
-            "machines share the directory, you can silence this check.",
+            "Pass uploads=True to configure() and import the existing files, or use an object "
+            "store (see docs/guides/files.md). If a field has its own storage, change that storage "
+            "too. If all machines share the directory, you can silence this check.",
         )
 
 
-def _fields_with_local_files() -> list[str]:
+def fields_with_local_files() -> list[str]:
     return [
         str(field)
         for model in apps.get_models()

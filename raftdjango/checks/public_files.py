@@ -39,7 +39,8 @@ def check_public_files(**kwargs: Any) -> list[CheckMessage]:
                 "W071",
                 f"STORAGES[{aliases[0]!r}] sets {PUBLIC_PREFIXES_OPTION}, but "
                 "PublicFilesMiddleware is not installed to serve the public files.",
-                f"Add {MIDDLEWARE!r} to MIDDLEWARE.",
+                f"Add {MIDDLEWARE!r} to MIDDLEWARE. For the default storage, you can instead list "
+                "the directories in the argument 'public_uploads' of configure().",
             )
         )
     if has_middleware and not aliases:

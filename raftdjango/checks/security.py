@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.conf import settings as django_settings
 from django.core.checks import CheckMessage, Tags, register
+from django.core.exceptions import ImproperlyConfigured
 
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import error, warning
@@ -66,10 +67,10 @@ def _check_short_secrets(settings: LenientSettings) -> Iterator[CheckMessage]:
 
 @register(Tags.security, deploy=True)
 def check_deployment(**kwargs: Any) -> list[CheckMessage]:
-    """Warn about settings that are suitable for development but not for production (W041-W045)."""
+    """Report settings that are not suitable for production (E042, W041-W045)."""
     settings = LenientSettings()
     node_count = len(settings.nodes)
-    messages = list(_check_encryption(settings))
+    messages = [*_check_secret_key(settings), *_check_encryption(settings)]
     if node_count % 2 == 0:
         messages.append(
             warning(
@@ -86,10 +87,10 @@ def check_deployment(**kwargs: Any) -> list[CheckMessage]:
                 "W043",
                 "DEBUG is set to True. In debug mode, each process keeps its SQL queries in "
                 "memory, and error pages can expose sensitive data.",
-                "Set DEBUG = False on every node.",
+                "Call configure_production(), or set DEBUG = False on every node.",
             )
         )
-    if settings.secret and settings.secret == django_settings.SECRET_KEY:
+    if settings.secret and settings.secret == _secret_key():
         messages.append(
             warning(
                 "W044",
@@ -104,10 +105,30 @@ def check_deployment(**kwargs: Any) -> list[CheckMessage]:
                 "W045",
                 "RAFTDJANGO['NODES'] lists only one node, so the data is not replicated to any "
                 "other machine.",
-                "List at least three nodes, and use the same NODES setting on every machine.",
+                "List at least three nodes in the argument 'machines' of configure_production() "
+                "or in NODES, and use the same list on every machine.",
             )
         )
     return messages
+
+
+def _secret_key() -> str | bytes:
+    try:
+        return django_settings.SECRET_KEY
+    except ImproperlyConfigured:  # Django raises this error if the key is empty.
+        return ""
+
+
+def _check_secret_key(settings: LenientSettings) -> Iterator[CheckMessage]:
+    # Django only warns, so a deploy would switch to a release in which nobody can log in.
+    if "DEPLOY" in settings.raw and not _secret_key():
+        yield error(
+            "E042",
+            "SECRET_KEY is empty, so every request that uses a session or a signature will fail.",
+            "Set the environment variable SECRET_KEY, and read it in your settings, as "
+            "configure_production() does. 'raftctl deploy' sets that variable on the machines. "
+            "To run this check on your own computer, set it to any value.",
+        )
 
 
 def _check_encryption(settings: LenientSettings) -> Iterator[CheckMessage]:

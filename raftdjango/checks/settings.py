@@ -176,5 +176,6 @@ def _check_prerequisites() -> Iterator[CheckMessage]:
         yield warning(
             "W003",
             "raftdjango is installed, but no database is replicated.",
-            f'Set ENGINE to "{conf.ENGINE}" for at least one database in DATABASES.',
+            "Call configure(globals()) after any line that sets DATABASES, or set ENGINE to "
+            f'"{conf.ENGINE}" for at least one database.',
         )

@@ -30,8 +30,8 @@ def check_health_url(**kwargs: Any) -> list[CheckMessage]:
                 "W058",
                 "HealthCheckMiddleware is not in MIDDLEWARE. A load balancer cannot use "
                 "/raft/health to avoid a machine that is not ready or is about to restart.",
-                "Add 'raftdjango.middleware.HealthCheckMiddleware' as the first entry in "
-                "MIDDLEWARE.",
+                "Call configure_production() after any line that sets MIDDLEWARE, or add "
+                "'raftdjango.middleware.HealthCheckMiddleware' as the first entry.",
             )
         ]
     if position > 0:
@@ -60,7 +60,8 @@ def check_static_files(**kwargs: Any) -> list[CheckMessage]:
             "W059",
             "Nothing appears to serve static files in production. Without them, the admin's "
             "cluster page is unusable.",
-            "Install WhiteNoise, add 'whitenoise.middleware.WhiteNoiseMiddleware' to MIDDLEWARE, "
+            "Install WhiteNoise, and pass serve_static=True to configure_production(). Without "
+            "that function, add 'whitenoise.middleware.WhiteNoiseMiddleware' to MIDDLEWARE, "
             "set STATIC_ROOT, and run 'manage.py collectstatic'. If another server, such as "
             "nginx, serves STATIC_URL, you can silence this check.",
         )

@@ -11,8 +11,6 @@ import pytest
 
 from raftdjango.init.requirements import RequirementsError, environment, plan_requirements, wheels
 
-pytestmark = pytest.mark.extended
-
 PYTHON = sys.executable
 
 

@@ -1,0 +1,119 @@
+"""Deployment checks for servers, such as Redis, whose job the cluster can do.
+
+The messages name the setting but never its value, because a server's URL may contain a password.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+from django.conf import settings
+from django.core.checks import CheckMessage, Tags, register
+
+from raftdjango.checks.backend_classes import class_paths, entries
+from raftdjango.checks.lenient_settings import LenientSettings
+from raftdjango.checks.messages import replacement_hint, warning
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+PRODUCTS = {
+    "redis": "Redis",
+    "sentinel": "Redis",
+    "valkey": "Valkey",
+    "memcached": "Memcached",
+    "pylibmc": "Memcached",
+    "amqp": "RabbitMQ",
+    "rabbitmq": "RabbitMQ",
+}
+"""The server that each word in a backend's path or a URL's scheme stands for."""
+LOCAL_HOST = re.compile(
+    r"(|unix|localhost|127\.[\d.]+|0\.0\.0\.0|\[::1\])([:/?;,]|$)", re.IGNORECASE
+)
+ADDRESS_KEYS = ("address", "host", "hosts", "sentinels", "url")
+
+
+@dataclass(frozen=True)
+class Server:
+    setting: str
+    product: str
+    is_local: bool
+    hint: str
+
+    def warn(self) -> CheckMessage:
+        if self.is_local:
+            return warning(
+                "W107",
+                f"{self.setting} uses {self.product} on localhost. Each machine would need its "
+                "own server, and those servers would not share their data.",
+                f"{self.hint} If the address is a proxy for a shared server, you can silence "
+                "this check.",
+            )
+        return warning(
+            "W108",
+            f"{self.setting} uses {self.product}, so the site depends on a server outside the "
+            "cluster.",
+            f"{self.hint} If you want to keep the server, you can silence this check.",
+        )
+
+
+def find_server(setting: str, names: list[str], address: object, hint: str) -> Server | None:
+    """Return the server that a setting uses, given its backend's paths or its URL's scheme."""
+    for word, product in PRODUCTS.items():
+        if any(word in name.lower() for name in names):
+            return Server(setting, product, _is_local(address), hint)
+    return None
+
+
+def _is_local(address: object) -> bool:
+    """Return whether the first server is on this machine, which is every client's default."""
+    if not address:
+        return True
+    if isinstance(address, dict):
+        return _is_local([address[key] for key in address if str(key).lower() in ADDRESS_KEYS])
+    if isinstance(address, list | tuple):
+        return _is_local(address[0])
+    host = str(address).split("://", 1)[-1].rpartition("@")[2]
+    return bool(LOCAL_HOST.match(host))
+
+
+def cache_server(alias: str, config: dict[str, Any]) -> Server | None:
+    return _server_of_entry("CACHES", alias, config, "LOCATION")
+
+
+def _server_of_entry(setting: str, alias: str, config: dict[str, Any], key: str) -> Server | None:
+    paths = class_paths(config.get("BACKEND"))
+    if any(path.startswith("raftdjango.") for path in paths):
+        return None  # `ReplicatedCache` has a base class that is named after django-redis.
+    hint = replacement_hint(setting, alias)
+    return find_server(f"{setting}[{alias!r}]", paths, config.get(key), hint)
+
+
+@register(Tags.compatibility, deploy=True)
+def check_servers(**kwargs: Any) -> list[CheckMessage]:
+    """Warn about servers on localhost (W107) or elsewhere (W108). Celery has its own check."""
+    if len(LenientSettings().nodes) == 1:
+        return []
+    return [server.warn() for server in _find_servers() if server]
+
+
+def _find_servers() -> Iterator[Server | None]:
+    for alias, config in entries("CACHES").items():
+        yield cache_server(alias, config)
+    for alias, config in entries("CHANNEL_LAYERS").items():
+        yield _server_of_entry("CHANNEL_LAYERS", alias, config, "CONFIG")
+    for alias, config in entries("RQ_QUEUES").items():
+        if "USE_REDIS_CACHE" not in config:
+            hint = "To queue tasks in the cluster, move them to Celery (see docs/guides/celery.md)."
+            yield Server(f"RQ_QUEUES[{alias!r}]", "Redis", _is_local(config), hint)
+    if apps.is_installed("constance"):
+        yield find_server(
+            "CONSTANCE_BACKEND",
+            [str(getattr(settings, "CONSTANCE_BACKEND", "redis"))],
+            getattr(settings, "CONSTANCE_REDIS_CONNECTION", None),
+            "Set CONSTANCE_BACKEND = 'constance.backends.database.DatabaseBackend', and enter "
+            "the current values again.",
+        )

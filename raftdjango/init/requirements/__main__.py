@@ -10,8 +10,14 @@ from raftdjango.init.requirements.plan import RequirementsError
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog=wheels.COMMAND, description=__doc__)
-    parser.add_argument("--celery", action="store_true", help="The project uses Celery.")
-    for wheel in wheels.required(celery=parser.parse_args().celery):
+    parser.add_argument(
+        "--beat",
+        action="store_true",
+        help="Also write a wheel of django-celery-beat that can be installed with Django 6.1.",
+    )
+    # The running Django is irrelevant, because a project needs the wheel before it can upgrade.
+    optional = [wheels.BEAT] if parser.parse_args().beat else []
+    for wheel in [wheels.RAFTDJANGO, *optional]:
         try:
             wheel.write(Path.cwd())
         except RequirementsError as error:

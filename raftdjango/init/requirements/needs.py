@@ -85,7 +85,7 @@ class Needs:
         """Return a plan that changes nothing, and tells the developer what to do instead."""
         lines = []
         if not all((self.directory / wheel.path).exists() for wheel in self.vendored):
-            option = " --celery" if "celery" in self.extras else ""
+            option = " --beat" if wheels.BEAT in self.vendored else ""
             lines = [
                 f"Run this command in {self.directory} to put the required wheels into vendor/:",
                 f"    {wheels.COMMAND}{option}",

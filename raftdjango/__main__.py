@@ -3,6 +3,8 @@
 With `manage.py`, Django imports every app's package and applies `LOGGING` before raftdjango can
 intercept errors. This entry point runs an operator command without applying `LOGGING`, and skips
 any apps that cannot be imported.
+
+`python -m raftdjango init` sets up a project that does not use raftdjango yet.
 """
 
 from __future__ import annotations
@@ -21,8 +23,13 @@ from raftdjango.patches.commands import OPERATOR_COMMANDS, command_class
 
 def main() -> None:
     """Load as much of the project as possible and run the command."""
+    if sys.argv[1:2] == ["init"]:
+        # The operator commands must start quickly, and don't need this package.
+        from raftdjango.init.command import main as init
+
+        sys.exit(init(sys.argv[2:]))
     if not isolation.begin():
-        sys.exit(f"Usage: python -m raftdjango {{{','.join(OPERATOR_COMMANDS)}}} [options]")
+        sys.exit(f"Usage: python -m raftdjango {{init,{','.join(OPERATOR_COMMANDS)}}} [options]")
     parser = CommandParser(add_help=False, allow_abbrev=False, called_from_command_line=True)
     parser.add_argument("--settings")
     parser.add_argument("--pythonpath")

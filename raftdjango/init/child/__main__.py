@@ -1,0 +1,79 @@
+"""Runs one `Request`, which is read from standard input, and writes the result to a file."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import pkgutil
+import runpy
+import sys
+import traceback
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from django.core import management
+from django.db import Error as DatabaseError
+
+from raftdjango.fileio import unsynced
+from raftdjango.init.child.loading import EditedModules
+from raftdjango.init.errors import InitError
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from raftdjango.init.project import Request
+
+
+class _CommandReached(BaseException):
+    """Stops `manage.py` at the point where it would run a command."""
+
+
+def main() -> None:
+    request: Request = pickle.load(sys.stdin.buffer)  # noqa: S301
+    try:
+        _prepare(request)
+        function = pkgutil.resolve_name(f"raftdjango.init.child.{request.function}")
+        result = function(**request.arguments)
+    except (InitError, OperationAborted, management.CommandError, DatabaseError) as error:
+        result = InitError(str(error).strip())
+    except (Exception, SystemExit) as error:
+        result = InitError(_describe(error))
+    unsynced.write(request.result_file, pickle.dumps(result))
+
+
+def _prepare(request: Request) -> None:
+    sys.path[:0] = map(str, request.project.import_paths)
+    sys.meta_path.insert(0, EditedModules(request.edits))
+    selection = {"DJANGO_SETTINGS_MODULE": request.module} if request.module else {}
+    os.environ.update(selection)
+    if request.project.manage_py:
+        _run_until_command(request.project.manage_py)
+        os.environ.update(selection)
+
+
+def _run_until_command(manage_py: Path) -> None:
+    """Let `manage.py` choose the settings, extend `sys.path` and load any `.env` file."""
+
+    def stop(self: management.ManagementUtility) -> None:
+        raise _CommandReached
+
+    management.ManagementUtility.execute = stop  # type: ignore[method-assign]
+    sys.argv = [str(manage_py), "check"]
+    with suppress(_CommandReached):
+        runpy.run_path(str(manage_py), run_name="__main__")
+
+
+def _describe(error: BaseException) -> str:
+    """Return the error and the last line of the project's own code that led to it."""
+    frames = traceback.extract_tb(error.__traceback__)
+    own_frames = [
+        frame
+        for frame in frames
+        if Path(frame.filename).is_relative_to(Path.cwd()) and "-packages" not in frame.filename
+    ]
+    frame = (own_frames or frames)[-1]
+    return f"{type(error).__name__}: {error} ({frame.filename}, line {frame.lineno})"
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,138 @@
+"""Describes a settings module without loading any apps or connecting to any database."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import sys
+from pathlib import Path
+from typing import Any
+
+from django.conf import global_settings
+
+from raftdjango.init.child.loading import load
+from raftdjango.init.errors import InitError
+from raftdjango.init.info import SettingsInfo, Store
+
+Values = dict[str, Any]
+
+DATABASE_VARIABLE = re.compile(r"DATABASE|POSTGRES|MYSQL|(^|_)DB(_|$)")
+FILE_SYSTEM_STORAGES = (
+    "django.core.files.storage.FileSystemStorage",
+    "django.core.files.storage.filesystem.FileSystemStorage",
+)
+
+
+def describe(*, use_placeholders: bool) -> SettingsInfo:
+    """Load the settings module of this process, and return its values."""
+    name = os.environ.get("DJANGO_SETTINGS_MODULE")
+    if not name:
+        raise InitError("No settings module is selected.")
+    module, variables, missing_variables = load(name, use_placeholders=use_placeholders)
+    values = vars(global_settings) | vars(module)
+    if not values["DATABASES"].get("default", {}).get("ENGINE"):
+        raise InitError(f'{name} does not define DATABASES["default"] at the module level.')
+    databases = {alias: _database(entry) for alias, entry in values["DATABASES"].items()}
+    raft = values.get("RAFTDJANGO", {})
+    base_dir = values.get("BASE_DIR")
+    return SettingsInfo(
+        module=name,
+        path=Path(values["__file__"]).resolve(),
+        loaded_files=_loaded_files(),
+        missing_variables=tuple(missing_variables),
+        database_variables=tuple(sorted(filter(DATABASE_VARIABLE.search, set(variables)))),
+        database=databases["default"],
+        uploads=_uploads(values),
+        sessions=_sessions(values),
+        broker=_broker(values),
+        features=_features(values),
+        public_uploads=tuple(_storage_options(values).get("public_prefixes", ())),
+        databases=databases,
+        missing_aliases=tuple(_required_aliases(values) - databases.keys()),
+        apps=tuple(values["INSTALLED_APPS"]),
+        base_dir=base_dir.resolve() if isinstance(base_dir, Path) else None,
+        data_dir=Path(raft["DATA_DIR"]).resolve() if "DATA_DIR" in raft else None,
+        has_nodes=bool(raft.get("NODES")),
+        has_lock_policy=bool(raft.keys() & {"KEEP_LOCK", "LOCK_YIELD_MS"}),
+        uses_uvicorn="uvicorn" in str(raft.get("DEPLOY", {}).get("WEB")),
+    )
+
+
+def _loaded_files() -> frozenset[Path]:
+    files = [getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()]]
+    return frozenset(Path(file).resolve() for file in files if isinstance(file, str))
+
+
+def _digest(*address: object) -> str:
+    return hashlib.sha256(repr(address).encode()).hexdigest()
+
+
+def _backend(values: Values, setting: str) -> str:
+    return str(values.get(setting, {}).get("default", {}).get("BACKEND", ""))
+
+
+def _storage_options(values: Values) -> Values:
+    return dict(values["STORAGES"].get("default", {}).get("OPTIONS", {}))
+
+
+def _database(entry: Values) -> Store:
+    engine = entry.get("ENGINE", "")
+    name = str(entry.get("NAME", ""))
+    if "sqlite" not in engine:
+        return Store(engine, digest=_digest(entry.get("HOST"), entry.get("PORT"), name))
+    if name in {"", ":memory:"} or name.startswith("file:"):
+        return Store(engine, digest=_digest(name))
+    return Store(engine, Path(name).resolve())
+
+
+def _uploads(values: Values) -> Store | None:
+    backend = _backend(values, "STORAGES")
+    if not backend or backend.endswith(".InMemoryStorage"):
+        return None
+    if backend not in FILE_SYSTEM_STORAGES:
+        return Store(backend)
+    # As in Django, an empty MEDIA_ROOT means the working directory.
+    location = _storage_options(values).get("location") or values["MEDIA_ROOT"]
+    return Store(FILE_SYSTEM_STORAGES[0], Path(location).resolve())
+
+
+def _sessions(values: Values) -> Store | None:
+    backend = _backend(values, "CACHES")
+    if (
+        not values["SESSION_ENGINE"].endswith(".cache")
+        or values["SESSION_CACHE_ALIAS"] != "default"
+        or backend.endswith((".LocMemCache", ".DummyCache"))
+    ):
+        return None
+    return Store(backend, digest=_digest(values["CACHES"]["default"].get("LOCATION")))
+
+
+def _broker(values: Values) -> Store | None:
+    url = str(values.get("CELERY_BROKER_URL") or values.get("BROKER_URL") or "")
+    if not url or url.startswith("memory:"):
+        return None
+    return Store(url.partition(":")[0], digest=_digest(url))
+
+
+def _features(values: Values) -> frozenset[str]:
+    backends = {
+        "cache": _backend(values, "CACHES"),
+        "uploads": _backend(values, "STORAGES"),
+        "celery": str(values.get("CELERY_BROKER_URL")),
+        "channels": _backend(values, "CHANNEL_LAYERS"),
+    }
+    features = {name for name, backend in backends.items() if backend.startswith("raftdjango")}
+    if values.get("RAFTDJANGO", {}).get("KEEP_LOCK"):
+        features.add("keep_lock")
+    return frozenset(features)
+
+
+def _required_aliases(values: Values) -> set[str]:
+    features = _features(values)
+    aliases = set()
+    if "cache" in features:
+        aliases.add(values["CACHES"]["default"].get("LOCATION") or "default")
+    if "uploads" in features:
+        aliases.add(_storage_options(values).get("database", "files"))
+    return aliases

@@ -1,0 +1,54 @@
+"""Describes a project's apps and its database, without changing either."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import django
+from django.apps import apps
+from django.conf import settings
+from django.db import connection
+from django.db.migrations.loader import MigrationLoader
+from django.db.models import FileField
+
+from raftdjango.client.local_database import adoption_instructions
+from raftdjango.init.errors import InitError
+from raftdjango.init.info import SiteInfo
+
+
+def describe(*, database: Path | None) -> SiteInfo:
+    """Describe the site. `database` is its SQLite file, or None if it uses a database server."""
+    django.setup()
+    # Connecting to a missing SQLite file would create the file.
+    exists = database is None or database.exists()
+    loader = MigrationLoader(connection if exists else None)
+    return SiteInfo(
+        has_tables=exists and bool(connection.introspection.table_names()),
+        needs_adopting=bool(database and adoption_instructions(database)),
+        pending_migrations=tuple(sorted(loader.graph.nodes.keys() - loader.applied_migrations)),
+        has_file_fields=any(
+            isinstance(field, FileField)
+            for model in apps.get_models()
+            for field in model._meta.fields
+        ),
+        uses_celery=_uses_celery(),
+    )
+
+
+def _uses_celery() -> bool:
+    if any(name.startswith("CELERY_") for name in dir(settings)):
+        return True
+    # Libraries may import Celery just because it is installed, so look for an application.
+    return bool(getattr(sys.modules.get("celery._state"), "_apps", None))
+
+
+def inspect_conversion() -> tuple[list[str], bool]:
+    """Return the report about a move to SQLite, and whether the move would change any values."""
+    django.setup()
+    from raftdjango.ops.conversion import inspect_source
+
+    report = inspect_source("default")
+    if report.errors:
+        raise InitError("\n".join(report.error_lines()))
+    return list(report.lines()), report.changes_data

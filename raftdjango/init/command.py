@@ -1,0 +1,163 @@
+"""The command line of `python -m raftdjango init`."""
+
+from __future__ import annotations
+
+import re
+import sys
+from argparse import ArgumentParser, ArgumentTypeError, BooleanOptionalAction, Namespace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftdjango.fileio.unix import IS_UNIX, UNIX_REQUIRED
+from raftdjango.init.dialog import Dialog, say, wrap
+from raftdjango.init.errors import InitError
+from raftdjango.init.execution import Execution
+from raftdjango.init.plan import make_plan
+from raftdjango.init.project import Project
+from raftdjango.init.requirements import RequirementsError
+from raftdjango.init.survey import survey_project
+
+if TYPE_CHECKING:
+    from raftdjango.init.plan import Plan
+
+SWITCHES = {
+    "--cache": "Keeps the default cache in the cluster.",
+    "--uploads": "Keeps uploaded files in the cluster, and imports the existing files.",
+    "--celery": "Uses the cluster as Celery's broker, result backend and scheduler.",
+    "--channels": "Uses the cluster as the channel layer.",
+    "--keep-lock": "Lets a slow transaction delay other writers instead of risking a conflict.",
+    "--migrate": "Also applies the project's own pending migrations.",
+    "--production": "Configures production. Each production option implies this.",
+}
+FLAGS = {
+    "--yes": "Accepts the default answers and applies the plan without confirmation.",
+    "--dry-run": "Shows the plan and changes nothing.",
+    "--broker-is-empty": "Confirms that Celery's current broker has no unfinished tasks.",
+    "--accept-changed-values": "Copies a database even if SQLite changes some of its values.",
+}
+
+
+def build_parser() -> ArgumentParser:
+    parser = ArgumentParser(
+        prog="python -m raftdjango init",
+        description="Sets up the Django project in the current directory to use raftdjango.",
+        allow_abbrev=False,
+    )
+    parser.add_argument(
+        "--settings",
+        type=_module_name,
+        metavar="MODULE",
+        help="The development settings. Defaults to the module that manage.py uses.",
+    )
+    for flag, text in FLAGS.items():
+        parser.add_argument(flag, action="store_true", help=text)
+    for flag, text in SWITCHES.items():
+        parser.add_argument(flag, action=BooleanOptionalAction, help=text)
+    public = parser.add_mutually_exclusive_group()
+    public.add_argument(
+        "--public-uploads",
+        nargs="+",
+        action="extend",
+        metavar="PREFIX",
+        help="The upload directories that anyone may read.",
+    )
+    public.add_argument(
+        "--no-public-uploads",
+        dest="public_uploads",
+        action="store_const",
+        const=[],
+        help="Keeps all uploads private.",
+    )
+    parser.add_argument(
+        "--database-file",
+        type=Path,
+        metavar="PATH",
+        help="The SQLite file that replaces a database server. Defaults to db.sqlite3.",
+    )
+    _add_production_options(parser)
+    return parser
+
+
+def _add_production_options(parser: ArgumentParser) -> None:
+    add = parser.add_argument_group("production options").add_argument
+    add("--name", help="The name of the site's services and directories on the machines.")
+    add("--domain", help="The site's domain.")
+    add("--machines", nargs="+", metavar="[ID=]ADDRESS", help="The machines of the cluster.")
+    add("--backups", metavar="LOCATION", help="A directory, the URL of a bucket, or 'none'.")
+    add("--alerts", nargs="+", metavar="EMAIL", help="The recipients of alerts, or 'none'.")
+    add("--mail", metavar="URL", help="The mail server, as smtp://USER@HOST:PORT, or 'none'.")
+    add("--ssh-user", metavar="USER", help="The user that the deploy logs in as, or 'none'.")
+    add(
+        "--production-settings",
+        type=_module_name,
+        metavar="MODULE",
+        help="The production settings. The module is created if it does not exist.",
+    )
+
+
+def _module_name(text: str) -> str:
+    if text.endswith(".py") or not re.fullmatch(r"\w+(\.\w+)*", text):
+        raise ArgumentTypeError(f"{text!r} is not a module name such as mysite.settings.")
+    return text
+
+
+def main(arguments: list[str]) -> int:
+    """Run the command and return its exit status."""
+    options = build_parser().parse_args(arguments)
+    try:
+        _run(options)
+    except InitError as error:
+        sys.stderr.write(f"\n{error}\n")
+        return 1
+    except KeyboardInterrupt:
+        sys.stderr.write("\ninit was interrupted. Run the same command to continue.\n")
+        return 130
+    return 0
+
+
+def _run(options: Namespace) -> None:
+    if not IS_UNIX:
+        raise InitError(f"This operating system is not supported. {UNIX_REQUIRED}")
+    dialog = Dialog(accepts_defaults=options.yes)
+    try:
+        say("Inspecting the project.")
+        survey = survey_project(Project.find(Path.cwd()), options.settings)
+        plan = make_plan(survey, options, dialog)
+        execution = Execution(plan)
+        _show(plan, execution, dialog.notes)
+        if options.dry_run:
+            say("This was a dry run. Nothing was changed.")
+            return
+        if execution.steps and not dialog.confirm("Apply this plan?", "--yes", default=True):
+            raise InitError("The plan was not confirmed.")
+    except (InitError, RequirementsError, OSError) as error:
+        raise InitError(f"{error}\n\nNothing was changed.") from None
+    execution.run()
+    if execution.steps:
+        _show_next_steps(plan)
+
+
+def _show(plan: Plan, execution: Execution, notes: list[str]) -> None:
+    for edit in plan.edits:
+        say(f"\n{edit.diff(plan.survey.project.relative(edit.path))}")
+    say("\nPlan:" if execution.steps else "The project is already set up.")
+    for number, step in enumerate(execution.steps, 1):
+        say(wrap(step.description, f"  {number}. "))
+        for detail in step.details:
+            say(wrap(detail, "     "))
+    if notes:
+        say("\nNotes:")
+    for note in notes:
+        say(wrap(note, "  * "))
+    say()
+
+
+def _show_next_steps(plan: Plan) -> None:
+    project = plan.survey.project
+    say("\nThe project is set up. Run your tests, and commit the changes.")
+    if plan.production_module:
+        program = project.relative(project.manage_py) if project.manage_py else "-m raftdjango"
+        say("Then deploy it. To bring existing data along, first read 'Deploy to production'.")
+        say(f"    python {program} raftctl deploy --settings {plan.production_module}")
+    elif not plan.survey.is_set_up:
+        say("To configure production later, run init again with --production.")

@@ -1,0 +1,224 @@
+"""Chooses the features that `configure()` enables.
+
+A feature is offered only if enabling it leaves no data behind. A project that already uses
+raftdjango gets no questions, so it gains only the features that the command line names.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftdjango.init.errors import InitError
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from pathlib import Path
+
+    from raftdjango.init.dialog import Dialog
+    from raftdjango.init.survey import Survey
+
+QUESTIONS = {
+    "cache": "Keep the cache in the cluster, so that all machines share it without Redis?",
+    "uploads": (
+        "Keep uploaded files in the cluster, so that every machine has them? The files will have "
+        "no 'path' attribute, as with a bucket."
+    ),
+    "celery": "Use the cluster as Celery's broker, result backend and scheduler?",
+    "channels": "Use the cluster as the channel layer?",
+    "keep_lock": (
+        "Let transactions keep the write lock while they wait? This is recommended, because a "
+        "view that reads, charges a card and then writes does not lose the lock to another "
+        "writer and fail after the charge. In exchange, a slow transaction in a POST request "
+        "delays other writers even if it only reads, unless it calls yield_lock()."
+    ),
+}
+"""The question for each Boolean argument of `configure()`."""
+PUBLIC_FLAGS = "--public-uploads PREFIX... or --no-public-uploads"
+
+
+@dataclass(frozen=True)
+class Features:
+    """The features that this run adds."""
+
+    names: frozenset[str]
+    public_uploads: tuple[str, ...] = ()
+    upload_directory: Path | None = None
+    """The directory whose files must be imported, if it has any."""
+
+
+def choose_features(survey: Survey, options: Namespace, dialog: Dialog) -> Features:
+    """Return the features to add, asking the user where necessary."""
+    names = {name for name in QUESTIONS if _is_chosen(name, survey, options, dialog)}
+    if "celery" in names:
+        _confirm_empty_broker(survey, options, dialog)
+    if "uploads" in names:
+        directory = _directory_to_import(survey)
+        public_uploads = _choose_public_uploads(survey, directory, options, dialog)
+        return Features(frozenset(names), public_uploads, directory)
+    _reject_unused_prefixes(survey, options.public_uploads)
+    return Features(frozenset(names))
+
+
+def _is_chosen(name: str, survey: Survey, options: Namespace, dialog: Dialog) -> bool:
+    flag = name.replace("_", "-")
+    answer = getattr(options, name)
+    if name in survey.settings.features:
+        if answer is False:
+            dialog.notes.append(f"--no-{flag} has no effect, because init never removes a feature.")
+        return False
+    if answer is None:
+        return _is_relevant(name, survey) and _offer(name, survey, dialog)
+    if answer and (obstacle := _find_obstacle(name, survey)):
+        raise InitError(f"{obstacle} To set up everything else, use --no-{flag}.")
+    return bool(answer)
+
+
+def _is_relevant(name: str, survey: Survey) -> bool:
+    packages = {app.partition(".")[0] for app in survey.settings.apps}
+    relevance = {
+        "celery": survey.site.uses_celery,
+        "channels": bool(packages & {"channels", "daphne"}),
+        "keep_lock": not survey.settings.has_lock_policy,
+    }
+    return not survey.is_set_up and relevance.get(name, True)
+
+
+def _offer(name: str, survey: Survey, dialog: Dialog) -> bool:
+    if obstacle := _find_obstacle(name, survey):
+        dialog.notes.append(obstacle)
+        return False
+    flag = name.replace("_", "-")
+    return dialog.confirm(QUESTIONS[name], f"--{flag} or --no-{flag}", default=True)
+
+
+def _find_obstacle(name: str, survey: Survey) -> str | None:
+    """Return the reason why enabling a feature would leave data behind, if there is one."""
+    if name == "uploads":
+        return _find_uploads_obstacle(survey)
+    if name == "cache" and survey.settings.sessions:
+        return (
+            "The cache cannot move to the cluster, because it has the only copy of the sessions. "
+            "First set SESSION_ENGINE to 'django.contrib.sessions.backends.cached_db', which logs "
+            "everyone out, and then run init with --cache."
+        )
+    return None
+
+
+def _find_uploads_obstacle(survey: Survey) -> str | None:
+    uploads = survey.settings.uploads
+    if survey.modules.is_conditional("STORAGES"):
+        return (
+            "The uploads cannot move to the cluster, because STORAGES depends on a condition and "
+            "may select a bucket on another machine. To move them, remove the condition and run "
+            "init with --uploads."
+        )
+    if uploads is None:
+        return None
+    if uploads.path is None:
+        return (
+            f"The uploads cannot move to the cluster, because init cannot import them from "
+            f"{uploads}. To move them, download them to MEDIA_ROOT, switch to FileSystemStorage, "
+            "and run init with --uploads."
+        )
+    return _find_directory_obstacle(uploads.path, survey)
+
+
+def _find_directory_obstacle(directory: Path, survey: Survey) -> str | None:
+    if survey.site.has_file_fields and _contains_project(directory, survey):
+        return (
+            "The uploads cannot move to the cluster, because they are stored among the project's "
+            "source files. Move them to their own directory, set MEDIA_ROOT to that directory, "
+            "and run init with --uploads."
+        )
+    database = survey.settings.database.path
+    if database and _directory_to_import(survey) in database.parents:
+        return (
+            "The uploads cannot move to the cluster, because their directory also contains the "
+            "database. Give MEDIA_ROOT its own directory, and run init with --uploads."
+        )
+    return None
+
+
+def _contains_project(directory: Path, survey: Survey) -> bool:
+    paths = (survey.project.working_directory, survey.settings.path)
+    return any(path.is_relative_to(directory) for path in paths)
+
+
+def _directory_to_import(survey: Survey) -> Path | None:
+    uploads = survey.settings.uploads
+    if uploads is None or uploads.path is None or _contains_project(uploads.path, survey):
+        return None
+    return uploads.path if uploads.path.exists() and any(uploads.path.iterdir()) else None
+
+
+def _choose_public_uploads(
+    survey: Survey, directory: Path | None, options: Namespace, dialog: Dialog
+) -> tuple[str, ...]:
+    if options.public_uploads is not None:
+        return tuple(options.public_uploads)
+    if directory is None and not survey.site.has_file_fields:
+        return ()
+    question = (
+        "Which upload directories may anyone download without logging in? The URLs of all other "
+        "files will not work unless a view serves them. Separate the names with spaces, or answer "
+        "'none'."
+    )
+    if directory is None:
+        answer = dialog.ask(question + _suggest_prefixes(survey, []), PUBLIC_FLAGS, default="none")
+    else:
+        # Neither answer is a safe default: one breaks existing pages, and the other exposes files.
+        names = sorted(f"{path.name}/" for path in directory.iterdir() if path.is_dir())
+        answer = dialog.ask(question + _suggest_prefixes(survey, names), PUBLIC_FLAGS)
+    if answer != "none":
+        return tuple(answer.replace(",", " ").split())
+    dialog.notes.append(
+        'No uploads are public. To publish a directory, pass public_uploads=["images/"] to '
+        "configure()."
+    )
+    return ()
+
+
+def _suggest_prefixes(survey: Survey, existing: list[str]) -> str:
+    text = ""
+    if existing:
+        text += f" The existing directories include: {' '.join(existing[:10])}."
+    if "wagtail.images" in survey.settings.apps:
+        text += " Wagtail needs images/ and original_images/ to be public."
+    return text
+
+
+def _reject_unused_prefixes(survey: Survey, prefixes: list[str] | None) -> None:
+    published = {prefix.strip("/") for prefix in survey.settings.public_uploads}
+    if all(prefix.strip("/") in published for prefix in prefixes or ()):
+        return
+    if "uploads" in survey.settings.features:
+        raise InitError(
+            "The uploads are already in the cluster. To publish other directories, edit the "
+            "public_uploads argument of configure() in your settings."
+        )
+    raise InitError("--public-uploads applies only to uploads in the cluster. Add --uploads.")
+
+
+def _confirm_empty_broker(survey: Survey, options: Namespace, dialog: Dialog) -> None:
+    """Ask whether the old broker is empty.
+
+    Querying the broker would not answer this. Tasks may be in queues that the settings don't name,
+    or in the memory of a worker that waits for their ETA.
+    """
+    if not survey.site.uses_celery:
+        dialog.notes.append(
+            "The project has no Celery application yet. Create it as described in Celery's guide "
+            "'First steps with Django'."
+        )
+        return
+    question = (
+        "Tasks and results in Celery's current broker and result backend are not imported. Have "
+        "the workers finished all queued tasks, including those with an ETA?"
+    )
+    flags = "--broker-is-empty, or keep the current broker with --no-celery"
+    if not (options.broker_is_empty or dialog.confirm(question, flags, default=None)):
+        raise InitError(
+            "Let the workers finish the queued tasks and run init again, or keep the current "
+            "broker with --no-celery."
+        )

@@ -1,0 +1,49 @@
+"""Adds the development databases and the raftnode's directory to `.gitignore`."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from raftdjango.init.text import Edit
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from raftdjango.init.info import SettingsInfo
+
+
+def edit_gitignore(root: Path, settings: SettingsInfo) -> Edit | None:
+    """Return the edit, or None if the file already has all patterns."""
+    edit = Edit.of(root / ".gitignore")
+    lines = edit.new.decode("utf-8-sig", "replace").splitlines()
+    existing = {line.strip(" /") for line in lines}
+    missing = [item for item in _patterns(root, settings) if item.strip("/") not in existing]
+    return edit.append(["# raftdjango's local data", *missing]) if missing else None
+
+
+def _patterns(root: Path, settings: SettingsInfo) -> Iterator[str]:
+    files = [
+        store.path for store in settings.databases.values() if store.is_replicated and store.path
+    ]
+    data_dir = settings.data_dir or files[0].with_name("raft")
+    if data_dir.is_relative_to(root):
+        yield f"/{_escape(data_dir.relative_to(root).as_posix())}/"
+    for path in files:
+        if path.is_relative_to(root):
+            yield from _database_patterns(path.relative_to(root))
+
+
+def _database_patterns(path: Path) -> list[str]:
+    """Return the patterns for a database, its journals, its lock file and its original."""
+    if path.suffix == ".sqlite3":
+        return [f"*{_escape(path.name)}*"]
+    # With a name such as "db", the short pattern would also match source files.
+    name = _escape(path.as_posix())
+    lock = _escape(path.with_name(f".{path.name}.lock").as_posix())
+    return [f"/{name}", f"/{name}-wal", f"/{name}-shm", f"/{name}.before*", f"/{lock}"]
+
+
+def _escape(name: str) -> str:
+    return re.sub(r"[*?\[\\]", r"\\\g<0>", name)

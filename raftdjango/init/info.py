@@ -1,0 +1,80 @@
+"""What the child processes report about a project."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class Store:
+    """Identifies where one kind of data is kept. Equal stores contain the same data."""
+
+    backend: str
+    """The database engine, the backend's class or the broker's URL scheme."""
+    path: Path | None = None
+    """The SQLite file or the upload directory, if the data is on this machine."""
+    digest: str = ""
+    """A digest of the server's address. The address itself may contain a password."""
+
+    @property
+    def is_replicated(self) -> bool:
+        return self.backend.startswith("raftdjango")
+
+    def __str__(self) -> str:
+        return str(self.path or self.backend)
+
+
+@dataclass(frozen=True)
+class SettingsInfo:
+    """The values of one settings module."""
+
+    module: str
+    path: Path
+    loaded_files: frozenset[Path]
+    """The source files that had been imported when the module finished loading."""
+    missing_variables: tuple[str, ...]
+    """The required environment variables that were replaced with placeholders."""
+    database_variables: tuple[str, ...]
+    """The environment variables that the module reads and whose names refer to a database."""
+    database: Store
+    uploads: Store | None
+    sessions: Store | None
+    """The default cache, if it has the only copy of the sessions and outlives a process."""
+    broker: Store | None
+    features: frozenset[str]
+    """The arguments of `configure()` that are in effect, including through manual settings."""
+    public_uploads: tuple[str, ...]
+    databases: dict[str, Store]
+    missing_aliases: tuple[str, ...]
+    """The aliases that the cache or the storage needs, but that are not in `DATABASES`."""
+    apps: tuple[str, ...]
+    base_dir: Path | None
+    """The value of `BASE_DIR`, if it is a `Path`."""
+    data_dir: Path | None
+    has_nodes: bool
+    has_lock_policy: bool
+    """Whether the project has already chosen how transactions hold the write lock."""
+    uses_uvicorn: bool
+
+    @property
+    def stores(self) -> dict[str, Store | None]:
+        """Each kind of data that must not be left behind, and its location."""
+        return {
+            "database": self.database,
+            "uploads": self.uploads,
+            "sessions": self.sessions,
+            "queued tasks": self.broker,
+        }
+
+
+@dataclass(frozen=True)
+class SiteInfo:
+    """What is known only after the project's apps have loaded and its database has been read."""
+
+    has_tables: bool
+    needs_adopting: bool
+    pending_migrations: tuple[tuple[str, str], ...]
+    """The app label and the name of each unapplied migration."""
+    has_file_fields: bool
+    uses_celery: bool

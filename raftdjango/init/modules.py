@@ -1,0 +1,160 @@
+"""Finds the settings modules that are related to the development settings.
+
+The source code is parsed only to decide which files can be loaded as settings, and to notice
+branches that another machine might take. All values come from loading the modules.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib.util import resolve_name
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftdjango.init.errors import InitError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftdjango.init.info import SettingsInfo
+    from raftdjango.init.project import Project
+
+
+@dataclass(frozen=True)
+class Module:
+    """A settings module other than the development settings and the modules that they import."""
+
+    name: str
+    path: Path
+    bases: frozenset[str]
+    """The modules from which it imports `*`, directly or indirectly."""
+    info: SettingsInfo | None
+    error: str | None = None
+    """The reason why the module could not be loaded, if `info` is None."""
+
+    @property
+    def is_for_tests(self) -> bool:
+        return bool(self._words & {"test", "tests", "testing", "ci"})
+
+    @property
+    def is_for_production(self) -> bool:
+        return bool(self._words & {"prod", "production"})
+
+    @property
+    def _words(self) -> set[str]:
+        return set(self.name.rpartition(".")[2].split("_"))
+
+
+class SettingsModules:
+    """The project's settings modules and the imports between them."""
+
+    def __init__(self, project: Project, development: SettingsInfo) -> None:
+        self._project = project
+        self._development = development
+        depth = development.module.count(".") + (development.path.stem == "__init__")
+        self._import_root = development.path.parents[depth]
+        self.development_bases = self._bases(development.module)
+        self.others = [self.load(name) for name in self._find_others()]
+        self.others.sort(key=lambda module: (len(module.bases), module.name))
+
+    def path_of(self, name: str) -> Path:
+        """Return the file that contains a module, or that would contain it."""
+        path = self._import_root.joinpath(*name.split("."))
+        return path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+
+    def name_of(self, path: Path) -> str:
+        parts = path.relative_to(self._import_root).with_suffix("").parts
+        return ".".join(parts).removesuffix(".__init__")
+
+    def load(self, name: str) -> Module:
+        path = self.path_of(name).resolve()
+        try:
+            return Module(name, path, self._bases(name), self._project.load_settings(name))
+        except InitError as error:
+            return Module(name, path, self._bases(name), None, str(error))
+
+    def skipped_bases(self) -> list[str]:
+        """Return the modules that the development settings import only in other environments."""
+        paths = {name: self.path_of(name).resolve() for name in sorted(self.development_bases)}
+        loaded_files = self._development.loaded_files
+        return [name for name, path in paths.items() if path.exists() and path not in loaded_files]
+
+    def is_conditional(self, setting: str) -> bool:
+        """Return whether the development settings assign a setting inside an `if` or `match`."""
+        return any(
+            setting in _assigned_names(node)
+            for name in {self._development.module, *self.development_bases}
+            for node in ast.walk(_parse(self.path_of(name)))
+            if isinstance(node, ast.If | ast.Match)
+        )
+
+    def _find_others(self) -> Iterator[str]:
+        development = {self._development.module, *self.development_bases}
+        for path in _python_files(self._import_root):
+            name = self.name_of(path)
+            if (
+                name not in development
+                and self._looks_like_settings(name, path)
+                and self._bases(name) & development
+            ):
+                yield name
+
+    def _looks_like_settings(self, name: str, path: Path) -> bool:
+        # A script may import the settings too, and loading a script would run it.
+        if "settings" in name or path.stem in {"prod", "production", "staging", "cluster"}:
+            return True
+        if path.parent != self._development.path.parent:
+            return False
+        if b"raftdjango.settings" in path.read_bytes():
+            return True
+        core_settings = {"ALLOWED_HOSTS", "CACHES", "DATABASES", "DEBUG", "MEDIA_ROOT", "STORAGES"}
+        return bool(core_settings & _assigned_names(_parse(path)))
+
+    def _bases(self, name: str) -> frozenset[str]:
+        found: set[str] = set()
+        pending = [name]
+        while pending:
+            new = set(self._star_imports(pending.pop())) - found
+            found |= new
+            pending += new
+        return frozenset(found)
+
+    def _star_imports(self, name: str) -> Iterator[str]:
+        path = self.path_of(name)
+        package = name if path.stem == "__init__" else name.rpartition(".")[0]
+        for node in ast.walk(_parse(path)):
+            if isinstance(node, ast.ImportFrom) and node.names[0].name == "*":
+                with suppress(ImportError):
+                    yield resolve_name("." * node.level + (node.module or ""), package)
+
+
+def _python_files(root: Path) -> Iterator[Path]:
+    for parent, directories, files in os.walk(root):
+        directories[:] = [
+            name
+            for name in directories
+            if name.isidentifier()
+            and name != "node_modules"
+            and not os.path.lexists(Path(parent, name, "pyvenv.cfg"))
+        ]
+        yield from (Path(parent, name) for name in files if re.fullmatch(r"[\w-]+\.py", name))
+
+
+def _parse(path: Path) -> ast.Module:
+    try:
+        return ast.parse(path.read_bytes())
+    except (OSError, SyntaxError, ValueError):
+        return ast.parse("")
+
+
+def _assigned_names(tree: ast.AST) -> set[str]:
+    """Return the variables that the code assigns, or whose items it assigns."""
+    return {
+        ast.unparse(node).partition("[")[0]
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Name | ast.Subscript) and isinstance(node.ctx, ast.Store)
+    }

@@ -1,0 +1,115 @@
+"""Builds the complete plan for a project. Nothing in this module changes the project."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftdjango.init.database import plan_database
+from raftdjango.init.errors import InitError
+from raftdjango.init.features import choose_features
+from raftdjango.init.gitignore import edit_gitignore
+from raftdjango.init.production import choose_production
+from raftdjango.init.requirements import plan_requirements
+from raftdjango.init.settings_edits import SettingsEditor
+from raftdjango.init.text import Edit, read_if_exists
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from raftdjango.init.database import DatabasePlan
+    from raftdjango.init.dialog import Dialog
+    from raftdjango.init.features import Features
+    from raftdjango.init.requirements import RequirementsPlan
+    from raftdjango.init.survey import Survey
+
+EXTRAS = {"celery", "channels"}
+"""The features that need the extra of the same name."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """Everything that one run will do."""
+
+    survey: Survey
+    features: Features
+    database: DatabasePlan
+    settings: SettingsEditor
+    production_module: str | None
+    requirements: RequirementsPlan
+    other_edits: list[Edit]
+    """The edits to the requirements and `.gitignore`."""
+
+    @property
+    def edits(self) -> list[Edit]:
+        return [*self.settings.edits.values(), *self.other_edits]
+
+
+def make_plan(survey: Survey, options: Namespace, dialog: Dialog) -> Plan:
+    """Ask the remaining questions, and return a plan whose settings are known to load."""
+    features = choose_features(survey, options, dialog)
+    database = plan_database(survey, features, options, dialog)
+    editor = SettingsEditor(survey, features, database.path)
+    editor.add_features()
+    production_module, packages = _plan_production(survey, editor, options, dialog)
+    requirements = plan_requirements(
+        survey.project.working_directory,
+        extras=EXTRAS & editor.development.features,
+        packages=packages,
+        production=bool(production_module) or _changes_deployed_extras(survey, features),
+    )
+    if production_module and requirements.deploy_file != "requirements.txt":
+        editor.set_requirements_file(production_module, requirements.deploy_file)
+    if requirements.manual_lines:
+        raise InitError("\n".join([*requirements.manual_lines, "Then run init again."]))
+    edits = [Edit(path, read_if_exists(path), new) for path, new in requirements.edits.items()]
+    if gitignore := edit_gitignore(survey.project.root, editor.development):
+        edits.append(gitignore)
+    plan = Plan(survey, features, database, editor, production_module, requirements, edits)
+    _reject_unwritable_files(plan)
+    dialog.notes += editor.notes + _notes_about_other_data(plan)
+    return plan
+
+
+def _plan_production(
+    survey: Survey, editor: SettingsEditor, options: Namespace, dialog: Dialog
+) -> tuple[str | None, set[str]]:
+    """Return the production module that this run configures, and the packages that it needs."""
+    production = choose_production(survey, options, dialog)
+    if production is None:
+        return None, set()
+    settings = editor.add_production(production, options.production_settings)
+    servers = {"uvicorn", "websockets"} if settings.uses_uvicorn else {"gunicorn"}
+    return settings.module, {"whitenoise", *servers, *production.packages}
+
+
+def _changes_deployed_extras(survey: Survey, features: Features) -> bool:
+    is_deployed = any(module.info and module.info.has_nodes for module in survey.modules.others)
+    return is_deployed and bool(EXTRAS & features.names)
+
+
+def _reject_unwritable_files(plan: Plan) -> None:
+    for edit in plan.edits:
+        for path in (edit.path, edit.path.resolve().parent):
+            if path.exists() and not os.access(path, os.W_OK):
+                raise plan.settings.unsafe(
+                    f"{path} is not writable. Change its permissions, and run init again."
+                )
+
+
+def _notes_about_other_data(plan: Plan) -> list[str]:
+    settings = plan.survey.settings
+    notes = []
+    if plan.database.adopts or plan.features.upload_directory or settings.database.path is None:
+        notes.append(
+            f"Only the data that {settings.module} uses on this computer is imported. If a server "
+            "or a colleague uses that module with other data, that data needs its own import."
+        )
+    if not plan.survey.is_set_up:
+        notes.extend(
+            f"The database {alias!r} is not replicated, because init switches only 'default'."
+            for alias, store in plan.settings.development.databases.items()
+            if not store.is_replicated
+        )
+    return notes

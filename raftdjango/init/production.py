@@ -1,0 +1,160 @@
+"""Chooses the arguments of `configure_production()`."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftdjango.init.errors import InitError
+from raftdjango.init.text import format_arguments
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+
+    from raftdjango.init.dialog import Dialog
+    from raftdjango.init.survey import Survey
+
+OPTIONS = (
+    "name",
+    "domain",
+    "machines",
+    "backups",
+    "alerts",
+    "mail",
+    "ssh_user",
+    "production_settings",
+)
+"""The options that imply `--production`."""
+STORAGE_EXTRAS = {"s3": "s3", "gs": "google", "azure": "azure"}
+"""The extra of django-storages for each kind of bucket."""
+
+
+@dataclass(frozen=True)
+class Production:
+    """The arguments of `configure_production()`."""
+
+    name: str
+    domain: str
+    machines: dict[str, str]
+    backups: str | None
+    alerts: str | list[str] | None
+    mail: str | None
+    ssh_user: str | None
+
+    @property
+    def packages(self) -> set[str]:
+        """The packages that these arguments require."""
+        extra = STORAGE_EXTRAS.get(str(self.backups).partition("://")[0])
+        return {f"django-storages[{extra}]"} if extra else set()
+
+    def lines(self) -> list[str]:
+        """Return the source code of the call."""
+        site = {"name": self.name, "domain": self.domain}
+        operations = {"backups": self.backups, "alerts": self.alerts}
+        if self.ssh_user:
+            site["ssh_user"] = self.ssh_user
+        if self.mail:
+            operations["mail"] = self.mail
+        opening = "configure_production("
+        indent = " " * len(opening)
+        return [
+            f"{opening}globals(), {', '.join(format_arguments(site))},",
+            f"{indent}{', '.join(format_arguments({'machines': self.machines}))},",
+            f"{indent}{', '.join(format_arguments(operations))})",
+        ]
+
+
+def choose_production(survey: Survey, options: Namespace, dialog: Dialog) -> Production | None:
+    """Return the arguments, or None if this run does not configure production."""
+    if not _is_wanted(survey, options, dialog):
+        return None
+
+    def answer(option: str, question: str, default: str | None = None) -> str:
+        given = getattr(options, option)
+        if isinstance(given, list):
+            return " ".join(given)
+        return given or dialog.ask(question, f"--{option.replace('_', '-')}", default=default)
+
+    name = answer("name", "What should the site's services be called?", _default_name(survey))
+    domain = answer("domain", "What is the site's domain, such as www.example.com?")
+    machines = answer("machines", "What are the machines' addresses? Separate them with spaces.")
+    ssh_user = answer(
+        "ssh_user", "Which user logs in over SSH? With 'none', ~/.ssh/config decides.", "none"
+    )
+    backups = answer(
+        "backups",
+        "Where should backups go? Enter a directory that all machines mount, a bucket such as "
+        "s3://mysite-backups, or 'none'.",
+    )
+    alerts = answer("alerts", "Which email addresses should get alerts? You can answer 'none'.")
+    mail = answer(
+        "mail",
+        "Which server sends email, such as smtp://user@mail.example.com:587? With 'none', the "
+        "project's own email settings apply.",
+        "none",
+    )
+    addresses = _split(alerts)
+    return Production(
+        name=name,
+        domain=domain,
+        machines=parse_machines(machines),
+        backups=_optional(backups),
+        alerts=addresses if len(addresses) > 1 else _optional(alerts),
+        mail=_optional(mail),
+        ssh_user=_optional(ssh_user),
+    )
+
+
+def _is_wanted(survey: Survey, options: Namespace, dialog: Dialog) -> bool:
+    if options.production is False:
+        return False
+    is_requested = options.production or any(getattr(options, name) for name in OPTIONS)
+    if existing := _find_cluster_settings(survey, options.production_settings):
+        if is_requested:
+            dialog.notes.append(
+                f"{existing} already configures production, so the production options were "
+                "ignored. To change a value, edit that module."
+            )
+        return False
+    if is_requested or survey.is_set_up:
+        return bool(is_requested)
+    return dialog.confirm(
+        "Configure production now? You need the machines' addresses. You can also do this later.",
+        "--production or --no-production",
+        default=False,
+    )
+
+
+def _find_cluster_settings(survey: Survey, selected: str | None) -> str | None:
+    for module in survey.modules.others:
+        if module.info and module.info.has_nodes and selected in {None, module.name, *module.bases}:
+            return module.name
+    return None
+
+
+def _default_name(survey: Survey) -> str:
+    name = survey.settings.module.partition(".")[0]
+    if name in {"conf", "config", "core", "project"} or "settings" in name:
+        name = survey.project.root.name
+    return re.sub(r"[^a-z0-9]+", "-", name.lower()).strip("-")
+
+
+def parse_machines(text: str) -> dict[str, str]:
+    """Convert a list of `ADDRESS` or `ID=ADDRESS` items. The default ids are n1, n2 and so on."""
+    machines = {}
+    for number, item in enumerate(_split(text), 1):
+        node_id, _, address = item.rpartition("=")
+        node_id = node_id or f"n{number}"
+        if node_id in machines:
+            raise InitError(f"Two machines have the id {node_id}. Give each machine its own id.")
+        machines[node_id] = address
+    return machines
+
+
+def _split(text: str) -> list[str]:
+    return text.replace(",", " ").split()
+
+
+def _optional(answer: str) -> str | None:
+    return None if answer.lower() == "none" else answer

@@ -1,0 +1,312 @@
+"""Decides which settings modules get a call, and verifies the result by loading them.
+
+The calls are appended to the modules that Django loads, never to a base module that they share. A
+call in the base could be overridden by later lines, and would also switch a production site whose
+data has not been imported.
+
+| Module                                       | Edit                                             |
+|----------------------------------------------|--------------------------------------------------|
+| The development settings                     | `configure()`                                    |
+| Test settings, and modules with the same data | `configure()`, unless they inherit its effects  |
+| Modules with other data or unknown data      | None. Their data must stay where it is.          |
+
+`configure_production()` goes into the existing production module only if that module has the same
+data as the development settings. Otherwise, it goes into a new module that imports the existing
+module, so that a site that is already running is not affected.
+"""
+
+from __future__ import annotations
+
+import os
+import textwrap
+from typing import TYPE_CHECKING
+
+from raftdjango.init.errors import InitError
+from raftdjango.init.features import QUESTIONS
+from raftdjango.init.text import Edit, Expression, format_arguments, literal
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+    from pathlib import Path
+
+    from raftdjango.init.features import Features
+    from raftdjango.init.info import SettingsInfo
+    from raftdjango.init.modules import Module
+    from raftdjango.init.production import Production
+    from raftdjango.init.survey import Survey
+
+
+class SettingsEditor:
+    """Builds the edits in memory."""
+
+    def __init__(self, survey: Survey, features: Features, database: Path) -> None:
+        self._survey = survey
+        self._features = features
+        self._database = database
+        self._before = survey.settings
+        self._statements: dict[str, list[str]] = {}
+        self._originals: dict[str, Edit] = {}
+        self.edits: dict[str, Edit] = {}
+        """The edits by module name."""
+        self.development = survey.settings
+        """The values of the development settings after the edits."""
+        self.notes: list[str] = []
+
+    def add_features(self) -> None:
+        """Add `configure()` to the development settings and to the modules with the same data."""
+        if self._survey.is_set_up and not self._features.names:
+            return
+        before = self._before
+        self._append(before.module, before.path, [self._configure(before, self._features.names)])
+        if skipped := self._survey.modules.skipped_bases():
+            raise self.unsafe(
+                f"{before.module} imports {skipped[0]} only in some environments, whose data init "
+                "cannot import. Use --settings to select a module that is only for development."
+            )
+        self.development = self._load(before.module)
+        if self.development.database.path != self._database:
+            raise self.unsafe(f"The edited settings would not use the database {self._database}.")
+        for module in self._survey.modules.others:
+            self._update(module)
+
+    def _update(self, module: Module) -> None:
+        if module.info is None:
+            self._skip_unloadable(module)
+        elif self._is_test_variant(module, module.info) or self._has_same_data(module.info):
+            self._configure_like_development(module, module.info)
+        else:
+            self._verify_data_is_kept(module, module.info)
+
+    def _skip_unloadable(self, module: Module) -> None:
+        if module.bases & self.edits.keys():
+            raise self.unsafe(
+                f"{module.name} would inherit the new settings, but init cannot check the result "
+                f"because the module does not load. {module.error}\nFix that error. "
+                f"{self._separation_advice()}"
+            )
+        self.notes.append(f"{module.name} is unchanged, because it does not load. {module.error}")
+
+    def _is_test_variant(self, module: Module, info: SettingsInfo) -> bool:
+        """Return whether test settings use the development database or a SQLite database."""
+        return module.is_for_tests and (
+            info.database == self._before.database or "sqlite" in info.database.backend
+        )
+
+    def _is_same_site(self, info: SettingsInfo) -> bool:
+        # A variable, or a host such as localhost, may mean another database on another machine.
+        if info.database_variables or info.has_nodes or info.database.path is None:
+            return False
+        return info.database == self._before.database
+
+    def _has_same_data(self, info: SettingsInfo) -> bool:
+        return self._is_same_site(info) and all(
+            store in (None, self._before.stores[kind]) for kind, store in info.stores.items()
+        )
+
+    def _configure_like_development(self, module: Module, before: SettingsInfo) -> None:
+        after = self._load(module.name) if module.bases & self.edits.keys() else before
+        names = self._features.names
+        if module.is_for_tests:
+            # Tests keep their own choices, such as an in-memory database or storage.
+            is_separate = before.database != self._before.database
+            if (after.database.is_replicated or is_separate) and self._is_complete(module, after):
+                return
+            if before.uploads is None:
+                names -= {"uploads"}
+        elif _has_features(after, names):
+            return
+        self._append(module.name, module.path, [self._configure(after, names)])
+        self._load(module.name)
+
+    def _is_complete(self, module: Module, after: SettingsInfo) -> bool:
+        """Return whether test settings work without a call of their own."""
+        is_inherited = bool(module.bases & self.edits.keys())
+        return not after.missing_aliases and (is_inherited or not after.database.is_replicated)
+
+    def _verify_data_is_kept(self, module: Module, before: SettingsInfo) -> None:
+        if not any(edit.path in before.loaded_files for edit in self.edits.values()):
+            self.notes.append(f"{module.name} is unchanged, because it may have its own data.")
+            self._warn_about_shared_file(before)
+            return
+        after = self._load(module.name)
+        self._warn_about_shared_file(after)
+        if kinds := self._abandoned_data(before, after):
+            raise self.unsafe(
+                f"{module.name} would inherit the new settings, which would affect its own data "
+                f"({', '.join(kinds)}). That data has not been imported. "
+                f"{self._separation_advice()}"
+            )
+        if after.missing_aliases:
+            raise self.unsafe(
+                f"{module.name} would inherit the new settings, but it replaces DATABASES and so "
+                f"loses the alias {after.missing_aliases[0]!r}. {self._separation_advice()}"
+            )
+
+    def _warn_about_shared_file(self, info: SettingsInfo) -> None:
+        if info.database.path == self._database and not info.database.is_replicated:
+            self.notes.append(
+                f"Don't run {info.module} on this computer, because it would write to "
+                f"{self._database.name} without raftdjango."
+            )
+
+    def _abandoned_data(self, before: SettingsInfo, after: SettingsInfo) -> list[str]:
+        # A module with another database belongs to another site, so none of its data is imported,
+        # even if it has the same MEDIA_ROOT or broker URL.
+        imported = self._before.stores if self._is_same_site(before) else {}
+        return [
+            kind
+            for kind, store in before.stores.items()
+            if store not in (None, after.stores[kind], imported.get(kind))
+        ]
+
+    def _separation_advice(self) -> str:
+        return (
+            "To switch only your development settings, create a module that contains "
+            f"'from {self._before.module} import *', and select it in manage.py."
+        )
+
+    def add_production(self, production: Production, selected: str | None) -> SettingsInfo:
+        """Add `configure_production()` to a module, and return that module's new values."""
+        name, base = self._choose_production_module(selected)
+        path = self._survey.modules.path_of(name).resolve()
+        if name != base.module:
+            self._originals[name] = Edit.of(path).append([self._star_import(base.module, name)])
+        names = self.development.features
+        if base.uploads and base.uploads.path is None:
+            names -= {"uploads"}  # All machines can share a bucket.
+        statements = production.lines()
+        if not _has_features(base, names):
+            statements.insert(0, self._configure(base, names, is_new_site=name != base.module))
+        self._append(name, path, statements)
+        after = self._load(name)
+        if after.missing_variables:
+            self.notes.append(
+                f"{name} requires these environment variables: "
+                f"{', '.join(after.missing_variables)}. Remove the lines that you no longer need "
+                "from the settings. Export the other variables, and pass each to the deploy with "
+                "--env."
+            )
+        return after
+
+    def _choose_production_module(self, selected: str | None) -> tuple[str, SettingsInfo]:
+        """Return the module that gets the call, and the settings that the call starts from."""
+        modules = self._survey.modules
+        existing = self._find_production_module(selected)
+        if existing is None:
+            return selected or self._new_module(self._before.path, "production"), self.development
+        if existing.info is None:
+            raise InitError(
+                f"{existing.name} does not load. {existing.error}\nInstall the packages and export "
+                "the variables that it needs, or name a new module with --production-settings."
+            )
+        is_shared = any(existing.name in module.bases for module in modules.others)
+        if self._has_same_data(existing.info) and not is_shared:
+            return existing.name, self._load(existing.name)
+        name = self._new_module(existing.path, "cluster")
+        self.notes.append(
+            f"{name} extends {existing.name} for the new cluster. init does not import the data "
+            f"of a site that runs with {existing.name}, and that site can keep running."
+        )
+        return name, self._load(existing.name)
+
+    def _find_production_module(self, selected: str | None) -> Module | None:
+        modules = self._survey.modules
+        if selected is None:
+            return next((module for module in modules.others if module.is_for_production), None)
+        path = modules.path_of(selected)
+        if path.resolve() in self._before.loaded_files:
+            raise InitError(
+                f"{selected} is also used in development. Name another module with "
+                "--production-settings. The module is created if it does not exist."
+            )
+        return modules.load(selected) if path.exists() else None
+
+    def _new_module(self, neighbor: Path, stem: str) -> str:
+        modules = self._survey.modules
+        name = modules.name_of(neighbor.with_stem(stem))
+        if modules.path_of(name).exists():
+            raise InitError(
+                f"init cannot create the module {name}, because it already exists. Select the "
+                "production settings with --production-settings."
+            )
+        return name
+
+    def _star_import(self, base: str, name: str) -> str:
+        package = name.rpartition(".")[0]
+        if package and base.startswith(f"{package}."):
+            base = base.removeprefix(package)
+        return f"from {base} import *  # noqa: F403"
+
+    def set_requirements_file(self, module: str, file: str) -> None:
+        """Tell the deploy which file lists the requirements."""
+        line = f'RAFTDJANGO["DEPLOY"]["REQUIREMENTS"] = {literal(file)}  # noqa: F405'
+        self._append(module, self.edits[module].path, [line])
+        self._load(module)
+
+    def _configure(
+        self, base: SettingsInfo, names: Collection[str], *, is_new_site: bool = False
+    ) -> str:
+        """Return the source code of a call that adds these features to `base`."""
+        arguments: dict[str, object] = {name: True for name in QUESTIONS if name in names}
+        public_uploads = self._features.public_uploads or self._before.public_uploads
+        if "uploads" in names and public_uploads:
+            arguments["public_uploads"] = public_uploads
+        if base.database.path is None or is_new_site:
+            arguments["database"] = self._database_argument(base)
+        return f"configure({', '.join(['globals()', *format_arguments(arguments)])})"
+
+    def _database_argument(self, base: SettingsInfo) -> str:
+        if base.base_dir and self._survey.project.owns(self._database):
+            relative_path = os.path.relpath(self._database, base.base_dir)
+            return Expression(f"BASE_DIR / {literal(relative_path)}")
+        return str(self._database)
+
+    def _append(self, module: str, path: Path, statements: list[str]) -> None:
+        all_statements = self._statements.setdefault(module, [])
+        all_statements += statements
+        functions = {
+            line.partition("(")[0] for line in all_statements if line.startswith("configure")
+        }
+        import_line = f"from raftdjango.settings import {', '.join(sorted(functions))}"
+        original = self._originals.setdefault(module, Edit.of(path))
+        if original.old is not None:
+            import_line += "  # noqa: E402"
+        self.edits[module] = original.append([import_line, "", *all_statements])
+
+    def _load(self, module: str) -> SettingsInfo:
+        try:
+            return self._survey.project.load_settings(module, self.edits)
+        except InitError as error:
+            # Don't show the lines. They don't work, and an invalid argument may contain a password.
+            raise InitError(f"{module} would not load after the edit. {error}") from None
+
+    def edits_in_order(self) -> list[Edit]:
+        """Return the edits in an order in which every module loads after each write.
+
+        The development settings are as late as possible, because a later run takes their call as
+        proof that the other modules have been considered.
+        """
+        development = self._before.module
+        independent = [
+            module.name for module in self._survey.modules.others if development not in module.bases
+        ]
+        names = dict.fromkeys([*independent, development, *self.edits])
+        return [self.edits[name] for name in names if name in self.edits]
+
+    def unsafe(self, reason: str) -> InitError:
+        """Return an error that gives the reason and the lines that init would have added."""
+        paragraphs = [reason]
+        for edit in self.edits.values():
+            name = self._survey.project.relative(edit.path)
+            paragraphs.append(f"init would have added these lines to the end of {name}:")
+            paragraphs.append(textwrap.indent(edit.added_text(), "    "))
+        if self.edits:
+            paragraphs.append(
+                "If you add the lines yourself, import your data as described in the guide "
+                "'Adopt a project'."
+            )
+        return InitError("\n\n".join(paragraphs))
+
+
+def _has_features(info: SettingsInfo, names: frozenset[str]) -> bool:
+    return info.database.is_replicated and names <= info.features and not info.missing_aliases

@@ -1,0 +1,69 @@
+"""Collects what `init` can find out about a project without asking."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftdjango.init.errors import InitError
+from raftdjango.init.modules import SettingsModules
+
+if TYPE_CHECKING:
+    from raftdjango.init.info import SettingsInfo, SiteInfo
+    from raftdjango.init.project import Project
+
+
+@dataclass(frozen=True)
+class Survey:
+    """The state of the project before any changes."""
+
+    project: Project
+    settings: SettingsInfo
+    """The development settings, whose data is imported."""
+    site: SiteInfo
+    modules: SettingsModules
+
+    @property
+    def is_set_up(self) -> bool:
+        """Whether the project already uses raftdjango, through `init` or manual settings."""
+        has_app = any(app.partition(".")[0] == "raftdjango" for app in self.settings.apps)
+        return has_app and self.settings.database.is_replicated
+
+
+def survey_project(project: Project, module: str | None) -> Survey:
+    """Inspect the project. If `module` is None, use the settings that `manage.py` would use."""
+    try:
+        settings: SettingsInfo = project.call("settings:describe", module, use_placeholders=False)
+    except InitError as error:
+        raise InitError(
+            f"The settings could not be loaded. {error}\nRun init in the directory of manage.py, "
+            "in an environment where the project starts. To select the settings module, use an "
+            "option such as --settings mysite.settings."
+        ) from None
+    _reject_unsupported(project, settings)
+    try:
+        site = project.call("site:describe", settings.module, database=settings.database.path)
+    except InitError as error:
+        raise InitError(
+            f"The project's apps or its database could not be read. {error}\nMake sure that "
+            "'manage.py showmigrations' works, and run init again."
+        ) from None
+    return Survey(project, settings, site, SettingsModules(project, settings))
+
+
+def _reject_unsupported(project: Project, settings: SettingsInfo) -> None:
+    if not project.owns(settings.path):
+        raise InitError(
+            f"{settings.path} is not part of the project in {project.root}. Create a module that "
+            f"contains 'from {settings.module} import *', and select it with --settings."
+        )
+    if settings.has_nodes:
+        raise InitError(
+            f"{settings.module} already configures a cluster, because it sets NODES. Select the "
+            "development settings with --settings."
+        )
+    if "sqlite" in settings.database.backend and settings.database.path is None:
+        raise InitError(
+            f"The default database of {settings.module} is in memory or is specified by a URI. "
+            "Set its NAME to the path of a file, or select other settings with --settings."
+        )

@@ -1,0 +1,145 @@
+"""What `init` decides for different projects. None of these tests lets it change a file."""
+
+import io
+
+import pytest
+
+pytestmark = pytest.mark.cluster
+
+PRODUCTION = ["--domain=example.com", "--machines=a,b,c", "--backups=none", "--alerts=none"]
+BUCKET = 'STORAGES = {"default": {"BACKEND": "storages.backends.s3.S3Storage"}}'
+POSTGRESQL = 'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "live"}}'
+CACHED_SESSIONS = (
+    'SESSION_ENGINE = "django.contrib.sessions.backends.cache"\n'
+    'CACHES = {"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache"}}'
+)
+
+
+def test_open_question_without_a_terminal_names_its_flag(site):
+    assert "--cache or --no-cache" in site.rejection()
+    assert "with --yes" in site.rejection("--cache", "--uploads", "--keep-lock", "--no-production")
+
+
+def test_questions_on_a_terminal(site, monkeypatch):
+    features = ["what?", "n", "", "y"]
+    production = ["y", "", "", "example.com", "a b c", "admin", "s3://b", "a@example.com", ""]
+    terminal = io.StringIO("\n".join([*features, *production, "n"]))
+    terminal.isatty = lambda: True
+    monkeypatch.setattr("sys.stdin", terminal)
+    output = site.rejection()
+    assert "+configure(globals(), uploads=True, keep_lock=True)" in output
+    assert 'name="mysite", domain="example.com", ssh_user="admin"' in output
+    assert "not confirmed" in output
+
+
+def test_yes_does_not_decide_whether_existing_uploads_are_public(site):
+    site.append("media/invoices/1.txt", "private")
+    assert "--no-public-uploads" in site.rejection("--yes")
+    assert "public_uploads" not in site.plan("--no-public-uploads")
+
+
+@pytest.mark.parametrize(
+    ("settings", "feature"),
+    [
+        (BUCKET, "uploads"),
+        (f'if "BUCKET" in os.environ: {BUCKET}', "uploads"),
+        (CACHED_SESSIONS, "cache"),
+    ],
+    ids=["bucket", "conditional-bucket", "sessions"],
+)
+def test_feature_that_would_leave_data_behind_is_not_enabled(site, settings, feature):
+    site.add_settings(settings)
+    assert f"{feature}=True" not in site.plan()
+    assert f"--no-{feature}" in site.rejection("--yes", f"--{feature}")
+
+
+def test_broker_is_replaced_only_if_it_is_empty(site):
+    # The package counts as missing, as it is before init has installed the extra.
+    site.add_settings('import sys; sys.modules["django_celery_results"] = None')
+    site.add_settings('CELERY_BROKER_URL = "redis://redis.invalid"')
+    assert "--broker-is-empty" in site.rejection("--yes", "--celery")
+    assert "celery=True" in site.plan("--broker-is-empty")
+
+
+@pytest.mark.parametrize(
+    ("override", "reason"),
+    [
+        (POSTGRESQL, "own data (uploads)"),
+        (f"{POSTGRESQL}\n{BUCKET}", "loses the alias 'cache'"),
+        ('DATABASES["default"]["NAME"] = os.environ["FILE"]', "own data (database, uploads)"),
+        ('MEDIA_ROOT = BASE_DIR / "live"', "own data (uploads)"),
+        ("import only_on_the_server", "No module named 'only_on_the_server'"),
+    ],
+    ids=["server", "server-and-bucket", "file", "uploads", "unloadable"],
+)
+def test_module_with_other_data_never_inherits_the_call(site, override, reason):
+    site.add_module("production", override)
+    output = site.rejection("--yes")
+    assert reason in output
+    assert "end of mysite/settings.py: from raftdjango.settings import configure" in output
+
+
+def test_production_with_other_data_is_extended_by_a_new_module(site):
+    site.add_module("production", POSTGRESQL, BUCKET, 'TOKEN = os.environ["PAYMENT_TOKEN"]')
+    site.add_module("dev")  # This follows the advice in the previous test's error.
+    output = site.plan("--settings=mysite.dev", *PRODUCTION)
+    assert "Write mysite/dev.py, mysite/cluster.py." in output
+    assert "+from .production import *" in output
+    assert 'cache=True, keep_lock=True, database=BASE_DIR / "db.sqlite3")' in output
+    assert "environment variables: PAYMENT_TOKEN." in output
+
+
+def test_variable_may_select_another_database_on_the_server(site):
+    site.add_settings('DATABASES["default"]["NAME"] = os.environ.get("DB_FILE", "db.sqlite3")')
+    for name in ("dev", "production", "test"):
+        site.add_module(name, "DEBUG = False")
+    assert "Write mysite/test.py, mysite/dev.py." in site.plan("--settings=mysite.dev")
+
+
+def test_modules_with_the_same_data_get_their_own_call(site):
+    site.add_module("production", 'CACHES = {"default": {"BACKEND": "redis"}}')
+    site.add_module("staging", "DEBUG = False")
+    site.add_module(
+        "test_settings", 'DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3"}}'
+    )
+    site.add_module("script", 'open("the script has run", "w")')
+    output = site.plan(*PRODUCTION)
+    assert "Write mysite/settings.py, mysite/production.py, mysite/test_settings.py." in output
+
+
+def test_module_that_selects_the_environment_is_not_edited(site):
+    site.append("mysite/live.py", POSTGRESQL)
+    site.add_settings('if "LIVE" in os.environ:', "    from .live import *")
+    assert "imports mysite.live only in some environments" in site.rejection("--yes")
+
+
+def test_invalid_argument_is_found_before_any_change(site):
+    output = site.rejection("--yes", *PRODUCTION, "--mail=smtp://user:hunter2@mail.invalid")
+    assert "'mail' is invalid" in output
+    assert "hunter2" not in output
+
+
+def test_src_layout_with_and_without_manage_py(site):
+    (site.root / "src").mkdir()
+    for name in ("manage.py", "mysite"):
+        (site.root / name).rename(site.root / "src" / name)
+    assert "+/src/raft/" in site.plan()
+    (site.root / "src/manage.py").unlink()
+    assert "--settings" in site.rejection("--yes")
+    assert "Write src/mysite/settings.py." in site.plan("--settings=mysite.settings")
+
+
+def test_manual_settings_gain_only_the_requested_features(site):
+    site.add_settings(
+        'INSTALLED_APPS = ["raftdjango"]',
+        'DATABASES["default"]["ENGINE"] = "raftdjango.backends.sqlite3"',
+    )
+    site.add_module("production", 'RAFTDJANGO = {"NODES": {"n1": "https://n1.invalid:7001"}}')
+    assert "+configure" not in site.plan(*PRODUCTION)
+    assert "+configure(globals(), cache=True) " in site.plan("--cache")
+    assert "own data (uploads)" in site.rejection("--yes", "--uploads")
+
+
+def test_requirements_that_cannot_be_edited_stop_the_command(site, requirements_plan):
+    requirements_plan.manual_lines = ["poetry add raftdjango"]
+    assert "poetry add raftdjango" in site.rejection("--yes")

@@ -1,0 +1,1 @@
+"""Real projects run `init`, pass their own tests, and serve from three nodes."""

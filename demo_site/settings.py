@@ -1,18 +1,19 @@
 """Django settings shared by all nodes of the demo.
 
-The `RAFTDJANGO_NODE_ID` environment variable determines which node a process belongs to. The lines
-marked "for replication" are the only settings that this project needs to replicate its database.
+The `RAFTDJANGO_NODE_ID` environment variable determines which node a process belongs to. The
+settings for replication are at the end.
 """
 
 from __future__ import annotations
 
 import os
+from typing import Any
 
 import django
 from celery.schedules import crontab
 
 from demo_site.layout import current_layout, demo_directory
-from raftdjango.celery.maintenance import maintenance
+from raftdjango.settings import configure
 from raftdjango.shards import shard_databases
 
 _layout = current_layout()
@@ -34,26 +35,13 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.staticfiles",
     "rest_framework",
-    "raftdjango",  # for replication
-    "raftdjango.celery",
-    "django_celery_beat",
     "demo_site.booking",
     "demo_site.discovery",
 ]
 
-# Set DEMO_ENGINE=django.db.backends.sqlite3 to run the booking site on plain SQLite for comparison.
-_replicated_engine = "raftdjango.backends.sqlite3"
-_engine = os.environ.get("DEMO_ENGINE") or _replicated_engine
-
-DATABASES = {"default": {"ENGINE": _engine, "NAME": _directory / "db.sqlite3"}}  # for replication
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": _directory / "db.sqlite3"}}
 # The database's directory may not exist yet, because `manage.py demo` creates it.
 SILENCED_SYSTEM_CHECKS = ["raftdjango.W021"]
-RAFTDJANGO = {  # for replication
-    "NODE_ID": _node_id,
-    "NODES": {node_id: _layout.raft_url(node_id) for node_id in _layout.node_ids},
-    "SECRET": "demo-only-what-nodes-sign-their-messages-with",
-    "DATA_DIR": _directory / "raft",
-}
 
 MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
@@ -82,6 +70,7 @@ TEMPLATES = [
 ROOT_URLCONF = "demo_site.urls"
 WSGI_APPLICATION = "demo_site.wsgi.application"
 STATIC_URL = "static/"
+MEDIA_URL = "/files/"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 USE_TZ = True
 TIME_ZONE = "UTC"
@@ -89,44 +78,19 @@ LOGIN_URL = "login"
 LOGIN_REDIRECT_URL = "booking:events"
 LOGOUT_REDIRECT_URL = "booking:events"
 
-# Each node runs a Celery scheduler and a Celery worker. The cluster itself is the message broker.
-CELERY_BROKER_URL = "raftdjango://" if _engine == _replicated_engine else "memory://"
+# Each node runs a Celery scheduler and a Celery worker.
 CELERY_TASK_ACKS_LATE = True
 CELERY_TASK_REJECT_ON_WORKER_LOST = True
-CELERY_BEAT_SCHEDULER = "raftdjango.celery.Scheduler"
 CELERY_BEAT_SCHEDULE = {
     # This name is stored in the database, so changing it would create a second periodic task.
     "give unpaid seats back": {
         "task": "demo_site.booking.tasks.expire_unpaid",
         "schedule": crontab(),  # Every minute.
     },
-    **maintenance(),
 }
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_WORKER_HIJACK_ROOT_LOGGER = False
 CELERY_WORKER_REDIRECT_STDOUTS = False
-
-if _engine == _replicated_engine:
-    # The measurements example distributes its data across two shards.
-    INSTALLED_APPS += ["raftdjango.shards", "demo_site.measurements"]
-    DATABASES |= shard_databases(2, _directory, apps=["measurements"])
-    DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
-    CELERY_BEAT_SCHEDULE["delete old points"] = {
-        "task": "demo_site.measurements.tasks.delete_old_points",
-        "schedule": crontab(minute="0"),  # Every hour.
-    }
-
-    # The uploads example stores its files in a separate database.
-    INSTALLED_APPS += ["demo_site.uploads"]
-    DATABASES["files"] = {"ENGINE": _replicated_engine, "NAME": _directory / "files.sqlite3"}
-    STORAGES = {
-        "default": {
-            "BACKEND": "raftdjango.storage.ReplicatedStorage",
-            "OPTIONS": {"size_max": 64 * 1024 * 1024},
-        },
-        "staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"},
-    }
-    MEDIA_URL = "/files/"
 
 # Emails are printed to the Celery worker's log instead of being sent. Django 6.1 replaces
 # `EMAIL_BACKEND` with `MAILERS`.
@@ -145,3 +109,33 @@ LOGGING = {
         "django": {"handlers": ["console"], "level": "INFO", "propagate": False},
     },
 }
+
+RAFTDJANGO = {
+    "NODE_ID": _node_id,
+    "NODES": {node_id: _layout.raft_url(node_id) for node_id in _layout.node_ids},
+    "SECRET": "demo-only-what-nodes-sign-their-messages-with",
+}
+STORAGES: dict[str, Any]
+
+# Set DEMO_ENGINE=django.db.backends.sqlite3 to run the booking site on plain SQLite for comparison.
+if os.environ.get("DEMO_ENGINE") == "django.db.backends.sqlite3":
+    INSTALLED_APPS += ["raftdjango", "raftdjango.celery", "django_celery_beat"]
+    CELERY_BROKER_URL = "memory://"
+else:
+    # The measurements example distributes its data across two shards.
+    INSTALLED_APPS += ["raftdjango.shards", "demo_site.measurements"]
+    DATABASES |= shard_databases(2, _directory, apps=["measurements"])
+    DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
+    CELERY_BEAT_SCHEDULE["delete old points"] = {
+        "task": "demo_site.measurements.tasks.delete_old_points",
+        "schedule": crontab(minute="0"),  # Every hour.
+    }
+
+    configure(globals(), uploads=True, celery=True, keep_lock=True)
+
+    # The demo has its own error pages, and lets you browse a machine that you have killed.
+    MIDDLEWARE.remove("raftdjango.middleware.ClusterErrorMiddleware")
+    MIDDLEWARE.remove("raftdjango.middleware.ReadYourWritesMiddleware")
+
+    INSTALLED_APPS += ["demo_site.uploads"]
+    STORAGES["default"]["OPTIONS"]["size_max"] = 64 * 1024 * 1024  # noqa: F821

@@ -1,6 +1,7 @@
 """The demo's settings, plus a channel layer."""
 
 from demo_site.settings import *  # noqa: F403
+from raftdjango.settings import configure
 
-CHANNEL_LAYERS = {"default": {"BACKEND": "raftdjango.channels.ChannelLayer"}}
+configure(globals(), channels=True)
 ROOT_URLCONF = "demo_site.chat.urls"

@@ -14,6 +14,7 @@ from django.urls import URLResolver, get_resolver
 from raftdjango.checks.caches import BACKEND
 from raftdjango.checks.messages import warning
 from raftdjango.conf import replicated_aliases
+from raftdjango.settings.features import FILLING_APPS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,12 +26,6 @@ _FAILS_IN_OUTAGE = (
     "fills its cache with add()."
 )
 _CACHES_OLD_ROWS = "The app {app!r} can cache outdated rows on a machine that is behind."
-FILLING_APPS = {
-    "cachalot": ("CACHALOT_CACHE", "default", _CACHES_OLD_ROWS),
-    "constance": ("CONSTANCE_DATABASE_CACHE_BACKEND", None, _FAILS_IN_OUTAGE),
-    "waffle": ("WAFFLE_CACHE_NAME", "default", _FAILS_IN_OUTAGE),
-}
-"""For each app that needs `FILL_ONLY`: its cache setting, the default alias, and the warning."""
 
 
 def _replicated_caches() -> dict[str, Any]:
@@ -86,12 +81,13 @@ def _is_inexact(throttle: Any) -> bool:
 def check_filling_apps(**kwargs: Any) -> list[CheckMessage]:
     """Report apps that need a cache with the `FILL_ONLY` option (W065)."""
     messages = []
-    for app, (setting, default, message) in FILLING_APPS.items():
+    for app, (setting, default) in FILLING_APPS.items():
         config = _replicated_caches().get(str(getattr(settings, setting, default)))
         if config is None or not apps.is_installed(app):
             continue
         options = config.get("OPTIONS", {})
         if isinstance(options, dict) and not options.get("FILL_ONLY"):
+            message = _CACHES_OLD_ROWS if app == "cachalot" else _FAILS_IN_OUTAGE
             messages.append(
                 warning(
                     "W065",

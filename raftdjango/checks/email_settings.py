@@ -58,9 +58,23 @@ def find_routes() -> list[Route]:
 
 def default_backend() -> str:
     """Return the path of the backend that sends the project's own email."""
-    if hasattr(mail, "mailers") and hasattr(settings, "MAILERS"):
+    if _uses_mailers():
         return str(getattr(settings, "MAILERS", {}).get("default", {}).get("BACKEND", SMTP_BACKEND))
     return str(settings.EMAIL_BACKEND)
+
+
+def uses_default_mail_server() -> bool:
+    """Return whether email goes to port 25 of `localhost`, as it does if no server is named."""
+    if default_backend() != SMTP_BACKEND:
+        return False
+    if _uses_mailers():
+        options = getattr(settings, "MAILERS", {}).get("default", {}).get("OPTIONS", {})
+        return (options.get("host"), options.get("port", 25)) == ("localhost", 25)
+    return (settings.EMAIL_HOST, settings.EMAIL_PORT) == ("localhost", 25)
+
+
+def _uses_mailers() -> bool:
+    return hasattr(mail, "mailers") and hasattr(settings, "MAILERS")
 
 
 def can_email_admins() -> bool:

@@ -10,7 +10,12 @@ from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
 from django.db.models import FileField
 
-from raftdjango.checks.email_settings import DEVELOPMENT_BACKENDS, can_email_admins, default_backend
+from raftdjango.checks.email_settings import (
+    DEVELOPMENT_BACKENDS,
+    can_email_admins,
+    default_backend,
+    uses_default_mail_server,
+)
 from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.middleware import find_middleware
@@ -65,6 +70,16 @@ def check_email(**kwargs: Any) -> list[CheckMessage]:
                 "reset links reach nobody.",
                 "Pass mail='smtp://USER@HOST:587' to configure_production(), or configure "
                 "another backend that delivers email.",
+            )
+        )
+    elif LenientSettings().raw.get("DEPLOY") and uses_default_mail_server():
+        messages.append(
+            warning(
+                "W049",
+                "Email is sent to localhost, but the deploy does not install a mail server. Alerts "
+                "and password reset links may reach nobody.",
+                "Pass mail='smtp://USER@HOST:587' to configure_production(). If every machine "
+                "has its own mail server, you can silence this check.",
             )
         )
     return messages

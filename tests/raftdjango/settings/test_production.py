@@ -5,11 +5,14 @@ import sys
 from copy import deepcopy
 from pathlib import Path
 
+import django
 import pytest
 from aiosmtpd.controller import Controller
 from django.core.exceptions import ImproperlyConfigured
+from django.test import override_settings
 from django.utils.module_loading import import_string
 
+from raftdjango.checks.production import check_email
 from raftdjango.fileio.privacy import exposure_reason
 from tests import ROOT
 from tests.raftdjango.settings.projects import (
@@ -235,3 +238,16 @@ def test_mail_urls_in_a_project_with_the_older_settings(url, expected):
     assert tuple(settings[name] for name in names) == expected
     assert settings["EMAIL_TIMEOUT"] == 5
     assert "MAILERS" not in settings
+
+
+@pytest.mark.parametrize(("mail", "expected"), [(None, ["raftdjango.W049"]), ("smtp://host", [])])
+def test_alerts_without_a_mail_server_are_reported(mail, expected):
+    own = {"EMAIL_BACKEND": "django.core.mail.backends.smtp.EmailBackend"}
+    if django.VERSION >= (6, 1):
+        own = {
+            "MAILERS": {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
+        }
+    computed = in_production(project(**own), mail=mail)
+    names = [name for name in computed if name.startswith(("ADMINS", "EMAIL", "MAIL", "RAFT"))]
+    with override_settings(**{name: computed[name] for name in names}):
+        assert [message.id for message in check_email()] == expected

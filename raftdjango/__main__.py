@@ -4,7 +4,8 @@ With `manage.py`, Django imports every app's package and applies `LOGGING` befor
 intercept errors. This entry point runs an operator command without applying `LOGGING`, and skips
 any apps that cannot be imported.
 
-`python -m raftdjango init` sets up a project that does not use raftdjango yet.
+`python -m raftdjango init` sets up a project that does not use raftdjango yet, and `convert`
+copies the database of such a project to SQLite.
 """
 
 from __future__ import annotations
@@ -28,8 +29,15 @@ def main() -> None:
         from raftdjango.init.command import main as init
 
         sys.exit(init(sys.argv[2:]))
+    if sys.argv[1:2] == ["convert"]:
+        from raftdjango.ops.conversion.command import main as convert
+
+        convert(sys.argv[2:])
+        return
     if not isolation.begin():
-        sys.exit(f"Usage: python -m raftdjango {{init,{','.join(OPERATOR_COMMANDS)}}} [options]")
+        sys.exit(
+            f"Usage: python -m raftdjango {{init,convert,{','.join(OPERATOR_COMMANDS)}}} [options]"
+        )
     parser = CommandParser(add_help=False, allow_abbrev=False, called_from_command_line=True)
     parser.add_argument("--settings")
     parser.add_argument("--pythonpath")

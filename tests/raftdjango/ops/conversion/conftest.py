@@ -1,0 +1,103 @@
+"""Gives each test its own copy of a project and of the project's PostgreSQL database."""
+
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+import tempfile
+import textwrap
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests import ROOT
+from tests.raftdjango.ops.conversion import project
+from tests.support.postgresql import running_postgresql
+from tests.support.waiting import wait_until
+
+
+class Site:
+    def __init__(self, directory, port, database):
+        self.directory = directory
+        self.port = port
+        self.database = database
+
+    def append(self, name, text):
+        path = self.directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a") as file:
+            file.write(text)
+
+    def run(self, commands, *, stdin="", status=0):
+        environment = {
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
+            "PGHOST": "127.0.0.1",
+            "PGPORT": str(self.port),
+            "PGUSER": "site",
+            "PGDATABASE": self.database,
+        }
+        result = subprocess.run(
+            ["bash", "-ec", commands],
+            cwd=self.directory,
+            env=environment,
+            input=stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        assert result.returncode == status, result.stdout
+        return result.stdout
+
+    def python(self, code):
+        return self.run('python manage.py shell --no-imports -c "$(cat)"', stdin=code)
+
+    def convert(self, options="", *, status=0):
+        command = f"python -m raftdjango convert new.sqlite3 --settings mysite.settings {options}"
+        return self.run(command, status=status)
+
+    def output_files(self):
+        return [path.name for path in self.directory.glob("new.sqlite3*")]
+
+    def postgresql(self, sql):
+        import psycopg  # The quick tests run without this driver.
+
+        address = f"postgresql://site@127.0.0.1:{self.port}/{self.database}"
+        with psycopg.connect(address, autocommit=True) as connection:
+            cursor = connection.execute(sql)
+            return cursor.fetchall() if cursor.description else None
+
+    def sqlite(self, sql):
+        with closing(sqlite3.connect(self.directory / "new.sqlite3")) as connection:
+            return connection.execute(sql).fetchall()
+
+    def write_migration(self, body):
+        text = project.MIGRATION.format(body=textwrap.indent(textwrap.dedent(body), "    "))
+        (self.directory / "shop/migrations/0002_data.py").write_text(text)
+
+    def add_applied_migration(self, body):
+        self.write_migration(body)
+        self.postgresql("INSERT INTO django_migrations VALUES (99, 'shop', '0002_data', now())")
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory):
+    with running_postgresql() as port:
+        site = Site(tmp_path_factory.mktemp("template"), port, "postgres")
+        for name, text in project.FILES.items():
+            site.append(name, text)
+        site.python(project.FILL)
+        yield site
+
+
+@pytest.fixture
+def site(template):
+    # The paths of pytest's own directories are too long for the raftnode's sockets.
+    with tempfile.TemporaryDirectory(prefix="convert") as name:
+        directory = Path(name)
+        shutil.copytree(template.directory, directory, dirs_exist_ok=True)
+        template.postgresql(f"CREATE DATABASE {directory.name} TEMPLATE postgres")
+        yield Site(directory, template.port, directory.name)
+        wait_until(lambda: not list(directory.glob("raft/*/node.sock")), "the raftnode's exit")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -12,14 +13,16 @@ from urllib.parse import urlsplit
 
 from django.apps import apps
 from django.conf import ENVIRONMENT_VARIABLE, settings
+from django.db import router
 
 from raftdjango.checks.lenient_settings import LenientSettings, database_name_setting
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.middleware import HealthCheckMiddleware
 from raftdjango.ops.deploy.remote.site import Site
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -226,6 +229,31 @@ def check_data_paths(name: str, checkout: Path) -> None:
                 "your production settings, call configure_production() after the lines that set "
                 f"this path, or use an absolute path in /srv/{name}/data."
             )
+
+
+def check_are_migrated(new_aliases: set[str], config: Config) -> None:
+    """Raise `OperationAborted` if a new database needs tables that the deploy would not create."""
+    # Migrating the default database also covers the shards.
+    unlisted = new_aliases - {*config.migrate, KEYS_ALIAS}
+    if not unlisted:
+        return
+    if aliases := sorted(unlisted & _aliases_with_tables()):
+        raise OperationAborted(
+            f"These new databases would have no tables: {', '.join(aliases)}. The site was not "
+            f"changed. Set RAFTDJANGO['DEPLOY']['MIGRATE'] to {[*config.migrate, *aliases]}."
+        )
+
+
+def _aliases_with_tables() -> set[str]:
+    """Return the databases that the routers or the Celery broker use, apart from the shards."""
+    aliases = set()
+    for model in apps.get_models():
+        with suppress(Exception):  # A router may need an instance, a request or a current shard.
+            aliases.add(router.db_for_write(model))
+    broker_url = urlsplit(str(getattr(settings, "CELERY_BROKER_URL", "")))
+    if broker_url.scheme == "raftdjango":
+        aliases.add(broker_url.netloc)
+    return {alias for alias in aliases if not is_shard(alias)}
 
 
 def has_static_files() -> bool:

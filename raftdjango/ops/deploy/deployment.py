@@ -22,7 +22,12 @@ from django.conf import ENVIRONMENT_VARIABLE
 from raftdjango import __version__
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
 from raftdjango.ops.deploy import environment, live_data, preflight, source, staging
-from raftdjango.ops.deploy.config import check_data_paths, has_static_files, read_config
+from raftdjango.ops.deploy.config import (
+    check_are_migrated,
+    check_data_paths,
+    has_static_files,
+    read_config,
+)
 from raftdjango.ops.deploy.console import Console, on_each
 from raftdjango.ops.deploy.rollout import Rollout, check_has_safe_order
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -125,6 +130,8 @@ class _Deployment:
 
         changes = on_each(machines, compare)
         check_has_safe_order(changes.values(), self._request.skipped_nodes)
+        added = {alias for change in changes.values() for alias in change.added}
+        check_are_migrated(added, self._config)
         staging.stage(
             machines, release_by_node, installations, config=self._config, console=self._console
         )

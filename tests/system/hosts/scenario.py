@@ -388,14 +388,14 @@ def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) ->
     checkout = site.checkout
     checkout.replace("mysite/settings.py", "celery=True", "celery=True, cache=True, uploads=True")
     checkout.append("mysite/production.py", AUDIT_DATABASE)
-    checkout.replace("notes/views.py", "default_storage.save", f"{AUDIT_QUERY}default_storage.save")
+    checkout.replace("notes/views.py", "cache.add", f"{AUDIT_QUERY}cache.add")
     site.commit_new_version()
 
     site.deploy()
 
-    acknowledged = set(site.clients.acknowledged)
+    uploaded = {key for key in site.clients.acknowledged if key.startswith("0")}
     site.clients.assert_no_failures()
-    wait_until(lambda: acknowledged <= set(get(site.hosts[0], "/uploads/")["names"]), "all uploads")
+    wait_until(lambda: uploaded <= set(get(site.hosts[0], "/uploads/")["names"]), "all uploads")
     assert_tasks_run(site)
 
     checkout.replace("mysite/settings.py", " cache=True,", "")

@@ -4,6 +4,7 @@ import itertools
 import json
 import random
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -226,6 +227,17 @@ def test_broken_release_that_changes_the_databases(new_fleet, scenario, unit, is
     version = 1 if is_reverted else 3
     fleet.deploy(version)
     fleet.assert_runs(version)
+
+
+def test_new_database_with_tables_must_be_listed_for_migration(fleet, settings):
+    settings.DATABASE_ROUTERS = [SimpleNamespace(db_for_write=lambda model: "audit")]
+    settings.CELERY_BROKER_URL = "raftdjango://tasks"
+    fleet.layout = {"groups": {alias: alias for alias in ("default", "audit", "tasks", "cache")}}
+    with pytest.raises(OperationAborted, match=r"to \['default', 'audit', 'tasks'\]"):
+        fleet.deploy(2)
+    fleet.config.migrate.extend(["audit", "tasks"])
+    fleet.deploy(2)
+    fleet.assert_runs(2)
 
 
 def test_each_service_keeps_the_variables_of_its_own_release(fleet, monkeypatch):

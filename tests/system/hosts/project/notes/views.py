@@ -32,7 +32,8 @@ def note_list(request):
         Note.objects.create(key=key)
         # Unlike set(), add() raises an error if the cache's database is unavailable.
         cache.add(key, 1)
-        default_storage.save(key, ContentFile(key.encode()))
+        if key.startswith("0"):  # Keep the number of files to import small.
+            default_storage.save(key, ContentFile(key.encode()))
         return HttpResponse(status=201)
     return JsonResponse({"keys": list(Note.objects.values_list("key", flat=True))})
 

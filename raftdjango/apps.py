@@ -44,7 +44,9 @@ class RaftDjangoConfig(AppConfig):
         """Register the system checks and apply the Django patches that the project needs."""
         import raftdjango.checks
         from raftdjango.patches.table import patch_django
+        from raftdjango.testing.runs import start_if_testing
 
+        start_if_testing()
         patch_django()
         # Django would import the SQL compiler at the first query, possibly under the write lock.
         # If this version of Django is missing a name that it needs, a system check reports that.

@@ -33,6 +33,8 @@ SHARDED_APPS = "SHARDED_APPS"
 """The key that `shard_databases()` adds to a `DATABASES` entry to mark it as a shard."""
 RESERVED_FOR = "RESERVED_FOR"
 """The key that marks a `DATABASES` entry as holding only the `"cache"` or the `"files"`."""
+CONFIGURED_NAME = "CONFIGURED_NAME"
+"""The key that keeps the `NAME` of a `DATABASES` entry while tests use a scratch database."""
 DEFAULT_URL = "http://127.0.0.1:7001"
 
 
@@ -168,6 +170,12 @@ def extra_aliases() -> list[str]:
     ]
 
 
+def model_aliases() -> list[str]:
+    """Return the aliases of the replicated databases that can hold the project's models."""
+    databases = django_settings.DATABASES
+    return [alias for alias in replicated_aliases() if RESERVED_FOR not in databases[alias]]
+
+
 def is_shard(alias: str) -> bool:
     """Return whether a database alias refers to a shard."""
     return SHARDED_APPS in django_settings.DATABASES.get(alias, ())
@@ -219,6 +227,12 @@ def database_path(alias: str) -> Path:
     return Path(name).absolute()
 
 
+def configured_path(alias: str) -> Path:
+    """Return the path of a database's real file, even if tests are using a scratch database."""
+    name = django_settings.DATABASES[alias].get(CONFIGURED_NAME)
+    return Path(str(name)).absolute() if name else database_path(alias)
+
+
 def how_to_add_database(alias: str) -> str:
     """Return instructions for adding a replicated database to `DATABASES`.
 
@@ -264,7 +278,7 @@ def get_settings() -> Settings:
     raw["secret_fallbacks"] = tuple(raw.get("secret_fallbacks", ()))
     if "data_dir" not in raw:
         aliases = replicated_aliases()
-        raw["data_dir"] = database_path(aliases[0]).parent / "raft" if aliases else Path("raft")
+        raw["data_dir"] = configured_path(aliases[0]).parent / "raft" if aliases else Path("raft")
     raw["data_dir"] = Path(raw["data_dir"]).absolute()
     return Settings(**raw)
 

@@ -25,8 +25,8 @@ from raftdjango.client.interface import unavailable_error
 from raftdjango.client.local_database import adoption_instructions
 from raftdjango.client.lost_database import has_lost_data, is_nearly_empty
 from raftdjango.conf import (
+    configured_path,
     database_directory_problem,
-    database_path,
     get_settings,
     group_of,
     raw_settings,
@@ -226,7 +226,7 @@ class Starter:
         """Validate the configuration and return each group's database path. Create no files."""
         databases = {}
         for alias in replicated_aliases():
-            path = database_path(alias)
+            path = configured_path(alias)
             databases[group_of(alias)] = path
             # Ignore unreadable files here. The node will report a more detailed error.
             with suppress(sqlite3.Error):

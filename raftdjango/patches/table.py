@@ -19,6 +19,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec
 from pkgutil import resolve_name
 from types import CodeType
@@ -32,7 +33,16 @@ from django.utils.module_loading import import_string
 
 from raftdjango.conf import replicated_aliases
 from raftdjango.middleware import RetryMiddleware
-from raftdjango.patches import callers, commands, database_cache, logins, requests, shards
+from raftdjango.patches import (
+    callers,
+    commands,
+    database_cache,
+    logins,
+    requests,
+    shards,
+    testcases,
+)
+from raftdjango.testing import runs
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -141,6 +151,7 @@ FEATURES = (
                 "close_if_unusable_or_obsolete",
                 "chunked_cursor",
                 "create_cursor",
+                "ensure_connection",
                 "get_connection_params",
                 "get_new_connection",
                 "make_cursor",
@@ -420,13 +431,35 @@ FEATURES = (
                 "_destroy_test_db",
                 "_get_test_db_name",
                 "_get_database_display_str",
+                "clone_test_db",
+                "destroy_test_db",
                 "get_test_db_clone_settings",
+                "serialize_db_to_string",
                 "set_as_test_mirror",
                 "setup_worker_connection",
+                "test_db_signature",
             ),
             "db.backends.base.base#savepoint_ids",
             "db.transaction#_from_testcase",
         ),
+    ),
+    Feature(
+        "let tests use the cache and uploads without listing their databases",
+        uses=(
+            "test.testcases:SimpleTestCase._disallowed_connection_methods",
+            "test.utils:_TestState",
+            "test.utils#saved_data",
+        ),
+        patches={
+            "test.testcases:SimpleTestCase._add_databases_failures": (
+                testcases.allow_and_isolate_class
+            ),
+            "test.testcases:SimpleTestCase._setup_and_call": testcases.isolate_test,
+            "test.testcases:TransactionTestCase._databases_names": testcases.omit_reserved,
+            "test.runner:RemoteTestRunner.run": testcases.separate_worker,
+            "test.runner:DiscoverRunner.teardown_test_environment": testcases.finish_run,
+        },
+        condition=testcases.is_needed,
     ),
 )
 
@@ -450,6 +483,11 @@ def patch_django() -> None:
 def _on_setting_changed(*, setting: str, **kwargs: Any) -> None:
     if setting in {"CACHES", "DATABASES", "DATABASE_ROUTERS", "INSTALLED_APPS", "SESSION_ENGINE"}:
         patch_django()
+
+
+@receiver(runs.started)
+def _on_test_run_started(**kwargs: Any) -> None:
+    patch_django()
 
 
 def _locate(name: str) -> tuple[Any, str]:
@@ -477,7 +515,10 @@ def _names_in(module: str) -> frozenset[str]:
     The bytecode is obtained from the module's loader, so it is not affected by monkey patches.
     """
     spec: Any = find_spec(module)
-    code_objects = [spec.loader.get_code(spec.name)]
+    loader = spec.loader
+    if not hasattr(loader, "get_code"):  # `pytest -p django` imports Django with pytest's loader.
+        loader = SourceFileLoader(spec.name, spec.origin)
+    code_objects = [loader.get_code(spec.name)]
     # The list grows during iteration so that nested functions and classes are visited too.
     for code in code_objects:
         code_objects.extend(const for const in code.co_consts if isinstance(const, CodeType))

@@ -40,7 +40,7 @@ from raftdjango.fileio.forks import acquire_barriers
 from raftdjango.sql.schema import has_table
 from raftdjango.system_tables.events import WATCHERS
 from raftdjango.system_tables.schema import EVENT, SUBSCRIPTION, stored_outcome
-from raftdjango.testing import children, injection
+from raftdjango.testing import children, contents, injection
 from raftdjango.testing.applier import TERM, verify_digest
 from raftdjango.testing.leader import InProcessLeader
 from raftdjango.testing.testcase import (
@@ -91,6 +91,9 @@ class InProcessCluster:
             self.applier.prepare()
         self._started_at = time.monotonic()
         self._start_time_ms = self.applier.state.time_ms
+        self._contents: contents.Contents = {}
+        self._contents_index: int | None = None
+        """The applied index at which `_contents` was read."""
 
     @classmethod
     def register(cls, path: str) -> None:
@@ -103,6 +106,11 @@ class InProcessCluster:
     def is_registered(cls, path: str) -> bool:
         """Return whether a file is registered as a test database."""
         return _absolute_path(path) in cls._registered_paths
+
+    @classmethod
+    def is_local(cls, path: str) -> bool:
+        """Return whether a file's cluster runs in this process rather than in its parent."""
+        return isinstance(cls.of(path), cls)
 
     @classmethod
     def inherit(cls, path: str, address: str) -> None:
@@ -175,6 +183,21 @@ class InProcessCluster:
         )
         proposal_id = proposal_ids.next()
         self.leader.propose(proposal_id, encode_command(Command(proposal_id, 0, no_op)))
+
+    def read_contents(self) -> contents.Contents:
+        """Return the committed cache entries, files, messages and tasks."""
+        with self.connection_lock:
+            if self._contents_index != self.applied_index():
+                self._contents = contents.read(self.connection)
+                self._contents_index = self.applied_index()
+            return self._contents
+
+    def write_contents(self, new_contents: contents.Contents) -> None:
+        """Replace the cache entries, files, messages and tasks."""
+        if new_contents != self.read_contents():
+            with self.connection_lock:
+                contents.write(self.connection, new_contents)
+            self.notify_connections()
 
     def forget_changes(self) -> None:
         """Delete all recorded change events and the subscriptions created by `watch()`."""

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import json
 import os
-import shutil
 import sqlite3
 import sys
-import tempfile
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from django.conf import settings as project_settings
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.sqlite3 import creation
 
@@ -26,15 +23,15 @@ from raftdjango.backends.sqlite3.replication import (
     replication_of,
     test_runner_connections,
 )
-from raftdjango.fileio.unix import may_be_alive
+from raftdjango.conf import CONFIGURED_NAME
+from raftdjango.testing import directories, runs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import ModuleType
 
-SHARED_MEMORY_DIR = Path("/dev/shm")  # noqa: S108 - files are created in a dedicated subdirectory
-_DIRECTORY_PREFIX = f"raftdjango-test-{os.getuid() if hasattr(os, 'getuid') else 0}"
-_RUN_ID = os.getpid()
+    from raftdjango.testing.scratch import ScratchDatabases
+
 _ADDRESSES_VARIABLE = "RAFTDJANGO_TEST_DATABASES"
 """Environment variable through which spawned child processes find the test process.
 
@@ -51,6 +48,16 @@ class DatabaseCreation(creation.DatabaseCreation):
 
     _keepdb = False
 
+    @property
+    def _scratch(self) -> ScratchDatabases | None:
+        """The scratch databases, provided that this database is one of them."""
+        scratch = runs.scratch
+        return scratch if scratch and self.connection.alias in scratch.paths else None
+
+    @property
+    def _is_reserved(self) -> bool:
+        return runs.is_reserved(self.connection.alias)
+
     # -- database names -------------------------------------------------------------------------
 
     def _get_test_db_name(self) -> str:
@@ -58,31 +65,26 @@ class DatabaseCreation(creation.DatabaseCreation):
         name = str(settings["TEST"]["NAME"] or "")
         # For each xdist worker, pytest-django generates a name of the form "test_<NAME><suffix>".
         # That is not a valid path if NAME is itself a path, so only the suffix is used.
-        generated_prefix = f"test_{settings['NAME']}"
-        suffix = name.removeprefix(generated_prefix) if name.startswith(generated_prefix) else ""
+        suffix = ""
+        for base_name in (settings["NAME"], settings.get(CONFIGURED_NAME, settings["NAME"])):
+            if name.startswith(f"test_{base_name}"):
+                suffix = name.removeprefix(f"test_{base_name}")
         if name and not suffix and not self.is_in_memory_db(name):
             return name
-        return str(self._test_directory() / f"{self.connection.alias}{suffix}.sqlite3")
+        directory = directories.choose(keepdb=self._keepdb)
+        return str(directory / f"{self.connection.alias}{suffix}.sqlite3")
 
-    def _test_directory(self) -> Path:
-        """Return the directory for test databases, preferably on a memory-backed file system.
-
-        Each test run has its own directory unless `--keepdb` is used.
-        """
-        root = (
-            SHARED_MEMORY_DIR
-            if os.access(SHARED_MEMORY_DIR, os.W_OK)
-            else Path(tempfile.gettempdir())
-        )
-        if not self._keepdb:
-            return root / f"{_DIRECTORY_PREFIX}-{_RUN_ID}"
-        cwd_hash = hashlib.blake2b(bytes(Path.cwd()), digest_size=6).hexdigest()
-        return root / f"{_DIRECTORY_PREFIX}-kept-{cwd_hash}"
+    def test_db_signature(self) -> Any:
+        """Set up the scratch databases. Django calls this even if it creates no test database."""
+        _prepare_scratch_databases()
+        return super().test_db_signature()
 
     # -- setup and teardown ---------------------------------------------------------------------
 
     def create_test_db(self, *args: Any, **kwargs: Any) -> str:
         """Create the test database and connect it to an in-process cluster."""
+        if self._is_reserved:
+            return str(self.connection.settings_dict["NAME"])
         # Forward the arguments unchanged, because Django 6.1 deprecates the "serialize" argument.
         create = super().create_test_db
         arguments = inspect.signature(create).bind(*args, **kwargs).arguments
@@ -91,7 +93,13 @@ class DatabaseCreation(creation.DatabaseCreation):
         # Closing the connection drops the capture triggers that were created during migrations.
         # The tests do not need them.
         self.connection.close()
+        if runs.scratch:
+            runs.scratch.keep_files()
         return name
+
+    def serialize_db_to_string(self) -> str:
+        """Serialize the models for `serialized_rollback`. A reserved database has no models."""
+        return "[]" if self._is_reserved else super().serialize_db_to_string()
 
     def _create_test_db(
         self,
@@ -100,15 +108,19 @@ class DatabaseCreation(creation.DatabaseCreation):
         keepdb: bool = False,  # noqa: FBT001, FBT002
     ) -> str:
         directory = Path(self._get_test_db_name()).parent
-        if directory.name.startswith(_DIRECTORY_PREFIX):
-            _remove_abandoned_directories(directory.parent)
-            directory.mkdir(exist_ok=True)
-        if not Path(self._get_test_db_name()).exists():
+        if directories.is_ours(directory):
+            directories.create(directory)
+        exists = Path(self._get_test_db_name()).exists()
+        if not exists:
             verbosity = 0  # Otherwise, Django would report that it is destroying an old database.
         name: str = super()._create_test_db(verbosity, autoclobber, keepdb)  # type: ignore[misc]
         if not keepdb:
             _remove_database_files(name)
         self._start_cluster(name)
+        if self._scratch:
+            self._scratch.move(self.connection.alias, name)
+        elif runs.scratch and self.connection.alias == DEFAULT_DB_ALIAS:
+            runs.scratch.load_kept_files(Path(name).absolute(), is_reused=keepdb and exists)
         return name
 
     def _start_cluster(self, name: str) -> None:
@@ -116,26 +128,34 @@ class DatabaseCreation(creation.DatabaseCreation):
 
         If the project chose the file's name, make the cluster available to spawned processes too.
         """
-        self._enter_test_mode()
-        test_runner_connections[self.connection.alias] = self.connection
+        self.enter_test_mode()
         cluster_class = _cluster_module().InProcessCluster
         cluster_class.register(name)
-        if not Path(name).parent.name.startswith(_DIRECTORY_PREFIX):
+        if not directories.is_ours(Path(name).parent):
             addresses = _read_addresses()
             addresses[_normalize_path(name)] = cluster_class.address()
             os.environ[_ADDRESSES_VARIABLE] = json.dumps(addresses)
 
-    def join_parent_cluster(self) -> None:
-        """Enter test mode if this process was spawned by a test and uses the test's database."""
+    def before_connecting(self) -> None:
+        """Enter test mode for a scratch database, or for the test database of a parent process."""
+        _prepare_scratch_databases()
         if _ADDRESSES_VARIABLE in os.environ and self.connection.alias not in component_overrides:
             name = str(self.connection.settings_dict["NAME"])
             address = _read_addresses().get(_normalize_path(name))
             if address is not None:
                 _cluster_module().InProcessCluster.inherit(name, address)
-                self._enter_test_mode()
+                self.enter_test_mode()
 
-    def _enter_test_mode(self) -> None:
+    def enter_test_mode(self) -> None:
+        """Make new connections write through an in-process cluster."""
         component_overrides[self.connection.alias] = _cluster_module().TEST_COMPONENTS
+        test_runner_connections[self.connection.alias] = self.connection
+        self._reset_connection()
+
+    def leave_test_mode(self) -> None:
+        """Make new connections write through the raftnode again."""
+        component_overrides.pop(self.connection.alias, None)
+        test_runner_connections.pop(self.connection.alias, None)
         self._reset_connection()
 
     def _reset_connection(self) -> None:
@@ -150,20 +170,27 @@ class DatabaseCreation(creation.DatabaseCreation):
         super().set_as_test_mirror(primary_settings_dict)
         self._start_cluster(str(primary_settings_dict["NAME"]))
 
+    def destroy_test_db(
+        self, old_database_name: str | None = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """Destroy the test database. If it has replaced a scratch database, switch back."""
+        if self._is_reserved:
+            return
+        super().destroy_test_db(old_database_name, *args, **kwargs)
+        if self._scratch and old_database_name:
+            _cluster_module().InProcessCluster.close(self._scratch.paths[self.connection.alias])
+            self._scratch.use(self.connection.alias, old_database_name)
+
     def _destroy_test_db(self, test_database_name: str, verbosity: int) -> None:
         if not test_database_name:
             return
         if _cluster_module().InProcessCluster.close(test_database_name, unregister=True):
-            component_overrides.pop(self.connection.alias, None)
-            test_runner_connections.pop(self.connection.alias, None)
-            self._reset_connection()
+            self.leave_test_mode()
         _remove_database_files(test_database_name)
         addresses = _read_addresses()
         if addresses.pop(_normalize_path(test_database_name), None) is not None:
             os.environ[_ADDRESSES_VARIABLE] = json.dumps(addresses)
-        directory = Path(test_database_name).parent
-        if directory.name.startswith(_DIRECTORY_PREFIX) and not any(directory.iterdir()):
-            directory.rmdir()
+        directories.remove_if_empty(Path(test_database_name).parent)
 
     # -- cleanup between tests ------------------------------------------------------------------
 
@@ -214,6 +241,11 @@ class DatabaseCreation(creation.DatabaseCreation):
         root, extension = os.path.splitext(str(settings["NAME"]))  # noqa: PTH122
         return {**settings, "NAME": f"{root}_{suffix}{extension}"}
 
+    def clone_test_db(self, *args: Any, **kwargs: Any) -> None:
+        """Clone the test database. Each worker makes its own copy of a reserved database."""
+        if not self._is_reserved:
+            super().clone_test_db(*args, **kwargs)
+
     def _clone_test_db(
         self,
         suffix: str,
@@ -243,10 +275,14 @@ class DatabaseCreation(creation.DatabaseCreation):
 
     def setup_worker_connection(self, _worker_id: int) -> None:
         """Connect a parallel test process to its own clone of the test database."""
+        if self._is_reserved:
+            return
         settings = self.get_test_db_clone_settings(str(_worker_id))
         # Update the settings in place so that other threads also connect to the clone.
         self.connection.settings_dict.update(settings)
         self._start_cluster(str(settings["NAME"]))
+        if self._scratch:
+            self._scratch.use(self.connection.alias, str(settings["NAME"]))
         if os.environ.get("RUNNING_DJANGOS_TEST_SUITE") == "true":
             self.mark_expected_failures_and_skips()
 
@@ -257,6 +293,12 @@ def has_test_databases() -> bool:
         str(project_settings.DATABASES.get(alias, {}).get("NAME")) for alias in component_overrides
     )
     return any(_cluster_module().InProcessCluster.is_registered(name) for name in names)
+
+
+def _prepare_scratch_databases() -> None:
+    runs.start_if_testing()
+    if runs.scratch:
+        runs.scratch.create_tables()
 
 
 def _cluster_module() -> ModuleType:
@@ -290,11 +332,3 @@ def _normalize_path(name: str) -> str:
 def _remove_database_files(name: Any) -> None:
     for suffix in ("", "-wal", "-shm"):
         Path(f"{name}{suffix}").unlink(missing_ok=True)
-
-
-def _remove_abandoned_directories(root: Path) -> None:
-    """Remove directories left behind by killed test runs, which would keep consuming memory."""
-    for directory in root.glob(f"{_DIRECTORY_PREFIX}-*"):
-        pid = directory.name.removeprefix(f"{_DIRECTORY_PREFIX}-")
-        if pid.isdigit() and not may_be_alive(int(pid)):
-            shutil.rmtree(directory, ignore_errors=True)

@@ -1,4 +1,8 @@
-"""Fixtures for pytest. Enable them with `pytest_plugins = ["raftdjango.testing.plugin"]`."""
+"""The pytest plugin, which isolates tests from each other and provides `inject_fault`.
+
+pytest loads this module through an entry point, even in projects that do not use Django, so it must
+not access the settings.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +10,46 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from django.apps import apps
 
-from raftdjango.testing.faults import Injection, inject
+from raftdjango.testing import runs
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Generator, Iterator
+
+    from raftdjango.testing.faults import Injection
 
 __all__ = ["inject_fault"]
+
+_RESET: pytest.StashKey[Callable[[], None]] = pytest.StashKey()
+"""While a test is running, the function that undoes its writes to the scratch databases."""
+
+
+def pytest_addoption() -> None:
+    """Announce the test run. pytest calls this hook before pytest-django loads the apps."""
+    runs.is_pytest = True
+
+
+@pytest.fixture(autouse=True)
+def _isolate_scratch_databases(request: pytest.FixtureRequest) -> Iterator[None]:
+    if apps.ready:
+        runs.start_if_testing()  # A `conftest.py` may have loaded this plugin after the apps.
+    stash = request.config.stash
+    stash[_RESET] = runs.checkpoint()
+    yield
+    stash[_RESET]()
+    del stash[_RESET]
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None]:
+    """Keep the writes of a shared fixture that is set up in the middle of a test.
+
+    For example, the first test with the `django_db` marker runs the data migrations.
+    """
+    yield
+    if request.scope != "function" and _RESET in request.config.stash:
+        request.config.stash[_RESET] = runs.checkpoint()
 
 
 @pytest.fixture
@@ -22,6 +59,8 @@ def inject_fault() -> Iterator[Callable[..., Injection]]:
     The function accepts the same arguments as `inject()`, for example
     `inject_fault(conflict, times=2)`.
     """
+    from raftdjango.testing.faults import inject
+
     with ExitStack() as stack:
 
         def inject_until_teardown(*args: Any, **kwargs: Any) -> Injection:

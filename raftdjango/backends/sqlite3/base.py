@@ -42,6 +42,7 @@ from raftdjango.backends.sqlite3.replication import (
     check_installed,
     may_keep_file_open,
     replicate,
+    unguarded_aliases,
 )
 from raftdjango.backends.sqlite3.reuse import ProxyCursor, ReusableConnection, idle_connections
 from raftdjango.backends.sqlite3.schema import DatabaseSchemaEditor
@@ -74,13 +75,21 @@ class ReplicatedDatabaseWrapperMixin:
 
     # -- Connecting -----------------------------------------------------------------------------
 
+    def ensure_connection(self: Any) -> None:
+        """Connect if necessary. Test runners patch the inherited method to forbid connections."""
+        if self.alias not in unguarded_aliases:
+            super().ensure_connection()  # type: ignore[misc]
+        elif self.connection is None:
+            with self.wrap_database_errors:
+                self.connect()
+
     def get_connection_params(self) -> dict[str, Any]:
         """Return Django's parameters for `sqlite3.connect()`, without `OPTIONS["raft"]`."""
+        before_connecting = getattr(self.creation, "before_connecting", None)  # type: ignore[attr-defined]
+        if before_connecting:
+            before_connecting()
         params: dict[str, Any] = super().get_connection_params()  # type: ignore[misc]
         params.pop("raft", None)
-        join_parent_cluster = getattr(self.creation, "join_parent_cluster", None)  # type: ignore[attr-defined]
-        if join_parent_cluster:
-            join_parent_cluster()
         check_installed(self.alias)  # type: ignore[attr-defined]
         if self.is_in_memory_db():  # type: ignore[attr-defined]
             raise ImproperlyConfigured(
@@ -188,7 +197,7 @@ class ReplicatedDatabaseWrapperMixin:
     def chunked_cursor(self) -> Any:
         """Return a memory-efficient cursor for `QuerySet.iterator()`. See `iterator.py`."""
         self.close_if_health_check_failed()
-        self.ensure_connection()  # type: ignore[attr-defined]
+        self.ensure_connection()
         with self.wrap_database_errors:
             if not self.autocommit or self.connection.is_customized:  # type: ignore[attr-defined]
                 cursor: Any = self.replicated_cursor(SpillingCursor)

@@ -54,6 +54,8 @@ component_overrides: dict[str, ConnectionComponents] = {}
 """The components that new connections use instead of the defaults, keyed by alias."""
 test_runner_connections: dict[str, BaseDatabaseWrapper] = {}
 """The connections on which a `TestCase` opens its transactions, keyed by alias."""
+unguarded_aliases: set[str] = set()
+"""The aliases that a test may connect to without listing them. See `testing/scratch.py`."""
 test_case_write_counts: Counter[str] = Counter()
 """Counts the writes inside a `TestCase`, which other connections cannot see, keyed by alias."""
 

@@ -17,6 +17,8 @@ EXCEPTIONS = {
     "raftcore/storage/disk.py": "Implements the helpers for raftcore, a separate package.",
     "raftdjango/ops/deploy/remote/durable.py": "Implements the helpers for the deploy.",
     "raftdjango/testing/creation.py": "Manages only test databases.",
+    "raftdjango/testing/directories.py": "Manages only test databases.",
+    "raftdjango/testing/scratch.py": "Manages only test databases.",
     "raftdjango/fileio/modes.py:create_private": "SQLite syncs the directory at the first write.",
     "raftdjango/node/database/integrity_check.py:lower_priority": "Writes to /proc.",
     "raftdjango/node/raft/watermarks.py:__init__": "Wraps a descriptor from `unsynced.py`.",

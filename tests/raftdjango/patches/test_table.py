@@ -309,6 +309,10 @@ def test_this_django_has_all_names_and_is_tested() -> None:
     assert not check_django()
 
 
+def test_names_are_found_if_pytest_has_imported_the_module() -> None:
+    assert table._exists(f"{__name__}#missing_names", prefix="")
+
+
 def test_a_newer_django_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     major, minor = NEWEST_TESTED
     listed = re.findall(r'"Framework :: Django :: (.+)"', (ROOT / "pyproject.toml").read_text())

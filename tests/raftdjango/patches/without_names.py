@@ -49,7 +49,9 @@ def main(names: list[str]) -> None:
     settings.configure(**project, CACHES={"default": cache})
     django.setup()
     from raftdjango.checks import check_django
+    from raftdjango.testing import runs
 
+    runs.scratch = object()  # One feature is needed only during a test run.
     sys.stdout.write(json.dumps([[each.id, each.msg] for each in check_django()]))
 
 

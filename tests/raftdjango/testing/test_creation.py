@@ -19,7 +19,7 @@ from raftdjango.backends.sqlite3.replication import component_overrides
 from raftdjango.backends.sqlite3.write_lock import WriteLock
 from raftdjango.entries import Statement
 from raftdjango.exceptions import ClusterUnavailable, TransactionConflict
-from raftdjango.testing import creation
+from raftdjango.testing import directories
 from raftdjango.testing.cluster import InProcessClient, InProcessCluster
 from tests.support.backend.helpers import elsewhere, entries, raw
 from tests.support.backend.models import Account, Tag
@@ -67,7 +67,7 @@ class TestTestDatabase(TransactionTestCase):
         finally:
             worker.close()
             worker.creation._destroy_test_db(worker.settings_dict["NAME"], verbosity=0)
-            connection.creation._enter_test_mode()
+            connection.creation.enter_test_mode()
 
     def test_keepdb_databases_have_a_stable_name(self) -> None:
         settings = {**connection.settings_dict, "TEST": {"NAME": None}}
@@ -84,7 +84,7 @@ class TestTestDatabase(TransactionTestCase):
             wrapper = DatabaseWrapper({**connection.settings_dict, **settings}, "default")
             names.add(Path(wrapper.creation._get_test_db_name()))
         assert len(names) == 2
-        assert all(name.parent.name.startswith(creation._DIRECTORY_PREFIX) for name in names)
+        assert all(name.parent.name.startswith(directories.PREFIX) for name in names)
 
     def test_a_name_in_the_settings_is_obeyed(self) -> None:
         settings = {**connection.settings_dict, "TEST": {"NAME": "/tmp/mine.db"}}
@@ -92,9 +92,9 @@ class TestTestDatabase(TransactionTestCase):
 
     def test_directories_of_killed_runs_are_removed(self) -> None:
         directory = Path(connection.settings_dict["NAME"]).parent
-        abandoned = directory.with_name(f"{creation._DIRECTORY_PREFIX}-999999999")
+        abandoned = directory.with_name(f"{directories.PREFIX}-999999999")
         abandoned.mkdir()
-        creation._remove_abandoned_directories(directory.parent)
+        directories.create(directory)
         assert not abandoned.exists()
         assert directory.exists()
 

@@ -13,7 +13,7 @@ from textwrap import dedent
 
 import pytest
 
-from raftdjango.testing import creation
+from raftdjango.testing import directories
 from tests import ROOT
 
 PROJECT = {
@@ -196,8 +196,8 @@ def project(tmp_path: Path) -> Iterator[Path]:
     run(tmp_path, "manage.py", "makemigrations", "shop")
     yield tmp_path
     kept = hashlib.blake2b(bytes(tmp_path), digest_size=6).hexdigest()
-    for root in (creation.SHARED_MEMORY_DIR, tmp_path):
-        shutil.rmtree(root / f"{creation._DIRECTORY_PREFIX}-kept-{kept}", ignore_errors=True)
+    for root in (directories.SHARED_MEMORY_DIR, tmp_path):
+        shutil.rmtree(root / f"{directories.PREFIX}-kept-{kept}", ignore_errors=True)
 
 
 def run(project: Path, *arguments: str, code: int = 0) -> str:

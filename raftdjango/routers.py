@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS
 
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import model_aliases, replicated_aliases
 from raftdjango.models import ChannelMessage, ReplicatedModel, SystemTableModel
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ def replicated_alias_of(model: type[Model]) -> str | None:
     owner = model._meta.auto_created or model
     if not isinstance(owner, type) or not issubclass(owner, ReplicatedModel | SystemTableModel):
         return None
-    aliases = replicated_aliases()
+    aliases = model_aliases()
     alias = str(getattr(owner, "replicated_alias", ""))
     if not alias and aliases:
         alias = aliases[0]

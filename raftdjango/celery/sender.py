@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from django.db import connections
 
 from raftdjango.celery.outbox import Delivery
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import model_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -76,7 +76,7 @@ class Sender:
 
     def __init__(self, using: str, app: Celery, apply: Callable[[Signature], None]) -> None:
         self._app = app
-        self._delivery = Delivery(using, app, change_aliases=replicated_aliases())
+        self._delivery = Delivery(using, app, change_aliases=model_aliases())
         self._delivery.apply = apply
         self._batches: SimpleQueue[tuple[Batch, Future[None]] | None] | None = None
         self._current_batch: Future[None] | None = None

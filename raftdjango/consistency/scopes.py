@@ -23,7 +23,7 @@ from raftdjango.client.consistency_levels import (
     linearizable_level,
 )
 from raftdjango.client.own_writes import last_write_index
-from raftdjango.conf import ENGINE, replicated_aliases
+from raftdjango.conf import ENGINE, model_aliases, replicated_aliases
 
 if TYPE_CHECKING:
     from typing import Self
@@ -44,8 +44,7 @@ class Consistency:
         self.using = using
 
     def __enter__(self) -> Self:
-        self._check_alias()
-        consistency_scopes.enter(self.level, self.using, self)
+        consistency_scopes.enter(self.level, self._resolve_alias(), self)
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -76,7 +75,8 @@ class Consistency:
 
         return run
 
-    def _check_alias(self) -> None:
+    def _resolve_alias(self) -> str | None:
+        """Return the database to which the level applies, or None for all databases."""
         aliases = replicated_aliases()
         if self.using is not None and self.using not in aliases:
             raise ImproperlyConfigured(
@@ -84,12 +84,16 @@ class Consistency:
                 f"ENGINE set to {ENGINE!r} in DATABASES. The replicated databases are: "
                 f"{', '.join(aliases) or 'none'}."
             )
-        if self.level.index and self.using is None and len(aliases) > 1:
+        if self.using is not None or not self.level.index:
+            return self.using
+        aliases = model_aliases()
+        if len(aliases) > 1:
             raise ImproperlyConfigured(
                 "A log index is specific to one database, but there are multiple replicated "
                 f"databases: {', '.join(aliases)}. Specify the database with "
                 f"at_least({self.level.index}, using=...)."
             )
+        return next(iter(aliases), None)
 
 
 @overload
@@ -153,7 +157,7 @@ def last_write(using: str | None = None) -> int:
     """
     alias = using
     if alias is None:
-        aliases = replicated_aliases()
+        aliases = model_aliases()
         if len(aliases) != 1:
             raise ImproperlyConfigured(
                 "A log index is specific to one database. Specify the database with "

@@ -11,6 +11,7 @@ from django.core.management import CommandError
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.checks.storages import storage_databases
+from raftdjango.conf import extra_aliases
 from raftdjango.models import ChannelMessage
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 
@@ -21,10 +22,15 @@ def file_databases() -> set[str]:
 
 
 def reject_files_only_database(alias: str, hint: str) -> None:
-    """Raise `CommandError` if a non-default database stores uploaded files but no models."""
+    """Raise `CommandError` if a non-default database stores files or the cache but no models."""
     introspection: Any = connections[alias].introspection
     is_file_database = alias in file_databases() - {DEFAULT_DB_ALIAS}
     if not is_file_database:
+        if alias in extra_aliases():
+            raise CommandError(
+                f"The database {alias!r} holds no models. Omit --database to use the default "
+                "database."
+            )
         return
     # `migrate` creates the channel layer's table in every replicated database.
     if introspection.installed_models(introspection.table_names()) <= {ChannelMessage}:

@@ -19,7 +19,7 @@ from django.http import HttpResponse
 from django.http.request import UnreadablePostError
 
 from raftdjango.client.own_writes import WriteTracker, recording
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import model_aliases
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.middleware.base import Middleware
 from raftdjango.middleware.decorators import retry_override
@@ -118,9 +118,10 @@ class RetryMiddleware(Middleware):
 
     def _prepare_attempt(self, state: RetryState) -> None:
         """Start an attempt. Before a retry, back off and restore the request's original state."""
-        aliases = replicated_aliases()
+        aliases = model_aliases()
         # A conflict does not identify its database, so a retry can only wait for the conflicting
-        # write if there is exactly one replicated database.
+        # write if there is exactly one database with models. The cache and the storage retry their
+        # own conflicts.
         connection = connections[aliases[0]] if len(aliases) == 1 else None
         if state.conflict is not None:
             logger.info(

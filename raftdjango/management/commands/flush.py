@@ -17,7 +17,7 @@ from django.core.management.commands import flush
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import component_overrides
-from raftdjango.conf import is_shard, replicated_aliases
+from raftdjango.conf import extra_aliases, is_shard, replicated_aliases
 from raftdjango.consistency import linearizable
 from raftdjango.management.uploaded_files import delete_uploaded_files, file_databases
 from raftdjango.shards.commands import OneDatabaseCommand
@@ -70,6 +70,12 @@ class Command(OneDatabaseCommand, flush.Command):
             # explicitly, the flush is replicated as usual.
             self._flush_after_test(options)
 
+    def _flush_models(self, options: dict[str, Any]) -> None:
+        if options["database"] in extra_aliases():
+            # The receivers of `post_migrate` expect the project's tables.
+            options = {**options, "inhibit_post_migrate": True}
+        super().handle(**options)
+
     def _flush_one(self, options: dict[str, Any]) -> None:
         alias = options["database"]
         if alias in SHARD_WARNINGS and _shards_have_rows():
@@ -77,14 +83,14 @@ class Command(OneDatabaseCommand, flush.Command):
             self.warn(f"{SHARD_WARNINGS[alias]} {FLUSH_ALL_HINT}")
         if alias in file_databases() or (file_databases() and not self.has_database_option):
             self.warn(f"This flush does not delete uploaded files. {FLUSH_ALL_HINT}")
-        super().handle(**options)
+        self._flush_models(options)
 
     def _flush_after_test(self, options: dict[str, Any]) -> None:
         alias = options["database"]
         creation: Any = connections[alias].creation
         is_replicated = hasattr(creation, "unreplicated")
         with creation.unreplicated() if is_replicated else nullcontext():
-            super().handle(**options)
+            self._flush_models(options)
             if alias in component_overrides:  # This is true only for test databases.
                 delete_uploaded_files(alias, self.style)
                 _empty_transient_tables(alias, self.style)
@@ -105,7 +111,7 @@ class Command(OneDatabaseCommand, flush.Command):
             return
         for alias in aliases:
             with linearizable(), using_shard(alias if is_shard(alias) else None):
-                super().handle(**{**options, "database": alias, "interactive": False})
+                self._flush_models({**options, "database": alias, "interactive": False})
                 delete_uploaded_files(alias, self.style)
                 _empty_transient_tables(alias, self.style)
 

@@ -17,7 +17,7 @@ from django.core.management.commands import migrate
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.conf import is_shard
+from raftdjango.conf import extra_aliases, is_shard
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.database_migration import DatabaseMigration
 from raftdjango.management.missing_tables import explain_missing_cache_table
@@ -33,6 +33,9 @@ SKIPPED_MESSAGE = (
     "Skipped database {alias} because most raftnodes do not serve it yet. Run migrate again after "
     "they have been restarted."
 )
+RESERVED_MESSAGE = "The database {alias!r} holds no models, so there is nothing to migrate."
+OWN_APPS = ("raftdjango", "raftdjango_celery")
+"""The apps of the channel layer and the broker, which may share a reserved database."""
 STATUS_TIMEOUT_S = 10.0
 
 
@@ -111,6 +114,11 @@ def _migrate(
 ) -> Any:
     """Migrate `options["database"]`. For a shard, run data migrations inside `using_shard()`."""
     alias = options["database"]
+    if alias in extra_aliases() and options.get("app_label") not in OWN_APPS:
+        # Succeed, because scripts often migrate every alias in `DATABASES`.
+        if options["verbosity"] >= 1:
+            command.stdout.write(RESERVED_MESSAGE.format(alias=alias))
+        return None
     previous = command.database_migration
     command.database_migration = DatabaseMigration(command, handle, args, options)
     try:

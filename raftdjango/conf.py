@@ -163,17 +163,17 @@ def replicated_aliases() -> list[str]:
     ]
 
 
+def model_aliases() -> list[str]:
+    """Return the aliases of the replicated databases that can hold the project's models."""
+    databases = django_settings.DATABASES
+    return [alias for alias in replicated_aliases() if RESERVED_FOR not in databases[alias]]
+
+
 def extra_aliases() -> list[str]:
     """Return the aliases of the databases that hold only the cache or uploads, and no models."""
     return [
         alias for alias in replicated_aliases() if RESERVED_FOR in django_settings.DATABASES[alias]
     ]
-
-
-def model_aliases() -> list[str]:
-    """Return the aliases of the replicated databases that can hold the project's models."""
-    databases = django_settings.DATABASES
-    return [alias for alias in replicated_aliases() if RESERVED_FOR not in databases[alias]]
 
 
 def is_shard(alias: str) -> bool:

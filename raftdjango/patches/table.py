@@ -446,7 +446,7 @@ FEATURES = (
     Feature(
         "let tests use the cache and uploads without listing their databases",
         uses=(
-            "test.testcases:SimpleTestCase._disallowed_connection_methods",
+            "test.testcases:_DatabaseFailure",
             "test.utils:_TestState",
             "test.utils#saved_data",
         ),

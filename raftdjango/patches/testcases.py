@@ -20,20 +20,21 @@ def is_needed() -> bool:
 
 def allow_and_isolate_class(add_failures: Any) -> Any:
     """Wrap `_add_databases_failures()`, which runs before a class's `setUpTestData()`."""
+    from django.test.testcases import _DatabaseFailure
 
     @functools.wraps(add_failures.__func__)
-    def wrapper(cls: Any) -> None:
-        add_failures.__func__(cls)
+    def wrapper(test_class: Any) -> None:
+        add_failures.__func__(test_class)
         if runs.scratch is None:
             return
-        for alias in runs.scratch.paths.keys() - cls.databases:
+        for alias in runs.scratch.paths.keys() - test_class.databases:
             attributes = vars(connections[alias])
-            for name, _ in cls._disallowed_connection_methods:
-                # After the tests, Django restores the method from the attribute `wrapped`.
-                method = attributes[name].wrapped
-                attributes[name] = functools.partial(method)
-                attributes[name].wrapped = method
-        cls.addClassCleanup(runs.scratch.checkpoint())
+            for name, value in attributes.items():
+                if isinstance(value, _DatabaseFailure):
+                    # After the tests, Django restores the method from the attribute `wrapped`.
+                    attributes[name] = functools.partial(value.wrapped)
+                    attributes[name].wrapped = value.wrapped
+        test_class.addClassCleanup(runs.scratch.checkpoint())
 
     return classmethod(wrapper)
 
@@ -56,8 +57,8 @@ def omit_reserved(databases_names: Any) -> Any:
     """Wrap `_databases_names()`, so a reserved database gets no fixtures, transaction or flush."""
 
     @functools.wraps(databases_names.__func__)
-    def wrapper(cls: Any, *args: Any, **kwargs: Any) -> list[str]:
-        aliases = databases_names.__func__(cls, *args, **kwargs)
+    def wrapper(test_class: Any, *args: Any, **kwargs: Any) -> list[str]:
+        aliases = databases_names.__func__(test_class, *args, **kwargs)
         return [alias for alias in aliases if not runs.is_reserved(alias)]
 
     return classmethod(wrapper)

@@ -36,16 +36,19 @@ is_pytest = False
 """Whether pytest has loaded `plugin.py` in this process."""
 scratch: ScratchDatabases | None = None
 """The scratch databases, during a test run of a project that has extra databases."""
+_has_started = False
+"""Whether a test run has been detected. Settings that a test overrides later are ignored."""
 
 
 def start_if_testing() -> None:
     """Set up the scratch databases if this process runs tests or was started by a test."""
-    global scratch
+    global scratch, _has_started
     is_testing = _is_test_process() or _has_active_runner()
-    if scratch is not None or not (is_testing or SCRATCH_VARIABLE in os.environ):
+    if _has_started or not (is_testing or SCRATCH_VARIABLE in os.environ):
         return
     aliases = scratch_aliases()
     inherited = _inherited_databases(aliases)
+    _has_started = is_testing or bool(inherited)
     if not inherited and not (is_testing and aliases):
         return
     from raftdjango.testing.scratch import ScratchDatabases
@@ -61,12 +64,13 @@ def start_if_testing() -> None:
 
 def finish() -> None:
     """Switch back to the real databases if this program may do other work after its tests."""
-    global scratch
+    global scratch, _has_started
     if scratch is not None and not _is_test_process():
         atexit.unregister(scratch.close)
         scratch.close()
         scratch.restore_settings()
         scratch = None
+        _has_started = False
 
 
 def checkpoint() -> Callable[[], None]:

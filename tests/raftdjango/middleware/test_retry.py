@@ -142,7 +142,7 @@ def site(settings: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setitem(connections.settings["default"], "ATOMIC_REQUESTS", True)
     monkeypatch.setattr(retry_module.random, "uniform", lambda low, high: 0)
     # One replicated database, as in most projects.
-    monkeypatch.setattr("raftdjango.middleware.retry.replicated_aliases", lambda: ["default"])
+    monkeypatch.setattr("raftdjango.middleware.retry.model_aliases", lambda: ["default"])
     runs.clear()
     Account.objects.create(name="ada", balance=0)
     yield

@@ -17,7 +17,6 @@ from tests import ROOT
 
 TEST = ("manage.py", "test")
 PARALLEL = (*TEST, "--parallel=2", "--exclude-tag=children")
-both_settings = pytest.mark.parametrize("module", ["reserved", "by_hand"])
 
 
 @pytest.fixture
@@ -71,7 +70,7 @@ def test_django_creates_no_test_database(project: Path) -> None:
     run_pytest(project, "reserved", "gallery/functions.py::test_unmarked")
 
 
-@both_settings
+@pytest.mark.parametrize("module", ["reserved", pytest.param("by_hand", marks=pytest.mark.slow)])
 def test_parallel_workers_with_kept_databases(project: Path, module: str) -> None:
     for method in ("fork", "spawn"):
         labels = ("gallery.listed", "gallery.unlisted")
@@ -83,7 +82,7 @@ def test_pytest(project: Path) -> None:
 
 
 @pytest.mark.slow
-@both_settings
+@pytest.mark.parametrize("module", ["reserved", "by_hand"])
 def test_xdist_with_reused_databases(project: Path, module: str) -> None:
     files = ("gallery/functions.py", "gallery/listed.py", "gallery/unlisted.py")
     for _ in range(2):

@@ -3,5 +3,9 @@
 from by_hand import *  # noqa: F403
 from by_hand import DATABASES
 
-DATABASES["cache"]["RESERVED_FOR"] = "cache"
-DATABASES["files"]["RESERVED_FOR"] = "files"
+from raftdjango.settings import configure
+
+del DATABASES["cache"], DATABASES["files"]
+CACHES = {}
+STORAGES = {}
+configure(globals(), cache=True, uploads=True)

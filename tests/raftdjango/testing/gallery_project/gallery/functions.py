@@ -15,6 +15,8 @@ cache.set("collected", 1)
 @pytest.fixture(scope="session")
 def shared():
     write("shared")
+    yield
+    default_storage.delete("shared")  # Like a row, the file would be kept by --reuse-db.
 
 
 @pytest.mark.django_db

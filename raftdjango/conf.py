@@ -176,6 +176,22 @@ def extra_aliases() -> list[str]:
     ]
 
 
+def is_cache_only(group: str) -> bool:
+    """Return whether a Raft group's database is reserved for the cache."""
+    return any(
+        group_of(alias) == group and django_settings.DATABASES[alias][RESERVED_FOR] == "cache"
+        for alias in extra_aliases()
+    )
+
+
+def backed_up_aliases() -> list[str]:
+    """Return the aliases of the databases that the site's backups and archive contain.
+
+    A database that is reserved for the cache is omitted, because a restore would empty it anyway.
+    """
+    return [alias for alias in replicated_aliases() if not is_cache_only(group_of(alias))]
+
+
 def is_shard(alias: str) -> bool:
     """Return whether a database alias refers to a shard."""
     return SHARDED_APPS in django_settings.DATABASES.get(alias, ())

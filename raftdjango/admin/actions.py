@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.utils.translation import gettext
 
+from raftdjango.admin import site_backup
+from raftdjango.conf import backed_up_aliases
 from raftdjango.entries import MEMBERS_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.problems import Severity
@@ -28,7 +30,8 @@ if TYPE_CHECKING:
 SINGLE_DATABASE_SUBCOMMANDS = {"backup", "reject"}
 """Subcommands that run on one database at a time.
 
-Each of them either returns a single file or refers to a single log entry.
+Each of them either returns a single file or refers to a single log entry. `site_backup.py`
+defines an exception.
 """
 
 
@@ -75,8 +78,20 @@ def site_actions(site: Site) -> list[Action]:
                 actions_by_key[key] = action._replace(offer=offer)
     actions = list(actions_by_key.values())
     if len(site.databases) != 1:
-        actions = [action for action in actions if _can_span_databases(action, site)]
+        actions = _actions_for_several_databases(actions, site)
     return sorted(actions, key=lambda action: action.offer.button.position)
+
+
+def _actions_for_several_databases(actions: list[Action], site: Site) -> list[Action]:
+    available = []
+    for action in actions:
+        if site_backup.applies_to(action.offer.subcommand, action.aliases):
+            aliases = backed_up_aliases()
+            offer = site_backup.SiteBackup.offer() if len(aliases) > 1 else action.offer
+            available.append(Action(offer, aliases))
+        elif _can_span_databases(action, site):
+            available.append(action)
+    return available
 
 
 def _can_span_databases(action: Action, site: Site) -> bool:
@@ -115,6 +130,9 @@ def run_action(subcommand: str, aliases: Sequence[str], **options: Any) -> tuple
     Return the result and whether the subcommand failed.
     """
     operation_class = SUBCOMMANDS[subcommand]
+    if len(aliases) > 1 and site_backup.applies_to(subcommand, aliases):
+        operation_class = site_backup.SiteBackup
+        aliases = aliases[:1]
     if issubclass(operation_class, MemberChange):
         # A membership change iterates over the databases itself, so run it only once.
         options["aliases"] = list(aliases)

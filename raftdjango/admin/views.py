@@ -14,6 +14,7 @@ from django.utils.http import urlencode
 from django.utils.text import Truncator
 from django.utils.translation import gettext
 
+from raftdjango.admin import site_backup
 from raftdjango.admin.actions import (
     SINGLE_DATABASE_SUBCOMMANDS,
     changes_members,
@@ -187,6 +188,8 @@ def _is_confirmed(form: _ActionForm, params: QueryDict) -> bool:
         return False
     if "alias" not in params:
         return False
+    if site_backup.applies_to(form.subcommand, form.aliases):
+        return True
     return len(form.aliases) == 1 or form.subcommand not in SINGLE_DATABASE_SUBCOMMANDS
 
 

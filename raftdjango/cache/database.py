@@ -16,16 +16,22 @@ from django.db import OperationalError, connections, transaction
 
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.backends.sqlite3.replication import replication_of
-from raftdjango.cache import blind, marks, refills, tables
+from raftdjango.cache import blind, marks, refills, restores, tables
 from raftdjango.cache.after_commit import mark_after_commit
 from raftdjango.cache.event_loop import outside_event_loop
+from raftdjango.cache.sessions import session_key_prefix
 from raftdjango.client import LockedOut
 from raftdjango.client.consistency_scopes import active_scope
 from raftdjango.client.own_writes import record_write, unrecorded
 from raftdjango.entries import WriteSet
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.transaction import atomic_retry
-from raftdjango.transaction.positions import current_positions, other_databases, used_databases
+from raftdjango.transaction.positions import (
+    current_positions,
+    other_databases,
+    schema_position,
+    used_databases,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -69,18 +75,37 @@ class CacheDatabase:
             if not other_databases(self.alias):
                 return values
             # Marks only increase, so reading them after the values needs no common snapshot.
-            positions = {key: _read_marks(replication, marks.bucket_of(key)) for key in values}
+            positions = {}
+            for key in values:
+                positions[key], pending = _read_marks(replication, marks.bucket_of(key))
+                if restores.is_obsolete(positions[key], pending):
+                    values[key] = None
         refills.observe(values, positions)
         return values
 
     @outside_event_loop
     def query(self, sql: str, *params: Any) -> list[Any]:
         """Query the local database without waiting for writers. The namespace precedes `params`."""
+        if self._is_obsolete():
+            return []
         try:
             return self._query_through_backend(sql, [self.options.namespace, *params])
         except OperationalError as error:
             tables.raise_unless_missing_table(error)
             return []
+
+    def _is_obsolete(self) -> bool:
+        positions = current_positions(used_databases(other_databases(self.alias)))
+        if not positions:
+            return False
+        connection = self._connect()
+        query = partial(_query_directly, replication_of(connection))
+        with connection.wrap_database_errors:
+            try:
+                return bool(restores.read_state(query, positions).replaced_aliases)
+            except sqlite3.OperationalError as error:
+                tables.raise_unless_missing_table(error)
+                return False
 
     def _read_value(self, query: marks.Query, key: str) -> bytes | None:
         try:
@@ -119,12 +144,16 @@ class CacheDatabase:
             with connection.cursor() as cursor, connection.wrap_database_errors:
                 writer = tables.CacheWriter(cursor, self.options)
                 writer.begin()
+                if not other_databases(self.alias):
+                    return operation(writer)
+                query = partial(_query_directly, replication_of(connection))
+                _handle_restores(writer, query, positions)
                 result = operation(writer)
-                if other_databases(self.alias):
-                    for bucket in writer.read_buckets:
-                        observed.extend(_read_marks(replication_of(connection), bucket))
-                    self._write_marks(writer, positions)
-                    mark_after_commit(others, writer.written_buckets, self._mark_again)
+                for bucket in writer.read_buckets:
+                    required, _ = _read_marks(replication_of(connection), bucket)
+                    observed.extend(required)
+                self._write_marks(writer, positions)
+                mark_after_commit(others, writer.written_buckets, self._mark_again)
                 return result
 
         if self._in_transaction():
@@ -142,7 +171,7 @@ class CacheDatabase:
             changes = marks.plan(query, writer.written_buckets, positions)
         except sqlite3.OperationalError as error:
             tables.raise_unless_missing_table(error)
-            writer.create_tables()  # Release 0.5 has created only the other tables.
+            # This transaction has created the table, and has since yielded the write lock.
             changes = marks.plan(lambda sql, params: [], writer.written_buckets, positions)
         writer.change_marks(changes)
 
@@ -172,6 +201,8 @@ class CacheDatabase:
             value += tables.HIDDEN_SUFFIX
 
         def add_if_missing(writer: tables.CacheWriter) -> bool:
+            if is_fill and writer.has_replaced_data:
+                return False
             is_added = writer.add(key, value, expiry(), is_fill=is_fill)
             if not is_added and risk is refills.Risk.NONE:
                 writer.reveal(key, value)
@@ -194,7 +225,10 @@ class CacheDatabase:
 
         def put_all(writer: tables.CacheWriter) -> None:
             for key, value in values.items():
-                writer.put(key, value, expiry())
+                if writer.has_replaced_data:
+                    writer.discard(key)
+                else:
+                    writer.put(key, value, expiry())
 
         if not self._write_blindly(plan, set(map(marks.bucket_of, values))):
             self.write(put_all)
@@ -214,7 +248,7 @@ class CacheDatabase:
             schema_version = replication.transaction.local.snapshot().schema_version
             try:
                 operations = plan(query)
-                if operations is None:
+                if operations is None or not _allows_blind_write(query, positions):
                     return False
                 operations += blind.mark_operations(marks.plan(query, buckets, positions))
             except sqlite3.OperationalError as error:
@@ -228,6 +262,21 @@ class CacheDatabase:
             return False
         mark_after_commit(others, buckets, self._mark_again)
         return True
+
+    # -- Restores, which affect every namespace ------------------------------------------------
+
+    def announce_restore(self, alias: str) -> None:
+        """Record that another database is about to be replaced (see `restores.py`)."""
+        self.write(lambda writer: writer.add_marks(marks.RESTORE_PENDING, [schema_position(alias)]))
+
+    def finish_restore(self, aliases: Iterable[str]) -> None:
+        """Empty the cache, after this machine has applied the restores of these databases."""
+        baselines = [schema_position(alias) for alias in aliases if alias != self.alias]
+        self.write(lambda writer: writer.reset(baselines))
+
+    def discard_values(self) -> None:
+        """Delete all entries except sessions and the entries of `cache.lock()`."""
+        self.write(lambda writer: writer.discard_values(session_key_prefix()))
 
     # -- Outages -------------------------------------------------------------------------------
 
@@ -277,14 +326,43 @@ class CacheDatabase:
         return False
 
 
+def _handle_restores(
+    writer: tables.CacheWriter, query: marks.Query, positions: list[Position]
+) -> None:
+    """Empty the cache if it is obsolete, and record any missing baselines."""
+    try:
+        state = restores.read_state(query, positions)
+    except sqlite3.OperationalError as error:
+        tables.raise_unless_missing_table(error)
+        writer.create_tables()  # Release 0.5 has created only the other tables.
+        state = restores.read_state(lambda sql, params: [], positions)
+    writer.add_marks(marks.BASELINES, state.missing_baselines)
+    writer.has_replaced_data = state.is_writer_behind
+    if state.replaced_aliases:
+        baselines = {alias: schema_position(alias) for alias in state.replaced_aliases}
+        # A database may have been replaced while the caller was waiting for the write lock.
+        for position in positions:
+            baseline = baselines.get(position.alias, position)
+            if baseline.cluster != position.cluster:
+                # The marks must match the baseline. The next writer empties the cache again.
+                baselines[position.alias] = position
+            elif position.log_index < baseline.log_index:
+                writer.has_replaced_data = True
+        writer.reset(list(baselines.values()))
+
+
+def _allows_blind_write(query: marks.Query, positions: list[Position]) -> bool:
+    return not positions or restores.read_state(query, positions).allows_blind_write
+
+
 def _query_directly(replication: Replication, sql: str, params: Sequence[Any]) -> list[Any]:
     """Run a query that bypasses Django's query log and is left out of any replay."""
     return replication.capture.connection.rows(sql.replace("%s", "?"), params)
 
 
-def _read_marks(replication: Replication, bucket: int) -> list[Position]:
+def _read_marks(replication: Replication, bucket: int) -> tuple[list[Position], list[Position]]:
     try:
         return marks.read(partial(_query_directly, replication), bucket)
     except sqlite3.OperationalError as error:
         tables.raise_unless_missing_table(error)
-        return []
+        return [], []

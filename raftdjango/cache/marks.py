@@ -26,8 +26,13 @@ BUCKETS = 16384
 """The number of buckets. This number and the hash function are part of the stored format."""
 ALL_KEYS = -1
 """The bucket that applies to every key. `clear()` uses this bucket."""
+RESTORE_PENDING = -2
+BASELINES = -3
+"""No key belongs to `RESTORE_PENDING` or `BASELINES`. `restores.py` explains their marks."""
+_SELECT_ALL = "SELECT bucket, alias, cluster, log_index FROM raft_cache_position"
 _SELECT = "SELECT alias, cluster, log_index FROM raft_cache_position WHERE bucket = %s"
-_SELECT_FOR_READER = f"{_SELECT} UNION ALL {_SELECT}"
+_SELECT_RANGE = f"{_SELECT_ALL} WHERE bucket BETWEEN %s AND %s"
+_SELECT_FOR_READER = f"{_SELECT_ALL} WHERE bucket = %s UNION ALL {_SELECT_RANGE}"
 
 
 class MarkChanges(NamedTuple):
@@ -43,9 +48,24 @@ def bucket_of(key: str) -> int:
     return zlib.crc32(key.encode()) % BUCKETS
 
 
-def read(query: Query, bucket: int) -> list[Position]:
-    """Return the positions that a process must reach after it has read a key in this bucket."""
-    return [Position(*row) for row in query(_SELECT_FOR_READER, (bucket, ALL_KEYS))]
+def read(query: Query, bucket: int) -> tuple[list[Position], list[Position]]:
+    """Return the positions that a reader of this bucket must reach, and the announced restores."""
+    return _split_off_pending(query(_SELECT_FOR_READER, (bucket, RESTORE_PENDING, ALL_KEYS)))
+
+
+def read_restores(query: Query) -> tuple[dict[str, Position], list[Position]]:
+    """Return the baselines by alias, and the announced restores."""
+    baselines, pending = _split_off_pending(query(_SELECT_RANGE, (BASELINES, RESTORE_PENDING)))
+    return {baseline.alias: baseline for baseline in baselines}, pending
+
+
+def _split_off_pending(rows: Iterable[Mark]) -> tuple[list[Position], list[Position]]:
+    others: list[Position] = []
+    pending: list[Position] = []
+    for bucket, alias, cluster, log_index in rows:
+        positions = pending if bucket == RESTORE_PENDING else others
+        positions.append(Position(alias, cluster, log_index))
+    return others, pending
 
 
 def plan(query: Query, buckets: Iterable[int], positions: Sequence[Position]) -> MarkChanges:

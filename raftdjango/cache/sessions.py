@@ -38,6 +38,12 @@ def engine_of(key: object) -> SessionEngine | None:
     return None
 
 
+def session_key_prefix() -> str | None:
+    """Return the prefix of the keys of sessions, or None if there is no known prefix."""
+    _, prefix = _engine_and_key_prefix(settings.SESSION_ENGINE)
+    return prefix if prefix and isinstance(prefix, str) else None
+
+
 @cache
 def _engine_and_key_prefix(module_name: str) -> tuple[SessionEngine | None, object]:
     store = import_module(module_name).SessionStore

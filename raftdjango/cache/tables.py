@@ -21,6 +21,7 @@ from django.db import OperationalError
 
 from raftdjango.cache import marks
 from raftdjango.cache.eviction import Eviction
+from raftdjango.cache.options import Options
 from raftdjango.system_tables.cache import CLEAR_SQL, SCHEMA
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
     from django.db.backends.utils import CursorWrapper
 
-    from raftdjango.cache.options import Options
+    from raftdjango.transaction.positions import Position
 
 SELECT_VALUE = (
     "SELECT value FROM raft_cache "
@@ -112,6 +113,8 @@ class CacheWriter:
         self.read_buckets: set[int] = set()
         """The buckets of the keys on which the operation's result depends (see `marks.py`)."""
         self.written_buckets: set[int] = set()
+        self.has_replaced_data = False
+        """Whether the caller still sees data that a restore has replaced (see `restores.py`)."""
 
     def begin(self) -> None:
         """Acquire the write lock, and create the tables if they do not exist."""
@@ -221,6 +224,36 @@ class CacheWriter:
         with self._cursor.db.replication.as_statements():
             self._query(CLEAR_SQL)
         self._query("DELETE FROM raft_cache_usage WHERE namespace = %s")
+
+    def reset(self, baselines: Sequence[Position]) -> None:
+        """Empty every namespace, and replace all marks of the baselines' databases."""
+        for writer in self._for_each_namespace():
+            writer.remove_all()
+        for baseline in baselines:
+            sql = "DELETE FROM raft_cache_position WHERE alias = %s"
+            self._cursor.execute(sql, [baseline.alias])
+        self.add_marks(marks.BASELINES, baselines)
+        self.add_marks(marks.ALL_KEYS, baselines)
+
+    def discard_values(self, session_prefix: str | None) -> None:
+        """Delete the entries of every namespace, except for sessions and pinned entries."""
+        self.mark_all_keys()
+        sql = f"{CLEAR_SQL} AND written < %s AND NOT ifnull(instr(name, %s), 0)"
+        for writer in self._for_each_namespace():
+            with self._cursor.db.replication.as_statements():
+                writer._query(sql, now() + PIN_OFFSET_S / 2, session_prefix)
+            writer._recount()
+
+    def _for_each_namespace(self) -> list[CacheWriter]:
+        # Always include this namespace. Clearing it advances the schema version even if it is
+        # empty, so the applier rejects the blind writes that were planned before.
+        rows = self._query("SELECT %s UNION SELECT namespace FROM raft_cache_usage")
+        return [CacheWriter(self._cursor, Options(name, self._max_bytes)) for (name,) in rows]
+
+    def add_marks(self, bucket: int, positions: Sequence[Position]) -> None:
+        """Add positions to a bucket, and keep its other marks."""
+        rows: list[marks.Mark] = [(bucket, *position) for position in positions]
+        self.change_marks(marks.MarkChanges(deleted=rows, inserted=rows))
 
     def mark_all_keys(self) -> None:
         """Treat this write as an invalidation of every key (see `marks.py`)."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftcore.types import Role
+from raftdjango.conf import is_cache_only
 from raftdjango.node.archiving.archiver import Archiver
 from raftdjango.node.archiving.feed import Feed, remove_entry_metadata
 from raftdjango.node.context import Components
@@ -90,9 +91,10 @@ class Group:
         self._healer.is_corruption_shared = self.comparer.is_corruption_shared
         self._feed: Feed | None = None
         self._archiver: Archiver | None = None
-        if retained.is_from_snapshot or not state.settings.archive:
+        is_archived = state.settings.archive and not is_cache_only(state.name)
+        if retained.is_from_snapshot or not is_archived:
             remove_entry_metadata(state.directory)
-        if state.settings.archive:
+        if is_archived:
             self._feed = Feed(state, lambda: member_clocks(state.peers))
             self._archiver = Archiver(state, self._feed, self.comparer, raft)
         self.activity = ActivityExchange(state, raft.locks, retained.activity)

@@ -20,6 +20,8 @@ implement the operations and are grouped by subject:
     maintenance.py   the nightly Celery tasks
     media.py         raftfiles
 
+`site_databases.py` tells them which databases hold the cache and the uploaded files.
+
 These modules run in the command's own process, not in the raftnode. They print nothing, and report
 failures by raising `OperationAborted` with a message for the operator.
 """

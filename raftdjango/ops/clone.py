@@ -32,11 +32,19 @@ from raftdjango.applier import (
 )
 from raftdjango.applier.restoring import copy_into
 from raftdjango.client.local_database import connect_read_only
-from raftdjango.conf import DEFAULT_URL, database_path, get_settings, group_of, replicated_aliases
+from raftdjango.conf import (
+    DEFAULT_URL,
+    database_path,
+    get_settings,
+    group_of,
+    is_cache_only,
+    replicated_aliases,
+)
 from raftdjango.data_dir import known_addresses, layout
 from raftdjango.data_dir.database_marker import recorded_database
 from raftdjango.data_dir.identity import Identity, open_identity
 from raftdjango.fileio import durable, unsynced
+from raftdjango.fileio.progress import no_progress
 from raftdjango.models import LockPlace
 from raftdjango.node.database.quarantine import is_lost, quarantine_database
 from raftdjango.node.database.stored_state import read_stored_state
@@ -94,6 +102,8 @@ def check_has_data(cloned_databases: Mapping[str, Path | None]) -> None:
     """
     settings = get_settings()
     for alias, path in cloned_databases.items():
+        if is_cache_only(group_of(alias)):
+            continue
         existed_before = recorded_database(settings.group_dir(group_of(alias)))
         if path is None and (existed_before or not any(cloned_databases.values())):
             raise OperationAborted(
@@ -234,6 +244,24 @@ def make_database(
         make_cluster_database(new_database, prepared, page_size_reference, group_of(alias))
     remove_database(prepared)
     return new_database
+
+
+def make_empty_database(alias: str, directory: Path) -> Path:
+    """Build a database without tables for a new cluster, and return its path."""
+    source = directory / "empty"
+    copy_cloned_database(alias, None, source, no_progress)
+    new_database = make_database(alias, source, directory, no_progress)
+    remove_database(source)
+    return new_database
+
+
+def recreate_empty(alias: str) -> None:
+    """Replace one database with an empty single-node cluster, and keep the replaced files."""
+    with work_directory() as directory:
+        new_database = make_empty_database(alias, directory)
+        start_new_cluster(get_settings(), group_of(alias), new_database)
+        label = f"before-recovery-{datetime.now(UTC):%Y%m%d-%H%M%S%f}"
+        _replace_database(database_path(alias), new_database, label)
 
 
 def replace_files(new_databases: Mapping[str, Path]) -> list[Path]:

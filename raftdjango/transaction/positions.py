@@ -42,6 +42,7 @@ REMEMBER_APPLIED_S = 1.0
 
 _CLUSTER = "lower(hex(substr(cluster_id, 1, 6)))"
 _SELECT_APPLIED = f"SELECT {_CLUSTER}, applied_index FROM main.{STATE}"  # noqa: S608
+_SELECT_SCHEMA_VERSION = f"SELECT {_CLUSTER}, schema_version FROM main.{STATE}"  # noqa: S608
 # Ignore the entries that change no data. Otherwise, a transaction's snapshot could seem outdated
 # even though the transaction holds the write lock.
 _SELECT_LAST_WRITE = (
@@ -106,6 +107,11 @@ def current_positions(aliases: Iterable[str]) -> list[Position]:
     """
     positions = (_query_position(alias, _SELECT_LAST_WRITE) for alias in aliases)
     return [position for position in positions if position.log_index]
+
+
+def schema_position(alias: str) -> Position:
+    """Return the position of the last restore or schema change that this thread can see."""
+    return _query_position(alias, _SELECT_SCHEMA_VERSION)
 
 
 def _query_position(alias: str, sql: str) -> Position:

@@ -10,6 +10,7 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from raftdjango.conf import is_cache_only
 from raftdjango.entries import member_name
 from raftdjango.node.context import Component
 from raftdjango.node.members.versions import version_warnings
@@ -185,6 +186,9 @@ class MemberReports(Component):
                 row["heard_ms"] = 0
         self._clear_deposed_leader_roles(status, others)
         status["last_backup"] = self._audit_trail.latest("backup")
+        if is_cache_only(self._state.name):
+            # A manual backup must not make Prometheus expect further backups of the cache.
+            status["last_backup"] = None
         status["last_alert"] = self._audit_trail.latest_alert()
         status["last_comparison"] = self._audit_trail.latest("comparison")
         status["health"] = summarize(status)

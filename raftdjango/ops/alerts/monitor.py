@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
-from raftdjango.conf import get_settings, group_of, replicated_aliases
+from raftdjango.conf import get_settings, group_of, is_cache_only, replicated_aliases
 from raftdjango.node.status.audit_trail.files import new_event, submit_event, wall_time
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts.mail import send_to_admins
@@ -138,6 +138,8 @@ def _find_overdue_backups(overviews: list[Overview]) -> dict[str, float | None]:
         return {}
     overdue = {}
     for overview in overviews:
+        if is_cache_only(group_of(overview.alias)):
+            continue
         events = read_audit_trail(overview.alias)
         backup_times = [event.time for event in events if event.kind == "backup"]
         if last_backup := overview.status.get("last_backup"):

@@ -12,7 +12,13 @@ from django.utils.translation import gettext
 
 from raftdjango.applier import copy_database, open_for_editing, open_snapshot, remove_database
 from raftdjango.client.local_database import local_state
-from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
+from raftdjango.conf import (
+    backed_up_aliases,
+    database_path,
+    get_settings,
+    group_of,
+    replicated_aliases,
+)
 from raftdjango.consistency import linearizable
 from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.fileio import unsynced
@@ -183,12 +189,12 @@ def _check_target(target: Path) -> None:
 
 
 def backup_order() -> Iterator[str]:
-    """Yield the alias of each replicated database when it is ready to be backed up.
+    """Yield the alias of each database that needs a backup, when it is ready for the backup.
 
     The database of shard keys comes last, so that its backup contains the key of every row in the
     backups of the shards.
     """
-    aliases = replicated_aliases()
+    aliases = backed_up_aliases()
     yield from (alias for alias in aliases if alias != KEYS_ALIAS)
     if KEYS_ALIAS in aliases:
         # This machine may have received a row in a shard before the row's shard key, so catch up

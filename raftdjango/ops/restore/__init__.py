@@ -30,6 +30,7 @@ These modules are used during execution:
 
     pending.py          uploads a file to the members and commits the entry that installs it
     undo.py             creates the undo point
+    caches.py           empties the caches that are in other databases
 
 `rehearsal.py` is the nightly test of a restore. `ops/missing_rows/` finds and writes the rows for
 `--missing-rows`.

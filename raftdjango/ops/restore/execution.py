@@ -11,7 +11,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.missing_rows.writing import RowWriter
-from raftdjango.ops.restore import empty_machine
+from raftdjango.ops.restore import caches, empty_machine
 from raftdjango.ops.restore.plan import (
     AwaitClusterPlan,
     MissingRowsPlan,
@@ -77,10 +77,12 @@ def _replace_databases(plan: ReplacementPlan, listener: RestoreListener) -> None
             if alias != KEYS_ALIAS:
                 undo_point = _create_undo_point(alias, replacement.pending, listener)
             listener.begin("Replacing the database")
+            caches.announce_restore(alias)
             index = replacement.pending.commit(digest)
             restored_aliases.append(alias)
             listener.database_replaced(replacement.preview, index, failures)
             _report_undo(alias, undo_point, index, listener)
+    caches.empty_caches(restored_aliases, listener)
 
 
 def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> None:
@@ -90,7 +92,11 @@ def _write_missing_rows(plan: MissingRowsPlan, listener: RestoreListener) -> Non
     # The scratch databases can be large, so delete them as soon as the rows have been written.
     with plan.scratch_copies:
         undo_point = _create_undo_point(alias, plan.pending, listener)
-        written = RowWriter(alias, plan.rows).write(listener.step("Writing the rows"))
+        try:
+            written = RowWriter(alias, plan.rows).write(listener.step("Writing the rows"))
+        finally:
+            # A large restore takes several transactions, so even a failure may have written rows.
+            caches.discard_cached_values(listener)
     names = ", ".join(
         escape_unprintable(table.name) for table in plan.rows.tables if table.restored
     )

@@ -73,6 +73,12 @@ class RestoreListener(SourceListener, Protocol):
     def rows_written(self, alias: str, written: WriteResult) -> None:
         """Report that the missing rows have been committed."""
 
+    def cache_cleared(self, alias: str) -> None:
+        """Report that the cached values in a database have been deleted."""
+
+    def cache_not_cleared(self, alias: str, error: Exception) -> None:
+        """Report that the cached values in a database could not be deleted."""
+
     def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
         """Report the restore point in the archive that can be used to undo the restore."""
 

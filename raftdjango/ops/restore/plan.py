@@ -185,7 +185,7 @@ def _plan_all_databases(
 ) -> ReplacementPlan:
     # Restore the shard keys first. Otherwise, a key that already has rows in a restored shard
     # could be treated as a new key.
-    aliases = sorted(replicated_aliases(), key=lambda alias: alias != KEYS_ALIAS)
+    aliases = sorted(request.source.aliases, key=lambda alias: alias != KEYS_ALIAS)
     if not any(has_project_tables(database_path(alias)) for alias in aliases):
         request = replace(request, timeout_s=max(request.timeout_s, CLUSTER_FORMATION_TIMEOUT_S))
         _wait_for_cluster(request)
@@ -324,9 +324,13 @@ def _plan_new_cluster(
     if settings.node_id != first_node_id:
         return AwaitClusterPlan(node_id=settings.node_id, first_node_id=first_node_id)
 
-    aliases = replicated_aliases()
+    aliases = request.source.aliases
     reader = SourceReader(request.source, Scope.NEW_CLUSTER, aliases)
-    databases = {}
+    databases = {
+        alias: clone.make_empty_database(alias, directory)
+        for alias in replicated_aliases()
+        if alias not in aliases
+    }
     for alias in aliases:
         listener.database_started(alias)
         with annotate_errors(alias), reader.open(alias, listener) as file:

@@ -12,7 +12,7 @@ from django.utils.translation import gettext
 from raftdjango.applier import open_database, remove_database
 from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.archive import ArchiveError, open_archive
-from raftdjango.conf import group_of, replicated_aliases
+from raftdjango.conf import backed_up_aliases, group_of
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups.replay import Replay, back_up_as_of, describe_skipped_files, replay_to
@@ -30,7 +30,7 @@ def rehearse_all() -> dict[str, int]:
     """
     indexes = {}
     failures = []
-    for alias in replicated_aliases():
+    for alias in backed_up_aliases():
         try:
             indexes[alias] = rehearse(alias, open_archive(group_of(alias)))
         except (ArchiveError, OperationAborted) as error:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raftdjango.conf import backed_up_aliases
+
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
@@ -19,6 +21,13 @@ class Source:
     """The location of the archive, or None to use the `ARCHIVE` setting."""
     timeline: str = ""
     """The value of `--timeline`: the name of a timeline or a prefix of that name."""
+    excluded_aliases: tuple[str, ...] = ()
+    """The databases that `--exclude` names."""
+
+    @property
+    def aliases(self) -> list[str]:
+        """The databases to read if the command covers the whole site."""
+        return [alias for alias in backed_up_aliases() if alias not in self.excluded_aliases]
 
 
 @dataclass(frozen=True, kw_only=True)

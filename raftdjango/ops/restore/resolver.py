@@ -107,7 +107,7 @@ from django.utils.translation import gettext
 
 from raftdjango.archive import ArchiveError
 from raftdjango.archive.reader import TimelineSelector, describe_timelines, has_writes, is_blank
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import backed_up_aliases
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.restore.sites import Site, SiteCatalog
@@ -139,7 +139,7 @@ def scope_for_one_database(alias: str, timeline_name: str) -> Scope:
     """
     if timeline_name:
         return Scope.DATABASE
-    if len(replicated_aliases()) == 1:
+    if len(backed_up_aliases()) == 1:
         return Scope.RESTORE_SITE
     if not local_cluster.has_tables(alias):
         return Scope.DATABASE
@@ -173,7 +173,8 @@ class TimelineResolver:
         """Return the timelines to read for one database, oldest first (step 2)."""
         catalog = self._catalog
         site = self._site
-        if catalog is None or site is None:
+        # The catalog omits a database that is reserved for the cache.
+        if catalog is None or site is None or alias not in catalog.timelines:
             return _choose_for_database(alias, archive, self._timeline_name, site_has_data=False)
         if site is catalog.local:
             site_has_data = site.is_used or bool(site.seeded_aliases)

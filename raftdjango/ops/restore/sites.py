@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.archive import Timeline, open_archive
 from raftdjango.archive.reader import has_data, has_writes, is_blank, main_group
-from raftdjango.conf import group_of, replicated_aliases
+from raftdjango.conf import backed_up_aliases, group_of
 from raftdjango.ops.restore import local_cluster
 from raftdjango.shards.databases import KEYS_ALIAS
 
@@ -87,7 +87,7 @@ class SiteCatalog:
 
     def __init__(self, location: str | None, *, ignore_local: bool) -> None:
         """List the archive's timelines. If `ignore_local` is true, leave the local site empty."""
-        aliases = {group_of(alias): alias for alias in replicated_aliases()}
+        aliases = {group_of(alias): alias for alias in backed_up_aliases()}
         self.main_alias = aliases[main_group(aliases)]
         self._archives = {alias: open_archive(group, location) for group, alias in aliases.items()}
         self.location_label = self._archives[self.main_alias].location.label

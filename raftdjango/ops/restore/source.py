@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import os
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftdjango.archive import open_archive
+from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of
 from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
 from raftdjango.ops.backups.storage import downloaded, find_storage
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import restore_points
 from raftdjango.ops.restore.nightly_files import newest_file
 from raftdjango.ops.restore.resolver import Scope, TimelineResolver
+from raftdjango.ops.site_databases import excludable_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -53,6 +55,24 @@ class SourceReader:
     @contextmanager
     def open(self, alias: str, listener: SourceListener) -> Iterator[SourceFile]:
         """Yield the file for a database. A downloaded or replayed file is deleted afterwards."""
+        is_excludable = self._covers_all_databases and alias in excludable_aliases()
+        advice = (
+            f"If the database {alias} was added to the site after the backup or restore point, "
+            f"run the command again with --exclude {alias}."
+        )
+        with ExitStack() as resources:
+            try:
+                file = resources.enter_context(self._open(alias, listener))
+            except (OperationAborted, ArchiveError) as error:
+                if not is_excludable:
+                    raise
+                raise OperationAborted(f"{error}\n{advice}") from error
+            if is_excludable and not os.path.exists(file.path):  # noqa: PTH110
+                raise OperationAborted(f"{file.name} does not exist or is not accessible. {advice}")
+            yield file
+
+    @contextmanager
+    def _open(self, alias: str, listener: SourceListener) -> Iterator[SourceFile]:
         source = self._source
         if source.as_of:
             with scratch_directory() as directory:

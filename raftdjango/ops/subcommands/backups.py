@@ -43,6 +43,7 @@ from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.restore_points import parse_target
 from raftdjango.ops.restore.source import SourceReader, database_backup_path, scratch_directory
+from raftdjango.ops.site_databases import excludable_aliases, omits_uploads
 from raftdjango.ops.subcommands import backup_text
 from raftdjango.ops.subcommands.formatting import format_size, shell_quote
 from raftdjango.ops.subcommands.operation import (
@@ -69,6 +70,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.subcommands.operation import Dialog, Offer
 
 STANDARD_OUTPUT = "-"
+STALE_SUFFIX = "-possibly-stale"
 DOWNLOAD_BYTES_MAX = 100 * 1024 * 1024
 """Maximum size of a database that can be downloaded from the admin. Backing up a larger database
 would exceed the web server's request timeout."""
@@ -96,6 +98,14 @@ STORAGE = Argument(
     "--storage",
     metavar="ALIAS",
     help="Alias of the storage in STORAGES that holds the file. Defaults to the local disk.",
+)
+EXCLUDE = Argument(
+    "--exclude",
+    action="append",
+    default=[],
+    metavar="ALIAS",
+    help="Do not read this database of uploaded files or cache entries, for example because the "
+    "backup predates it. Can be used multiple times.",
 )
 _OPTION_DEPENDENCIES = {
     "archive": "as_of",
@@ -159,12 +169,21 @@ class FileOperation(Operation):
             raise UsageError("--as-of must not be empty. Specify a time.")
         if options.all and self._has_single_database_option():
             raise UsageError(INCOMPATIBLE_WITH_ALL)
+        self._check_exclusions()
         values = vars(options)
         for option, required in _OPTION_DEPENDENCIES.items():
             if values.get(option) and not values.get(required):
                 if required == "file":
                     raise UsageError(f"{_format_flag(option)} requires a file name.")
                 raise UsageError(f"{_format_flag(option)} requires {_format_flag(required)}.")
+
+    def _check_exclusions(self) -> None:
+        for alias in self.source.excluded_aliases:
+            if alias not in excludable_aliases():
+                raise UsageError(
+                    f"{alias} cannot be excluded, because it is not a separate database for "
+                    "uploaded files or a cache. Correct or remove --exclude."
+                )
 
     def _has_single_database_option(self) -> bool:
         """Return whether any of the given options makes sense only for a single database."""
@@ -199,6 +218,7 @@ class FileOperation(Operation):
             as_of=options.as_of,
             archive=options.archive,
             timeline=options.timeline,
+            excluded_aliases=tuple(getattr(options, "exclude", ())),
         )
 
 
@@ -223,6 +243,7 @@ class Backup(FileOperation):
         STORAGE,
     )
     works_on_replica = True
+    skips_cache = True
     interrupt_message = NOTHING_CHANGED
     button = Button(
         label=_("Download a backup"),
@@ -230,6 +251,7 @@ class Backup(FileOperation):
             "Your browser will download a verified backup of the database on the machine that "
             "serves this page. The backup is an ordinary SQLite file that contains all data, "
             "including sessions and password hashes. To restore it, run '%(restore)s'."
+            "%(note)s"
         ),
         position=90,
         permission="backup_cluster",
@@ -420,14 +442,21 @@ class Backup(FileOperation):
         is_diverged_or_corrupt = status.get("differs") or status.get("damage")
         if overview.is_local and is_diverged_or_corrupt:
             return
-        if not _is_too_large_to_download(overview.alias):
-            yield cls.offer(restore=raftctl("restore FILE", overview.alias))
+        if is_too_large_to_download(overview.alias):
+            return
+        note = ""
+        if omits_uploads(overview.alias):
+            note = " " + gettext(
+                "The uploaded files are not included. To back up the whole site, run "
+                "'manage.py raftctl backup DIRECTORY --all'."
+            )
+        yield cls.offer(restore=raftctl("restore FILE", overview.alias), note=note)
 
     def run_in_admin(self) -> AdminResult:
         alias = self.alias
         database = database_path(alias)
         warning = catch_up_for_backup(alias, timeout_s=self.options.timeout)
-        if _is_too_large_to_download(alias):
+        if is_too_large_to_download(alias):
             raise OperationAborted(
                 gettext(
                     "The database is too large to download from the admin (the limit is "
@@ -446,7 +475,7 @@ class Backup(FileOperation):
             alias, index, "a file downloaded from the admin", asked_by=self.options.asked_by
         )
         # A download shows no page, so the name has to carry the warning.
-        filename = f"{alias}-{index}{'-possibly-stale' if warning else ''}.sqlite3"
+        filename = f"{alias}-{index}{STALE_SUFFIX if warning else ''}.sqlite3"
         message = gettext("The backup %(name)s was downloaded.") % {"name": filename}
         if warning:
             message = f"{message} {warning}"
@@ -463,9 +492,10 @@ def _create_backup_directory(directory: Path) -> None:
         ) from error
 
 
-def _is_too_large_to_download(alias: str) -> bool:
+def is_too_large_to_download(*aliases: str) -> bool:
+    """Return whether these databases together exceed the limit for a download from the admin."""
     try:
-        return database_path(alias).stat().st_size > DOWNLOAD_BYTES_MAX
+        return sum(database_path(alias).stat().st_size for alias in aliases) > DOWNLOAD_BYTES_MAX
     except OSError:
         # Leave it to `back_up()` to report the error.
         return False
@@ -520,6 +550,7 @@ class History(Operation):
         ALL_DATABASES,
     )
     works_on_replica = True
+    skips_cache = True
     interrupt_message = NOTHING_CHANGED
 
     def run(self) -> None:

@@ -15,7 +15,14 @@ from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import node_stopped
 from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.subcommands.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
+from raftdjango.ops.subcommands.backups import (
+    ARCHIVE,
+    AS_OF,
+    EXCLUDE,
+    STORAGE,
+    TIMELINE,
+    FileOperation,
+)
 from raftdjango.ops.subcommands.operation import YES, Argument
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.text.times import parse_index
@@ -52,6 +59,7 @@ class Clone(FileOperation):
             help="Node that provides the data to the other nodes. Defaults to the node with the "
             "lowest ID in NODES.",
         ),
+        EXCLUDE,
         AS_OF,
         ARCHIVE,
         TIMELINE,
@@ -121,7 +129,7 @@ class Clone(FileOperation):
         is_directory = False
         if get_settings().node_id == first_node:
             is_file, is_directory = self._inspect_backup()
-        has_several_databases = len(self.aliases) > 1
+        has_several_databases = len(self.source.aliases) > 1
         is_single_database_source = self._has_timeline_or_index() or is_file
         if has_several_databases and is_single_database_source:
             raise UsageError(
@@ -157,15 +165,22 @@ class Clone(FileOperation):
         """Create the new site's database files in `directory`, and return their paths by alias."""
         if self.options.file or self.options.as_of:
             return self._create_from_backup_or_archive(directory)
+        if self.options.exclude:
+            raise UsageError("--exclude requires a backup or --as-of.")
         return self._create_from_cloned_disk(cloned_files, directory)
 
     def _create_from_backup_or_archive(self, directory: Path) -> dict[str, Path]:
-        all_aliases = self.aliases if self.options.all else ()
+        all_aliases = self.source.aliases if self.options.all else ()
         reader = SourceReader(self.source, Scope.READ_SITE, all_aliases)
         printer = SourcePrinter(self.dialog, self.result)
         new_files = {}
         for alias in self.aliases:
             self.result[alias] = {}
+            if alias not in self.source.aliases:
+                new_files[alias] = clone.make_empty_database(alias, directory)
+                self.result[alias]["source"] = None
+                self.dialog.say(f"Database {alias} will start empty.")
+                continue
             with reader.open(alias, printer) as file:
                 progress = self.dialog.step("Checking the file")
                 new_files[alias] = clone.make_database(alias, file.path, directory, progress)

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
 from django.core.management.color import no_style
 
 from raftdjango.archive import ArchiveError
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import backed_up_aliases, replicated_aliases
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.site_databases import omits_uploads
 
 if TYPE_CHECKING:
     from argparse import Action
@@ -172,6 +173,8 @@ class Operation:
     """The subcommand's own arguments. `--json`, `--database` and `--timeout` are always added."""
     unsupported_options: ClassVar[Sequence[UnsupportedOption]] = ()
     works_on_replica: ClassVar[bool] = False
+    skips_cache: ClassVar[bool] = False
+    """Whether the operation ignores a database that is reserved for the cache, unless named."""
     needs_settings: ClassVar[bool] = True
     """Whether the operation requires complete settings. If False, system checks are skipped."""
     interrupt_message: ClassVar[str] = (
@@ -200,7 +203,9 @@ class Operation:
     @property
     def aliases(self) -> list[str]:
         """The database selected with `--database`, or all replicated databases by default."""
-        return [self.alias] if self.options.database else replicated_aliases()
+        if self.options.database:
+            return [self.alias]
+        return backed_up_aliases() if self.skips_cache else replicated_aliases()
 
     def sub_operation(self, operation_class: type[T], alias: str, **overrides: Any) -> T:
         """Create another operation that inherits this operation's dialog and options."""
@@ -229,12 +234,14 @@ class Operation:
         """Warn if the project has several databases but the operation covers only the default."""
         database_count = len(replicated_aliases())
         command = self.command_for_all
-        if database_count == 1 or command is None or self.options.verbosity < 1:
+        if len(self.aliases) == 1 or command is None or self.options.verbosity < 1:
             return
         if command:
             advice = f"To include all databases, run: manage.py raftctl {command}"
         else:
             advice = "Use --database to select a different database."
+        if omits_uploads(self.alias):
+            advice = f"The uploaded files are not included. {advice}"
         self.dialog.warn(
             f"This command applies only to database {self.alias}, but the project has "
             f"{database_count} replicated databases. {advice}"

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from raftdjango.conf import get_settings, raftctl
+from raftdjango.conf import get_settings, group_of, is_cache_only, raftctl
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.node.status.summary import SERVING_STATES, SILENT_STATES
+from raftdjango.ops.clone import recreate_empty
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import (
@@ -268,12 +269,13 @@ class Recover(Operation):
 
     def run(self) -> None:
         with node_stopped():
-            progress = self.dialog.step("Checking the database")
-            states = [read_surviving_state(alias, progress) for alias in self.aliases]
+            states, lost_caches = self._read_states()
             check_others_are_down(states)
             self._confirm_recovery(states)
             self.dialog.begin("Recovering")
             old_logs = [recover(state) for state in states]
+            for alias in lost_caches:
+                recreate_empty(alias)
             for alias in self.aliases:
                 record_event(
                     alias, "restore", f"A new cluster was recovered from {get_settings().node_id}."
@@ -292,6 +294,22 @@ class Recover(Operation):
             "that it has an empty DATA_DIR and no database file, and run 'manage.py raftnode "
             "--join' on that machine."
         )
+
+    def _read_states(self) -> tuple[list[SurvivingState], list[str]]:
+        """Return the states of the usable databases, and the aliases of any unusable caches."""
+        progress = self.dialog.step("Checking the database")
+        states = []
+        lost_caches = []
+        for alias in self.aliases:
+            try:
+                states.append(read_surviving_state(alias, progress))
+            except OperationAborted:
+                # Without another database, there is no list of members to check.
+                if self.options.database or not is_cache_only(group_of(alias)):
+                    raise
+                lost_caches.append(alias)
+                self.dialog.say(f"Database {alias} is missing or unusable, and will start empty.")
+        return states, lost_caches
 
     def _confirm_recovery(self, states: Sequence[SurvivingState]) -> None:
         """Show how recent this machine's data is, and ask for confirmation."""

@@ -184,7 +184,7 @@ class RestorePrinter(SourcePrinter):
         )
 
     def database_created(self, alias: str, index: int) -> None:
-        self._results[alias]["index"] = index
+        self._results.setdefault(alias, {})["index"] = index
 
     def rows_written(self, alias: str, written: WriteResult) -> None:
         index = written.indexes[0]
@@ -196,6 +196,18 @@ class RestorePrinter(SourcePrinter):
         self._dialog.say(" ".join(sentences))
         if written.altered:
             self._dialog.say(f"Triggers changed the values of {written.altered:,} of these rows.")
+
+    def cache_cleared(self, alias: str) -> None:
+        self._dialog.say(f"The cached values in database {alias} were deleted.")
+
+    def cache_not_cleared(self, alias: str, error: Exception) -> None:
+        self._dialog.warn(
+            f"The cache in database {alias} could not be emptied, so it may contain values from "
+            f"before the restore. {sentence(error)} When that database accepts writes again, "
+            'run:\n    manage.py shell -c "from django.core.cache import caches; '
+            '[cache.clear() for cache in caches.all()]"',
+            is_error=True,
+        )
 
     def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
         if not undo.is_archived:

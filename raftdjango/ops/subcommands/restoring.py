@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftdjango.conf import database_path
+from raftdjango.conf import database_path, replicated_aliases
 from raftdjango.ops.adoption.in_place import adopt_in_place, is_unadopted_own_file, needs_adopting
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore.execution import execute
 from raftdjango.ops.restore.plan import plan_restore
 from raftdjango.ops.restore.request import RestoreRequest
-from raftdjango.ops.subcommands.backups import ARCHIVE, AS_OF, STORAGE, TIMELINE, FileOperation
+from raftdjango.ops.site_databases import omits_uploads
+from raftdjango.ops.subcommands.backups import (
+    ARCHIVE,
+    AS_OF,
+    EXCLUDE,
+    STORAGE,
+    TIMELINE,
+    FileOperation,
+)
 from raftdjango.ops.subcommands.formatting import shell_quote
 from raftdjango.ops.subcommands.operation import YES, Argument, Operation
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
@@ -57,6 +65,7 @@ class Restore(FileOperation):
             help="With --missing-rows, assume that the data migrations applied since the backup "
             "either do not touch these tables or convert each row independently of other rows.",
         ),
+        EXCLUDE,
         HOLD_TASKS,
         AS_OF,
         ARCHIVE,
@@ -64,6 +73,7 @@ class Restore(FileOperation):
         STORAGE,
         YES,
     )
+    skips_cache = True
     interrupt_message = (
         f"{Operation.interrupt_message} To finish an incomplete restore, run the command again."
     )
@@ -104,6 +114,8 @@ class Restore(FileOperation):
             raise UsageError(
                 "--hold-tasks cannot be combined with --missing-rows, which does not restore tasks."
             )
+        if options.exclude and not options.all:
+            raise UsageError("--exclude requires --all.")
         self.check_usage()
         return RestoreRequest(
             source=self.source,
@@ -137,17 +149,20 @@ class Adopt(Operation):
         STORAGE,
         YES,
     )
+    skips_cache = True
 
     @property
     def command_for_all(self) -> str | None:
-        return None if self.options.file is None else ""
+        if self.options.file is None:
+            return None
+        return "restore DIRECTORY --all" if omits_uploads(self.alias) else ""
 
     def run(self) -> None:
         file = self.options.file
         restore = self.sub_operation(Restore, self.alias)
         restore.check_usage()
         if file is None:
-            self._adopt_in_place(self.aliases)
+            self._adopt_in_place([self.alias] if self.options.database else replicated_aliases())
         elif self.options.storage is None and is_unadopted_own_file(self.alias, Path(file)):
             self._adopt_in_place([self.alias])
         else:

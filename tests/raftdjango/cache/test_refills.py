@@ -318,7 +318,7 @@ def test_a_bucket_keeps_only_its_highest_position(cache):
         write_at(FAR_AHEAD._replace(log_index=index), lambda: cache.set("key", 1))
         if index == 2:
             assert query("SELECT max(log_index) FROM raft_cache_position") == [(3,)]
-    assert query("SELECT log_index FROM raft_cache_position") == [(4,)]
+    assert query("SELECT log_index FROM raft_cache_position WHERE bucket >= 0") == [(4,)]
 
 
 def test_a_transaction_marks_all_its_keys_again_in_one_commit(cache):
@@ -330,4 +330,7 @@ def test_a_transaction_marks_all_its_keys_again_in_one_commit(cache):
         commits = proposer.commit_count
     assert proposer.commit_count == commits + 1
     index = connections["default"].replication.last_index
-    assert query("SELECT log_index FROM raft_cache_position") == [(index,), (index,)]
+    assert query("SELECT log_index FROM raft_cache_position WHERE bucket >= 0") == [
+        (index,),
+        (index,),
+    ]

@@ -8,6 +8,8 @@ from unittest.mock import Mock
 import pytest
 from django.db import connections
 
+from raftdjango.cache.database import CacheDatabase
+from raftdjango.cache.options import parse_options
 from raftdjango.entries import WriteSet, decode_command
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.archiving import other_timelines
@@ -167,3 +169,24 @@ def test_a_database_for_only_the_cache_can_be_restored(use_cache, site, tmp_path
         tables = existing_transient_tables(prepared)
         assert bool(tables) == was_used
         assert not any(prepared.execute(f"SELECT * FROM {table}").fetchall() for table in tables)
+
+
+def test_restoring_rows_keeps_only_sessions_and_locks(cache, settings):
+    settings.SESSION_ENGINE = "django.contrib.sessions.backends.cache"
+    session_key = "django.contrib.sessions.cacheabc"
+    cache.add(session_key, {"user": 1})
+    cache.set("page", 1)
+    with cache.lock("job") as lock:
+        in_other_namespace().discard_values()
+        assert lock.owned()
+    assert cache.keys("*") == [session_key]
+
+
+def test_a_restore_empties_every_namespace(cache):
+    cache.set("page", 1)
+    in_other_namespace().finish_restore(["default"])
+    assert cache.get("page") is None
+
+
+def in_other_namespace():
+    return CacheDatabase("other", parse_options({"NAMESPACE": "unused"}))

@@ -22,6 +22,7 @@ EXCEPTIONS = {
     "raftdjango/fileio/modes.py:create_private": "SQLite syncs the directory at the first write.",
     "raftdjango/node/database/integrity_check.py:lower_priority": "Writes to /proc.",
     "raftdjango/node/raft/watermarks.py:__init__": "Wraps a descriptor from `unsynced.py`.",
+    "raftdjango/admin/site_backup.py": "Writes only to a temporary file.",
     "raftdjango/archive/writing.py:write_base": "Wraps a temporary file.",
     "raftdjango/init/requirements/wheels.py:_pack": "Writes to memory.",
     "raftdjango/ops/deploy/machine.py:_zip_remote_package": "Writes to memory.",

@@ -22,7 +22,7 @@ from tests.raftdjango.management.commands.test_raftctl import raftctl
 def test_backup_download_advice_names_the_database() -> None:
     (offer,) = backups.Backup.offers(Overview("other", status(), "n1"))
     assert offer.effect.endswith("raftctl restore FILE --database other'.")
-    fakes = {"catch_up_for_backup": mock.DEFAULT, "_is_too_large_to_download": lambda alias: True}
+    fakes = {"catch_up_for_backup": mock.DEFAULT, "is_too_large_to_download": lambda alias: True}
     with (
         mock.patch.multiple(backups, **fakes),
         pytest.raises(

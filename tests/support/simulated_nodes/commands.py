@@ -25,6 +25,7 @@ def run_command(machine: Machine, function, *arguments, **options):
             "group_of": lambda alias: alias,
             "database_path": machine.databases.get,
             "replicated_aliases": lambda: list(machine.databases),
+            "backed_up_aliases": lambda: list(machine.databases),
             "starter_for": lambda alias: None,
             "node_client": lambda alias: stack.enter_context(
                 closing(machine.cluster.client(machine.name, alias))

@@ -26,6 +26,10 @@ def set_price(value):
     Account.objects.update_or_create(name="price", defaults={"balance": value})
 
 
+def delete_price():
+    Account.objects.filter(name="price").delete()
+
+
 def set_price_and_delete_before_the_commit(value, key):
     with transaction.atomic():
         set_price(value)

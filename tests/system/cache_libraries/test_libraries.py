@@ -145,7 +145,6 @@ def check_restore(site, backup):
     cluster.raftctl("n1", "backup", backup, "--database", "default")
     assert not site.outdated_libraries(site.publish("n1"))
     cluster.raftctl("n1", "restore", backup, "--database", "default", "--yes")
-    site.workers["n1"].call("call", "clear")
     assert not site.outdated_libraries(expected)
     assert not site.outdated_libraries(site.publish("n2"))
     check_limits(site)

@@ -152,6 +152,6 @@ def test_foreign_entries_are_read_only_if_the_timeline_is_named(site, monkeypatc
 def test_scope_for_one_database_depends_on_aliases_tables_and_timeline(
     monkeypatch, aliases, alias, has_tables, timeline, expected
 ):
-    monkeypatch.setattr(resolver, "replicated_aliases", lambda: aliases)
+    monkeypatch.setattr(resolver, "backed_up_aliases", lambda: aliases)
     monkeypatch.setattr(local_cluster, "has_tables", lambda alias: has_tables)
     assert scope_for_one_database(alias, timeline) is expected

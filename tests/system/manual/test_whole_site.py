@@ -1,0 +1,177 @@
+"""Runs the guides' commands on a site whose cache and uploads have their own databases."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from raftdjango.archive import open_archive
+from tests.support.harness import ROOT, Cluster
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+IMPORTS = """
+from django.contrib.auth.models import User
+from django.core.cache import cache
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+"""
+ADD_USER = "User.objects.create_superuser('ann')"
+UPLOAD = "default_storage.save('a.txt', ContentFile(b'uploaded')); cache.set('page', 1, None)"
+DELETE = "User.objects.all().delete(); default_storage.delete('a.txt')"
+CHECK_ROWS_AND_CACHE = """
+assert User.objects.get().username == "ann"
+assert cache.get("page") is None
+cache.set("page", 1, None)
+assert cache.get("page") == 1
+"""
+CHECK = CHECK_ROWS_AND_CACHE + "assert default_storage.open('a.txt').read() == b'uploaded'"
+DOWNLOAD = """
+import io, zipfile
+from django.test import Client
+client = Client()
+client.force_login(User.objects.get())
+url = "/admin/raftdjango/cluster/"
+assert "verb=backup" in client.get(url).text
+assert "backup DIRECTORY --all" in client.get(url + "?verb=backup&database=default").text
+assert "ZIP file" in client.get(url + "?verb=backup").text
+response = client.post(url, dict(verb="backup", alias=["default", "files"]))
+zipfile.ZipFile(io.BytesIO(response.getvalue())).extractall({directory!r})
+"""
+CHECK_ALERTS = """
+from raftdjango.ops.alerts import monitor
+from raftdjango.ops.health.overview import get_overview
+monitor.BACKUP_AGE_MAX_S = -60
+assert list(monitor._find_overdue_backups([get_overview("cache"), get_overview("files")])) == [
+    "files"
+]
+"""
+
+
+def use_extra_databases(cluster: Cluster) -> Cluster:
+    cluster.django_settings = "tests.system.manual.whole_site"
+    cluster.files += ["cache.sqlite3", "files.sqlite3"]
+    return cluster
+
+
+def new_site(directory: Path, size: int = 1, **settings: str) -> Cluster:
+    return use_extra_databases(Cluster(directory, size, COMMIT_TIMEOUT_S=60, **settings))
+
+
+def command(guide: str, start: str, value: object = "") -> list[str]:
+    """Return the first command that starts with these words, with `value` as its path or time."""
+    page = (ROOT / f"docs/guides/{guide}.md").read_text()
+    line = re.search(rf"(?:manage\.py |-manage |run `)raftctl ({start}[^`\n]*)", page)[1]
+    return [str(value) if re.match(r"/|\d\d:", word) else word for word in shlex.split(line)]
+
+
+def run(cluster: Cluster, script: str, name: str = "n1") -> None:
+    cluster.settle()
+    result = cluster.manage(name, "shell", "-c", IMPORTS + script)
+    assert result.returncode == 0, result.stderr
+
+
+def await_archive(site: Cluster) -> None:
+    """Wait until the current state of the rows and uploads can be restored from the archive."""
+
+    def is_archived(alias: str) -> bool:
+        index = site.await_status("n1", alias)["applied_index"]
+        timelines = open_archive(alias, site.settings["ARCHIVE"]).timelines()
+        return any(timeline.bases_for(index) for timeline in timelines)
+
+    wait_until(lambda: all(map(is_archived, site.databases.keys() - {"cache"})), "the archive")
+
+
+def names_in(directory: Path) -> list[str]:
+    return sorted(re.split("[-.]", path.name)[0] for path in directory.glob("[a-z]*"))
+
+
+def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> None:
+    backup = tmp_path / "backup"
+    download = tmp_path / "download"
+    daily = tmp_path / "daily"
+    daily.mkdir()
+    with new_site(tmp_path / "development", BACKUPS=str(daily)) as site:
+        site.start_and_migrate()
+        run(site, f"{ADD_USER}; {UPLOAD}")
+        site.raftctl("n1", *command("backups", "backup /", backup))
+        site.raftctl("n1", "autobackup")
+        run(site, DOWNLOAD.format(directory=str(download)) + CHECK_ALERTS)
+        assert names_in(backup) == names_in(daily) == names_in(download) == ["default", "files"]
+        warning = site.manage("n1", "raftctl", "backup", str(tmp_path / "rows")).stderr
+        assert "The uploaded files are not included" in warning
+        assert "backup DIRECTORY --all" in warning
+        site.raftctl("n1", "backup", str(tmp_path / "cached"), "--database=cache")
+        for directory in (daily, download):
+            run(site, DELETE)
+            site.raftctl("n1", *command("backups", "restore /", directory), "--yes")
+            run(site, CHECK)
+        assert site.await_status("n1", "cache")["last_backup"] is None
+
+    with new_site(tmp_path / "production", 3) as site:
+        site.start()
+        site.settle()
+        site.raftctl("n1", *command("backups", "restore /", backup))
+        run(site, CHECK, "n3")
+        verified = site.raftctl("n1", *command("healing", "verify -"), "--json")
+        assert json.loads(verified).keys() == site.databases.keys()
+
+        # Only the files of one machine's rows and uploads survive.
+        site.kill()
+        shutil.rmtree(site.data_dir("n1"))
+        for path in site.database("n1").parent.glob("cache.sqlite3*"):
+            path.unlink()
+        site.raftctl("n1", *command("disaster-recovery", "recover"), "--yes")
+        vacuumed = site.raftctl("n1", *command("machines", "vacuum"), "--json")
+        assert json.loads(vacuumed).keys() == site.databases.keys()
+        site.start("n1")
+        run(site, CHECK)
+        site.assert_quiet_logs()
+
+
+def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path: Path) -> None:
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    old_backup = tmp_path / "old"
+    with Cluster(tmp_path / "lost", 1, ARCHIVE=str(archive), COMMIT_TIMEOUT_S=60) as site:
+        site.start_and_migrate()
+        run(site, ADD_USER)
+        await_archive(site)
+        before = datetime.now(UTC).isoformat()
+        site.raftctl("n1", *command("backups", "backup /", old_backup))
+        site.stop("n1")
+        use_extra_databases(site).start()
+        run(site, UPLOAD)
+        await_archive(site)
+        after = datetime.now(UTC).isoformat()
+        run(site, DELETE)
+        site.raftctl("n1", *command("undo", "restore --all", after), "--yes")
+        run(site, CHECK)
+        for source in (str(old_backup), f"--as-of={before}"):
+            rejected = site.manage("n1", "raftctl", "restore", source, "--all", "--timeout=60")
+            assert "run the command again with --exclude files" in rejected.stderr
+            site.raftctl("n1", "restore", source, "--all", "--exclude", "files", "--yes")
+            run(site, CHECK)
+        rejected = site.manage("n1", "raftctl", "restore", "old", "--all", "--exclude=default")
+        assert "default cannot be excluded" in rejected.stderr
+        await_archive(site)
+        site.raftctl("n1", "history", "--all")
+        run(site, "from raftdjango.ops.maintenance import rehearse; rehearse()")
+        assert names_in(archive) == ["default", "files"]
+
+    with new_site(tmp_path / "staging") as site:
+        site.raftctl("n1", *command("staging", "clone /", old_backup), "--exclude=files", "--yes")
+        site.start()
+        run(site, CHECK_ROWS_AND_CACHE + UPLOAD)
+
+    with new_site(tmp_path / "restored", ARCHIVE=str(archive)) as site:
+        site.raftctl("n1", *command("disaster-recovery", "restore --all"), "--yes")
+        site.start()
+        run(site, CHECK)

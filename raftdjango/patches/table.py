@@ -128,7 +128,7 @@ IMPORTED_INTERNALS = (
     *_prefixed("db.models.sql.compiler:SQL", "InsertCompiler", "UpdateCompiler"),
     *_prefixed("db.models.sql.constants:", "CURSOR", "MULTI", "SINGLE"),
     "db.models.sql.query:Query",
-    "db.utils:DatabaseErrorWrapper",
+    *_prefixed("db.utils:", "ConnectionHandler", "DatabaseErrorWrapper"),
 )
 """Internal names that the database backend imports, mostly to use as base classes.
 
@@ -293,6 +293,10 @@ FEATURES = (
             *_prefixed("apps.config:AppConfig.", "import_models", "ready"),
             "dispatch.dispatcher:Signal.send",
         ),
+    ),
+    Feature(
+        "report an oversized fixture without a traceback",
+        uses=("core.management.base:BaseCommand._called_from_command_line",),
     ),
     # Request handling
     Feature(

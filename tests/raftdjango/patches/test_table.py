@@ -45,9 +45,12 @@ SETS_BY_VARIABLE = {
     "middleware/errors.py": "a record of our own on a request",
     "middleware/retry.py": "a record of our own on a request",
     "node/link/direct.py": "the methods of our own subclasses",
+    "ops/conversion/migrating.py": "the settings of its own process",
     "patches/table.py": "the patches",
 }
 """What the files that call `setattr()` on other objects than `self` set with it."""
+INSPECTING_SCRIPTS = {"init/child/__main__.py", "ops/deploy/remote/layout.py"}
+"""Scripts that patch Django only in their own process, to find out what `manage.py` sets up."""
 
 
 def last_part(name: str) -> str:
@@ -207,7 +210,7 @@ def test_each_way_to_use_a_private_name_is_noticed(code: str, names: set[str]) -
 
 def test_only_the_table_assigns_to_djangos_modules_and_classes() -> None:
     assert list(patches_in(ast.parse("from django import db\ndb.a.b = 1"))) == ["db.a.b"]
-    assert not [(file, name) for file, tree in sources().items() for name in patches_in(tree)]
+    assert {file for file, tree in sources().items() if any(patches_in(tree))} <= INSPECTING_SCRIPTS
     calling = {file for file in sources() if re.search(r"\bsetattr\((?!self,)", text_of(file))}
     assert calling == set(SETS_BY_VARIABLE)
 
@@ -217,7 +220,8 @@ def text_of(file: str) -> str:
 
 
 def test_the_table_has_every_method_that_mypy_sees_replaced() -> None:
-    lines = [line for file in sources() for line in text_of(file).splitlines()]
+    files = sources().keys() - INSPECTING_SCRIPTS
+    lines = [line for file in files for line in text_of(file).splitlines()]
     replaced = {last_part(line.split()[0]) for line in lines if "method-assign" in line}
     assert replaced <= {last_part(name) for each in FEATURES for name in each.instance_patches}
 

@@ -101,7 +101,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
     with new_site(tmp_path / "development", BACKUPS=str(daily)) as site:
         site.start_and_migrate()
         run(site, f"{ADD_USER}; {UPLOAD}")
-        site.raftctl("n1", *command("backups", "backup /", backup))
+        site.raftctl("n1", *command("deploy", "backup /", backup))
         site.raftctl("n1", "autobackup")
         run(site, DOWNLOAD.format(directory=str(download)) + CHECK_ALERTS)
         assert names_in(backup) == names_in(daily) == names_in(download) == ["default", "files"]
@@ -118,7 +118,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
     with new_site(tmp_path / "production", 3) as site:
         site.start()
         site.settle()
-        site.raftctl("n1", *command("backups", "restore /", backup))
+        site.raftctl("n1", *command("deploy", "restore /", backup))
         run(site, CHECK, "n3")
         verified = site.raftctl("n1", *command("healing", "verify -"), "--json")
         assert json.loads(verified).keys() == site.databases.keys()

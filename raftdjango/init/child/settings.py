@@ -14,6 +14,7 @@ from django.conf import global_settings
 from raftdjango.init.child.loading import load
 from raftdjango.init.errors import InitError
 from raftdjango.init.info import SettingsInfo, Store
+from raftdjango.settings.namespace import has_app
 
 Values = dict[str, Any]
 
@@ -123,6 +124,9 @@ def _features(values: Values) -> frozenset[str]:
         "channels": _backend(values, "CHANNEL_LAYERS"),
     }
     features = {name for name, backend in backends.items() if backend.startswith("raftdjango")}
+    if not has_app(values, "raftdjango.celery"):
+        # Applications such as pretix take the broker's URL from their own configuration.
+        features.discard("celery")
     if values.get("RAFTDJANGO", {}).get("KEEP_LOCK"):
         features.add("keep_lock")
     return frozenset(features)

@@ -41,7 +41,8 @@ def copy_database(*, path: Path, may_change_values: bool) -> None:
         if report.changes_data and not may_change_values:
             raise InitError("The database has gained values that SQLite cannot store exactly.")
 
-    copy_to_sqlite("default", path, say, review=review)
+    for step in copy_to_sqlite("default", path, say, review=review).next_steps:
+        say(f"After init has finished: {step}")
 
 
 def import_uploads(*, directory: Path, is_adopted: bool, mirror: bool) -> None:

@@ -53,6 +53,11 @@ def test_feature_that_would_leave_data_behind_is_not_enabled(site, settings, fea
     assert f"--no-{feature}" in site.rejection("--yes", f"--{feature}")
 
 
+def test_celery_is_set_up_even_if_the_broker_url_is_already_ours(site):
+    site.add_settings('CELERY_BROKER_URL = "raftdjango://"')
+    assert "celery=True" in site.plan("--broker-is-empty")
+
+
 def test_broker_is_replaced_only_if_it_is_empty(site):
     # The package counts as missing, as it is before init has installed the extra.
     site.add_settings('import sys; sys.modules["django_celery_results"] = None')

@@ -14,6 +14,7 @@ import pytest
 
 from raftdjango.testing import directories, runs
 from tests import ROOT
+from tests.support.nested_pytest import NESTED_PYTEST
 
 TEST = ("manage.py", "test")
 PARALLEL = (*TEST, "--parallel=2", "--exclude-tag=children")
@@ -50,8 +51,7 @@ def run_pytest(project: Path, module: str, *arguments: str) -> None:
     metadata = tomllib.loads((ROOT / "pyproject.toml").read_text())
     (plugin,) = metadata["project"]["entry-points"]["pytest11"].values()
     command = [
-        "-m",
-        "pytest",
+        *NESTED_PYTEST,
         "-Werror",
         "-ppytest_django.plugin",
         "-pxdist",

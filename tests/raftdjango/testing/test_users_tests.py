@@ -15,6 +15,7 @@ import pytest
 
 from raftdjango.testing import directories
 from tests import ROOT
+from tests.support.nested_pytest import NESTED_PYTEST
 
 PROJECT = {
     "manage.py": """
@@ -275,7 +276,7 @@ def test_a_replica_runs_the_tests_too(project: Path) -> None:
 
 def test_a_projects_tests_pass_under_pytest(project: Path) -> None:
     for _ in range(2):
-        said = run(project, "-m", "pytest", "-p", "no:cacheprovider", "-n", "2", "--reuse-db")
+        said = run(project, *NESTED_PYTEST, "-p", "no:cacheprovider", "-n", "2", "--reuse-db")
         assert f"{ALL} passed" in said
 
 

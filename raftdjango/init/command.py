@@ -121,7 +121,9 @@ def _run(options: Namespace) -> None:
     dialog = Dialog(accepts_defaults=options.yes)
     try:
         say("Inspecting the project.")
-        survey = survey_project(Project.find(Path.cwd()), options.settings)
+        survey = survey_project(
+            Project.find(Path.cwd()), options.settings, options.production_settings
+        )
         plan = make_plan(survey, options, dialog)
         execution = Execution(plan)
         _show(plan, execution, dialog.notes)

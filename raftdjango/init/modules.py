@@ -52,13 +52,14 @@ class Module:
 class SettingsModules:
     """The project's settings modules and the imports between them."""
 
-    def __init__(self, project: Project, development: SettingsInfo) -> None:
+    def __init__(self, project: Project, development: SettingsInfo, production: str | None) -> None:
+        """Load the modules. `production` is the module that the user has named, if any."""
         self._project = project
         self._development = development
         depth = development.module.count(".") + (development.path.stem == "__init__")
         self._import_root = development.path.parents[depth]
         self.development_bases = self._bases(development.module)
-        self.others = [self.load(name) for name in self._find_others()]
+        self.others = [self.load(name) for name in self._find_others(production)]
         self.others.sort(key=lambda module: (len(module.bases), module.name))
 
     def path_of(self, name: str) -> Path:
@@ -92,14 +93,14 @@ class SettingsModules:
             if isinstance(node, ast.If | ast.Match)
         )
 
-    def _find_others(self) -> Iterator[str]:
+    def _find_others(self, production: str | None) -> Iterator[str]:
         development = {self._development.module, *self.development_bases}
         for path in _python_files(self._import_root):
             name = self.name_of(path)
-            if (
-                name not in development
-                and self._looks_like_settings(name, path)
-                and self._bases(name) & development
+            if name in development:
+                continue
+            if name == production or (
+                self._looks_like_settings(name, path) and self._bases(name) & development
             ):
                 yield name
 

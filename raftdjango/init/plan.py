@@ -104,7 +104,8 @@ def _notes_about_other_data(plan: Plan) -> list[str]:
     if plan.database.adopts or plan.features.upload_directory or settings.database.path is None:
         notes.append(
             f"Only the data that {settings.module} uses on this computer is imported. If a server "
-            "or a colleague uses that module with other data, that data needs its own import."
+            "or a colleague uses the edited settings with other data, that data needs its own "
+            "import."
         )
     if not plan.survey.is_set_up:
         notes.extend(

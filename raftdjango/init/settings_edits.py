@@ -4,11 +4,9 @@ The calls are appended to the modules that Django loads, never to a base module 
 call in the base could be overridden by later lines, and would also switch a production site whose
 data has not been imported.
 
-| Module                                       | Edit                                             |
-|----------------------------------------------|--------------------------------------------------|
-| The development settings                     | `configure()`                                    |
-| Test settings, and modules with the same data | `configure()`, unless they inherit its effects  |
-| Modules with other data or unknown data      | None. Their data must stay where it is.          |
+* The development settings get `configure()`.
+* Test settings and modules with the same data get it too, unless they inherit its effects.
+* Modules with other data or unknown data are not edited, and their data must stay where it is.
 
 `configure_production()` goes into the existing production module only if that module has the same
 data as the development settings. Otherwise, it goes into a new module that imports the existing

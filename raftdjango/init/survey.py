@@ -30,7 +30,7 @@ class Survey:
         return has_app and self.settings.database.is_replicated
 
 
-def survey_project(project: Project, module: str | None) -> Survey:
+def survey_project(project: Project, module: str | None, production: str | None) -> Survey:
     """Inspect the project. If `module` is None, use the settings that `manage.py` would use."""
     try:
         settings: SettingsInfo = project.call("settings:describe", module, use_placeholders=False)
@@ -48,7 +48,7 @@ def survey_project(project: Project, module: str | None) -> Survey:
             f"The project's apps or its database could not be read. {error}\nMake sure that "
             "'manage.py showmigrations' works, and run init again."
         ) from None
-    return Survey(project, settings, site, SettingsModules(project, settings))
+    return Survey(project, settings, site, SettingsModules(project, settings, production))
 
 
 def _reject_unsupported(project: Project, settings: SettingsInfo) -> None:
@@ -61,6 +61,12 @@ def _reject_unsupported(project: Project, settings: SettingsInfo) -> None:
         raise InitError(
             f"{settings.module} already configures a cluster, because it sets NODES. Select the "
             "development settings with --settings."
+        )
+    replicated = [alias for alias, store in settings.databases.items() if store.is_replicated]
+    if replicated and "default" not in replicated:
+        raise InitError(
+            f"The project replicates the database {replicated[0]!r} but not 'default', which init "
+            "would switch too. To keep this arrangement, edit the settings by hand."
         )
     if "sqlite" in settings.database.backend and settings.database.path is None:
         raise InitError(

@@ -110,4 +110,5 @@ def _newest_django(seed: int) -> Lane:
         "newer-django-live": f"{python} -m tests.system.django_suite --live brief",
         "newer-third-party": f"{python} -m tests.system.third_party brief django-simple-history",
         "newer-clusters": f"{pytest} tests/system/cluster/test_everyday.py",
+        "newer-init": f"{pytest} tests/system/init -k startproject",
     }

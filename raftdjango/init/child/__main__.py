@@ -76,4 +76,5 @@ def _describe(error: BaseException) -> str:
 
 
 if __name__ == "__main__":
-    main()
+    with suppress(KeyboardInterrupt):  # The parent process reports the interruption.
+        main()

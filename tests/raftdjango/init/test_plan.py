@@ -145,6 +145,27 @@ def test_manual_settings_gain_only_the_requested_features(site):
     assert "own data (uploads)" in site.rejection("--yes", "--uploads")
 
 
+def test_project_that_replicates_only_some_models_is_not_switched(site):
+    site.add_settings(
+        'DATABASES["shared"] = {"ENGINE": "raftdjango.backends.sqlite3", "NAME": "s"}'
+    )
+    assert "'shared' but not 'default'" in site.rejection("--yes")
+
+
+def test_selected_production_module_is_not_configured_twice(site):
+    nodes = 'RAFTDJANGO = {"NODES": {"n1": "https://n1.invalid:7001"}}'
+    site.append("deploy/live.py", "from mysite.settings import *", nodes)
+    site.add_module("dev")
+    output = site.plan("--settings=mysite.dev", "--production-settings=deploy.live")
+    assert "deploy.live already configures production" in output
+
+
+def test_selected_production_module_is_protected_in_any_directory(site):
+    site.append("deploy/live.py", "from mysite.settings import *", POSTGRESQL)
+    output = site.rejection("--yes", "--production-settings=deploy.live", *PRODUCTION)
+    assert "deploy.live would inherit" in output
+
+
 def test_requirements_that_cannot_be_edited_stop_the_command(site, requirements_plan):
     requirements_plan.manual_lines = ["poetry add raftdjango"]
     assert "poetry add raftdjango" in site.rejection("--yes")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from contextlib import ExitStack, closing
+from pathlib import Path
 
 import requests
 
@@ -45,6 +46,7 @@ class Machines(ExitStack):
             for name, port in self._raft_ports.items()
         ]
         export = str(self._directory / "export")
+        Path(export).mkdir()
         self._checkout.manage("raftctl", "backup", "--all", export)
         self.manage("n1", "collectstatic", "--no-input")
         for node in nodes:

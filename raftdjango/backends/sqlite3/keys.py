@@ -78,7 +78,8 @@ class KeyTracker:
             # If this transaction owns the latest lease, stop just before that lease. SQLite then
             # assigns the same keys again, even for raw SQL.
             new_counter = own_lease.start - 1 if last_leased in own_lease else last_leased
-            if new_counter > counters.get(table, 0):
+            # Tables without AUTOINCREMENT have leases too, so `sqlite_sequence` may not exist.
+            if new_counter > counters.get(table, 0) and (counters or self._has_counter_table()):
                 connection.unguarded(
                     "DELETE FROM main.sqlite_sequence WHERE name = ?2",
                     "INSERT INTO main.sqlite_sequence VALUES (?2, ?1)",
@@ -167,6 +168,10 @@ class KeyTracker:
             if own_lease.stop == first_key:
                 self._lease_by_table[table] = range(own_lease.start, last_key + 1)
         return all_granted
+
+    def _has_counter_table(self) -> bool:
+        sql = "SELECT 1 FROM main.sqlite_master WHERE name = 'sqlite_sequence'"
+        return bool(self._local.connection.rows(sql))
 
     def _read_counters(self) -> dict[str, int]:
         try:

@@ -150,3 +150,9 @@ def test_copy_from_postgresql(site):
         assert site.shell(add_price) == "2"
         site.init(*options, "--accept-changed-values")
     assert site.shell(add_price) == "3"
+
+
+def test_database_without_autoincrement_tables(site):
+    site.sql(NOTES.replace(" AUTOINCREMENT", ""))
+    site.init("--yes", "--no-cache", "--no-uploads")
+    assert site.shell(ADD_NOTE) == "2"

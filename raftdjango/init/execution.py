@@ -145,9 +145,11 @@ class Execution:
 
     def _import_uploads(self, directory: Path) -> None:
         files = _list_files(directory)
-        database = self._plan.settings.development.databases["files"].path
-        if database and not database.exists():
-            self._record(owns_uploads=True)
+        # If the settings already use the storage, the site may add files between two runs.
+        if "uploads" in self._plan.features.names:
+            database = self._plan.settings.development.databases["files"].path
+            if database and not database.exists():
+                self._record(owns_uploads=True)
         self._call(
             "import_uploads",
             directory=directory,

@@ -57,7 +57,20 @@ def choose_features(survey: Survey, options: Namespace, dialog: Dialog) -> Featu
         public_uploads = _choose_public_uploads(survey, directory, options, dialog)
         return Features(frozenset(names), public_uploads, directory)
     _reject_unused_prefixes(survey, options.public_uploads)
-    return Features(frozenset(names))
+    return Features(frozenset(names), upload_directory=_find_earlier_uploads(survey))
+
+
+def _find_earlier_uploads(survey: Survey) -> Path | None:
+    """Return the uploads of a developer who has pulled the new settings but has older data.
+
+    After the adoption, another import would bring back the files that have since been deleted.
+    """
+    settings = survey.settings
+    if "uploads" not in settings.features or not survey.site.needs_adopting:
+        return None
+    directory = _if_importable(settings.media_root, survey)
+    database = settings.database.path
+    return None if database and directory in database.parents else directory
 
 
 def _is_chosen(name: str, survey: Survey, options: Namespace, dialog: Dialog) -> bool:
@@ -147,9 +160,13 @@ def _contains_project(directory: Path, survey: Survey) -> bool:
 
 def _directory_to_import(survey: Survey) -> Path | None:
     uploads = survey.settings.uploads
-    if uploads is None or uploads.path is None or _contains_project(uploads.path, survey):
+    return _if_importable(uploads.path, survey) if uploads else None
+
+
+def _if_importable(directory: Path | None, survey: Survey) -> Path | None:
+    if directory is None or _contains_project(directory, survey):
         return None
-    return uploads.path if uploads.path.exists() and any(uploads.path.iterdir()) else None
+    return directory if directory.exists() and any(directory.iterdir()) else None
 
 
 def _choose_public_uploads(

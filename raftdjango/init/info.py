@@ -51,6 +51,7 @@ class SettingsInfo:
     apps: tuple[str, ...]
     base_dir: Path | None
     """The value of `BASE_DIR`, if it is a `Path`."""
+    media_root: Path | None
     data_dir: Path | None
     has_nodes: bool
     has_lock_policy: bool

@@ -105,7 +105,7 @@ def _notes_about_other_data(plan: Plan) -> list[str]:
         notes.append(
             f"Only the data that {settings.module} uses on this computer is imported. If a server "
             "or a colleague uses the edited settings with other data, that data needs its own "
-            "import."
+            "import. See 'Update other checkouts' in the guide 'Adopt a project'."
         )
     if not plan.survey.is_set_up:
         notes.extend(

@@ -156,3 +156,11 @@ def test_database_without_autoincrement_tables(site):
     site.sql(NOTES.replace(" AUTOINCREMENT", ""))
     site.init("--yes", "--no-cache", "--no-uploads")
     assert site.shell(ADD_NOTE) == "2"
+
+
+def test_colleague_who_pulled_the_settings_imports_their_own_uploads(site):
+    site.sql(NOTES)
+    site.append("media/a.txt", "my own upload")
+    site.add_settings("from raftdjango.settings import *", "configure(globals(), uploads=True)")
+    site.init("--yes")
+    assert site.shell(STORAGE + "print(storage.open('a.txt').read().decode())") == "my own upload"

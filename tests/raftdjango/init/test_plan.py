@@ -169,3 +169,9 @@ def test_selected_production_module_is_protected_in_any_directory(site):
 def test_requirements_that_cannot_be_edited_stop_the_command(site, requirements_plan):
     requirements_plan.manual_lines = ["poetry add raftdjango"]
     assert "poetry add raftdjango" in site.rejection("--yes")
+
+
+def test_lines_that_would_see_debug_in_production_are_listed(site):
+    site.append("mysite/base.py", "DEBUG = True", "CORS_ALLOW_ALL_ORIGINS = DEBUG")
+    site.add_settings("from .base import *")
+    assert "development values: mysite/base.py:2. " in site.plan(*PRODUCTION)

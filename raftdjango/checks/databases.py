@@ -132,8 +132,15 @@ def check_unadopted_files(**kwargs: Any) -> list[CheckMessage]:
             with suppress(sqlite3.Error):  # The raftnode reports unreadable files on startup.
                 if message := adoption_instructions(Path(name).absolute()):
                     problem, _, hint = message.partition(" The file was not modified. ")
-                    messages.append(warning("W023", problem, hint))
+                    messages.append(warning("W023", problem, hint + _uploads_hint(alias)))
     return messages
+
+
+def _uploads_hint(alias: str) -> str:
+    """Return advice for a developer who has pulled settings that also move the uploads."""
+    if alias != "default" or "files" not in conf.extra_aliases() or not settings.MEDIA_ROOT:
+        return ""
+    return " If MEDIA_ROOT contains uploads, import them next with 'manage.py raftfiles import'."
 
 
 def _check_models() -> Iterator[CheckMessage]:

@@ -375,6 +375,14 @@ def test_existing_database_gets_a_warning_that_suggests_adopt(tmp_path: Path) ->
     assert not found({}, {"default": replicated(NAME=path)})
 
 
+def test_advice_to_adopt_includes_the_uploads(tmp_path: Path, settings) -> None:
+    settings.MEDIA_ROOT = tmp_path
+    databases = {"default": replicated(NAME=stock_database(tmp_path / "db.sqlite3"))}
+    assert "raftfiles" not in found({}, databases)["W023"].hint
+    databases["files"] = replicated(NAME=tmp_path / "files.sqlite3", RESERVED_FOR="files")
+    assert "raftfiles import" in found({}, databases)["W023"].hint
+
+
 def test_every_id_is_documented_and_no_other() -> None:
     used = set(re.findall(r'"raftdjango\.([EW]\d{3})"', "".join(p.read_text() for p in SOURCES)))
     used |= set(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from typing import TYPE_CHECKING
 
 from raftdjango.init.text import Edit
@@ -21,6 +22,16 @@ def edit_gitignore(root: Path, settings: SettingsInfo) -> Edit | None:
     existing = {line.strip(" /") for line in lines}
     missing = [item for item in _patterns(root, settings) if item.strip("/") not in existing]
     return edit.append(["# raftdjango's local data", *missing]) if missing else None
+
+
+def is_tracked(path: Path) -> bool:
+    """Return whether Git tracks a file, in which case `.gitignore` does not apply to it."""
+    command = ["git", "ls-files", "--", path.name]
+    try:
+        result = subprocess.run(command, cwd=path.parent, capture_output=True, check=False)  # noqa: S603
+    except OSError:
+        return False
+    return bool(result.stdout)
 
 
 def _patterns(root: Path, settings: SettingsInfo) -> Iterator[str]:

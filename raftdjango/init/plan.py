@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftdjango.init.database import plan_database
 from raftdjango.init.errors import InitError
 from raftdjango.init.features import choose_features
-from raftdjango.init.gitignore import edit_gitignore
+from raftdjango.init.gitignore import edit_gitignore, is_tracked
 from raftdjango.init.production import choose_production
 from raftdjango.init.requirements import plan_requirements
 from raftdjango.init.settings_edits import SettingsEditor
@@ -106,6 +106,13 @@ def _notes_about_other_data(plan: Plan) -> list[str]:
             f"Only the data that {settings.module} uses on this computer is imported. If a server "
             "or a colleague uses the edited settings with other data, that data needs its own "
             "import. See 'Update other checkouts' in the guide 'Adopt a project'."
+        )
+    if is_tracked(plan.database.path):
+        name = plan.survey.project.relative(plan.database.path)
+        notes.append(
+            f"Git tracks {name}, but a replicated database does not work in another checkout. Run "
+            f"'git rm --cached {name}' before you commit. Pulling that commit deletes the file, so "
+            "first make a copy in every other checkout."
         )
     if not plan.survey.is_set_up:
         notes.extend(

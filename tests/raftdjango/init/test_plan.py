@@ -1,6 +1,7 @@
 """What `init` decides for different projects. None of these tests lets it change a file."""
 
 import io
+import subprocess
 
 import pytest
 
@@ -175,3 +176,12 @@ def test_lines_that_would_see_debug_in_production_are_listed(site):
     site.append("mysite/base.py", "DEBUG = True", "CORS_ALLOW_ALL_ORIGINS = DEBUG")
     site.add_settings("from .base import *")
     assert "development values: mysite/base.py:2. " in site.plan(*PRODUCTION)
+
+
+def test_database_in_version_control_gets_a_note(site):
+    site.sql("CREATE TABLE note (id INTEGER PRIMARY KEY)")
+    subprocess.check_call(["git", "init", "--quiet"])
+    subprocess.check_call(["git", "add", "db.sqlite3"])
+    assert "'git rm --cached db.sqlite3'" in site.plan()
+    subprocess.check_call(["git", "rm", "--cached", "db.sqlite3"])
+    assert "Git tracks" not in site.plan()

@@ -126,6 +126,12 @@ def _find_uploads_obstacle(survey: Survey) -> str | None:
             "may select a bucket on another machine. To move them, remove the condition and run "
             "init with --uploads."
         )
+    if "filebrowser_safe" in survey.settings.apps:
+        return (
+            "The uploads cannot move to the cluster, because Mezzanine's media library does not "
+            "support its storage. In production, set MEDIA_ROOT to a directory that all machines "
+            "mount."
+        )
     if uploads is None:
         return None
     if uploads.path is None:
@@ -191,7 +197,7 @@ def _choose_public_uploads(
         return tuple(answer.replace(",", " ").split())
     dialog.notes.append(
         'No uploads are public. To publish a directory, pass public_uploads=["images/"] to '
-        "configure()."
+        f"configure().{_suggest_prefixes(survey, [])}"
     )
     return ()
 

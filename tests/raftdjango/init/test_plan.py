@@ -185,3 +185,21 @@ def test_database_in_version_control_gets_a_note(site):
     assert "'git rm --cached db.sqlite3'" in site.plan()
     subprocess.check_call(["git", "rm", "--cached", "db.sqlite3"])
     assert "Git tracks" not in site.plan()
+
+
+def test_uploads_of_mezzanine_stay_in_their_directory(site):
+    site.append("filebrowser_safe/__init__.py")
+    site.add_settings('INSTALLED_APPS = ["filebrowser_safe"]')
+    assert "media library" in site.rejection("--yes", "--uploads")
+
+
+def test_yes_names_the_directories_that_wagtail_needs(site):
+    site.append("wagtail/__init__.py")
+    site.append(
+        "wagtail/images/models.py",
+        "from django.db import models",
+        "class Image(models.Model): file = models.FileField()",
+    )
+    site.append("wagtail/images/__init__.py")
+    site.add_settings('INSTALLED_APPS = ["wagtail.images"]')
+    assert "Wagtail needs images/" in site.plan()

@@ -197,7 +197,7 @@ def _choose_public_uploads(
         return tuple(answer.replace(",", " ").split())
     dialog.notes.append(
         'No uploads are public. To publish a directory, pass public_uploads=["images/"] to '
-        f"configure().{_suggest_prefixes(survey, [])}"
+        f"each configure() call.{_suggest_prefixes(survey, [])}"
     )
     return ()
 

@@ -6,7 +6,9 @@ not access the settings.
 
 from __future__ import annotations
 
+import sys
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -21,13 +23,24 @@ if TYPE_CHECKING:
 
 __all__ = ["inject_fault"]
 
+_PYTEST_PROGRAMS = ("pytest", "py.test", "pytest/__main__.py")
 _RESET: pytest.StashKey[Callable[[], None]] = pytest.StashKey()
 """While a test is running, the function that undoes its writes to the scratch databases."""
 
 
-def pytest_addoption() -> None:
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     """Announce the test run. pytest calls this hook before pytest-django loads the apps."""
+    is_main_program = any(map(Path(sys.argv[0]).match, _PYTEST_PROGRAMS))
+    if not runs.is_pytest and not is_main_program:
+        # A program that calls `pytest.main()` may go on to store real uploads.
+        config: Any = pluginmanager.get_plugin("pytestconfig")
+        config.add_cleanup(_finish_run)
     runs.is_pytest = True
+
+
+def _finish_run() -> None:
+    runs.is_pytest = False
+    runs.finish()
 
 
 @pytest.fixture(autouse=True)

@@ -14,6 +14,7 @@ import atexit
 import json
 import os
 import sys
+import traceback
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,11 +30,12 @@ if TYPE_CHECKING:
 
 SCRATCH_VARIABLE = "RAFTDJANGO_SCRATCH_DATABASES"
 """Maps each replaced file to its scratch file and its cluster's address, for child processes."""
+RUNNER_MODULES = ("django.test.runner", "_pytest.runner")
 
 started = Signal()
 """Sent after the scratch databases have been set up."""
 is_pytest = False
-"""Whether pytest has loaded `plugin.py` in this process."""
+"""Whether pytest is running in this process, and has loaded `plugin.py`."""
 scratch: ScratchDatabases | None = None
 """The scratch databases, during a test run of a project that has extra databases."""
 _has_started = False
@@ -43,8 +45,10 @@ _has_started = False
 def start_if_testing() -> None:
     """Set up the scratch databases if this process runs tests or was started by a test."""
     global scratch, _has_started
+    if _has_started:
+        return
     is_testing = _is_test_process() or _has_active_runner()
-    if _has_started or not (is_testing or SCRATCH_VARIABLE in os.environ):
+    if not (is_testing or SCRATCH_VARIABLE in os.environ):
         return
     aliases = scratch_aliases()
     inherited = _inherited_databases(aliases)
@@ -141,7 +145,13 @@ def _is_test_process() -> bool:
 
 
 def _has_active_runner() -> bool:
-    # Django's tutorial also calls `setup_test_environment()`, in a shell with the real databases.
-    has_runner = "django.test.runner" in sys.modules or "pytest_django.plugin" in sys.modules
+    """Return whether the caller was called by a test runner that has set up Django for tests."""
     state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
-    return has_runner and hasattr(state, "saved_data")
+    if not hasattr(state, "saved_data"):
+        return False
+    # Django's tutorial also calls `setup_test_environment()`, in a shell with the real databases.
+    return any(
+        frame.f_globals.get("__name__") in RUNNER_MODULES
+        or frame.f_code.co_name == "setup_databases"
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )

@@ -105,6 +105,31 @@ def test_script_gets_the_real_databases_back_after_running_tests(project: Path) 
     run(project, "by_hand", "-c", RUNNER_SCRIPT)
 
 
+PYTEST_SCRIPT = """
+import pytest
+from raftdjango.conf import database_path
+
+plugins = ["-ppytest_django.plugin", "-praftdjango.testing.plugin"]
+assert not pytest.main([*plugins, "--basetemp=temporary", "gallery/functions.py::test_marked"])
+assert database_path("files").parent.name == "data"
+"""
+CLIENT_SCRIPT = """
+import django.test.runner
+django.setup()
+django.test.utils.setup_test_environment()
+assert django.db.connections["files"].get_connection_params()["database"].parent.name == "data"
+"""
+
+
+def test_script_gets_the_real_databases_back_after_calling_pytest(project: Path) -> None:
+    run(project, "reserved", "-c", PYTEST_SCRIPT, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+
+
+def test_script_that_only_prepares_the_test_client_keeps_the_real_databases(project: Path) -> None:
+    (project / "gallery/apps.py").unlink()
+    run(project, "reserved", "-c", CLIENT_SCRIPT)
+
+
 @pytest.mark.parametrize(
     ("command", "is_test"),
     [

@@ -248,7 +248,7 @@ class CacheDatabase:
             schema_version = replication.transaction.local.snapshot().schema_version
             try:
                 operations = plan(query)
-                if operations is None or not _allows_blind_write(query, positions):
+                if operations is None or not _allows_blind_write(query, others, positions):
                     return False
                 operations += blind.mark_operations(marks.plan(query, buckets, positions))
             except sqlite3.OperationalError as error:
@@ -351,8 +351,8 @@ def _handle_restores(
         writer.reset(list(baselines.values()))
 
 
-def _allows_blind_write(query: marks.Query, positions: list[Position]) -> bool:
-    return not positions or restores.read_state(query, positions).allows_blind_write
+def _allows_blind_write(query: marks.Query, others: list[str], positions: list[Position]) -> bool:
+    return not others or restores.read_state(query, positions).allows_blind_write
 
 
 def _query_directly(replication: Replication, sql: str, params: Sequence[Any]) -> list[Any]:

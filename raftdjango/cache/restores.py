@@ -24,7 +24,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.cache import marks
 from raftdjango.conf import replicated_aliases
-from raftdjango.transaction.positions import REMEMBER_APPLIED_S, Position, schema_position
+from raftdjango.transaction.positions import (
+    REMEMBER_APPLIED_S,
+    Position,
+    schema_position,
+    used_databases,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -62,7 +67,17 @@ def read_state(query: marks.Query, positions: Sequence[Position]) -> RestoreStat
             replaced_aliases.add(position.alias)
         elif position.log_index < baseline.log_index:
             is_behind = True
+    # The writer has no position in an empty database, or in a shard that it has not used.
+    others = baselines.keys() - {position.alias for position in positions}
+    replaced_aliases |= _recovered_aliases(baselines, used_databases(others))
+    if replaced_aliases:
+        # Check the unused shards too. Otherwise, each of them would empty the cache again later.
+        replaced_aliases |= _recovered_aliases(baselines, others)
     return RestoreState(replaced_aliases, missing_baselines, is_behind)
+
+
+def _recovered_aliases(baselines: dict[str, Position], aliases: Iterable[str]) -> set[str]:
+    return {alias for alias in aliases if _is_from_other_cluster(baselines[alias])}
 
 
 def is_obsolete(positions: Iterable[Position], pending: Iterable[Position]) -> bool:

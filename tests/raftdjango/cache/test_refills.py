@@ -14,7 +14,7 @@ from django.db import connections, transaction
 from django.http import HttpResponse
 from django.views.decorators.cache import cache_page
 
-from raftdjango.cache import ReplicatedCache, database, refills
+from raftdjango.cache import ReplicatedCache, database, refills, restores
 from raftdjango.transaction import positions
 from raftdjango.transaction.positions import Position, Receiver
 from tests.raftdjango.cache.test_tables import query
@@ -334,3 +334,31 @@ def test_a_transaction_marks_all_its_keys_again_in_one_commit(cache):
         (index,),
         (index,),
     ]
+
+
+@pytest.fixture
+def new_cluster(monkeypatch):
+    """Give the test databases a cluster id, which they normally don't have."""
+    query_position = positions._query_position
+    monkeypatch.setattr(restores, "_clusters", {})
+    monkeypatch.setattr(
+        positions, "_query_position", lambda *args: query_position(*args)._replace(cluster="new")
+    )
+
+
+def test_cache_works_after_another_database_was_recreated_and_is_still_empty(cache, new_cluster):
+    write_at(Position("default", "old cluster", 5), cache.clear)
+    with mock.patch.object(database, "current_positions", return_value=[]):
+        cache.set("page", 1)
+    assert cache.get("page") == 1
+
+
+def test_a_recovery_empties_the_cache_once_for_all_shards(cache, new_cluster):
+    old = [Position(alias, "old cluster", 5) for alias in ("default", "other")]
+    with mock.patch.object(database, "current_positions", return_value=old):
+        cache.set("page", 1)
+    # The database "other" stands in for a shard that the first writer has not used.
+    with mock.patch.object(restores, "used_databases", return_value=[]):
+        assert cache.add("lock", 1)
+    write_at(positions.schema_position("other"), lambda: cache.set("page", 2))
+    assert not cache.add("lock", 2)

@@ -32,7 +32,8 @@ UNSUPPORTED_TYPE_MESSAGES = {
     rb"\Z": gettext_lazy("%(path)s is empty. Specify a file that contains a SQLite database."),
     rb"PK\x03\x04|7z\xbc\xaf|.{257}ustar": gettext_lazy(
         "%(path)s is a zip, 7z or tar archive, not a SQLite database. Extract the archive and "
-        "specify the extracted database file."
+        "specify the extracted database file. If it contains several databases, specify their "
+        "directory and --all."
     ),
     rb"\x28\xb5\x2f\xfd|\x04\x22\x4d\x18": gettext_lazy(
         "%(path)s is compressed with zstd or lz4. These formats are not supported, so decompress "

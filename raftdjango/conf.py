@@ -249,6 +249,15 @@ def configured_path(alias: str) -> Path:
     return Path(str(name)).absolute() if name else database_path(alias)
 
 
+def describe_cache_only(subject: str, alias: str) -> tuple[str, str]:
+    """Return the error and the hint for a feature that would store data in the cache's database."""
+    return (
+        f"{subject} cannot use the database {alias!r}, which is reserved for the cache and is not "
+        "backed up.",
+        f"Use another database, or remove the key {RESERVED_FOR!r} from DATABASES[{alias!r}].",
+    )
+
+
 def how_to_add_database(alias: str) -> str:
     """Return instructions for adding a replicated database to `DATABASES`.
 

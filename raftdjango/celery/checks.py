@@ -12,7 +12,7 @@ from django.core.checks import CheckMessage, Tags, register
 from raftdjango.celery import patches
 from raftdjango.celery.broker import broker_alias, describe_invalid_alias, foreign_options
 from raftdjango.checks.messages import error, warning
-from raftdjango.conf import replicated_aliases
+from raftdjango.conf import RESERVED_FOR, describe_cache_only, replicated_aliases
 
 LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
 """The kombu transports that delete a message before its task has run, even with `acks_late`."""
@@ -20,14 +20,16 @@ LOSSY_TRANSPORTS = frozenset({"filesystem", "memory", "sqla", "sqlalchemy"})
 
 @register("raftdjango")
 def check_broker(**kwargs: Any) -> list[CheckMessage]:
-    """Report a broker database that isn't replicated (E082) or a lossy broker transport (W081).
+    """Report an unsuitable broker database (E032, E082) or a lossy broker transport (W081).
 
     W081 is not reported when `DEBUG` is enabled.
     """
     if (alias := broker_alias()) is not None:
-        if alias in replicated_aliases():
-            return []
-        return [error("E082", *describe_invalid_alias(alias))]
+        if alias not in replicated_aliases():
+            return [error("E082", *describe_invalid_alias(alias))]
+        if settings.DATABASES[alias].get(RESERVED_FOR) == "cache":
+            return [error("E032", *describe_cache_only("The Celery broker", alias))]
+        return []
     if settings.DEBUG:
         return []
     transport = current_app.connection_for_write().transport_cls

@@ -38,7 +38,7 @@ RUNTIME_ONLY_HINT = (
 def check_databases(**kwargs: Any) -> list[CheckMessage]:
     """Check the SQLite version, the database files and the models.
 
-    This covers E021-E025, E035, E036, W021, W022, W035 and W036.
+    This covers E021-E025, E033, E035, E036, W021, W022, W035 and W036.
     """
     # Routing a sharded model requires a current shard. All shards have the same models, so it is
     # enough to check the first shard.
@@ -152,10 +152,22 @@ def _check_models() -> Iterator[CheckMessage]:
             continue
         alias = router.db_for_write(model)
         if alias in replicated:
+            yield from _check_not_reserved(model, alias)
             yield from _check_table_name(model)
             yield from _check_geometry_fields(model, alias)
             yield from _check_generated_fields(model)
         yield from _check_foreign_keys(model, alias, replicated)
+
+
+def _check_not_reserved(model: type[Model], alias: str) -> Iterator[CheckMessage]:
+    if alias in conf.extra_aliases():
+        yield error(
+            "E033",
+            f"{model._meta.label} is routed to the database {alias!r}, which is reserved for the "
+            "cache or uploads. Such a database is not migrated, and may not be backed up.",
+            f"Route the model to another database, or remove the key {conf.RESERVED_FOR!r} from "
+            f"DATABASES[{alias!r}].",
+        )
 
 
 def _check_table_name(model: type[Model]) -> Iterator[CheckMessage]:

@@ -8,7 +8,12 @@ from django.conf import settings
 from django.core.checks import Tags, register
 
 from raftdjango.checks.messages import error
-from raftdjango.conf import how_to_add_database, replicated_aliases
+from raftdjango.conf import (
+    RESERVED_FOR,
+    describe_cache_only,
+    how_to_add_database,
+    replicated_aliases,
+)
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
@@ -28,14 +33,15 @@ def storage_databases() -> dict[str, str]:
 
 @register(Tags.compatibility)
 def check_storages(**kwargs: Any) -> list[CheckMessage]:
-    """Report storages whose database is missing or not replicated (E031)."""
-    return [
-        error(
-            "E031",
-            f"STORAGES[{alias!r}] stores its files in database {database!r}, which is missing "
-            "or not replicated.",
-            how_to_add_database(database),
-        )
-        for alias, database in storage_databases().items()
-        if database not in replicated_aliases()
-    ]
+    """Report storages whose database is missing, not replicated (E031) or not backed up (E032)."""
+    messages = []
+    for alias, database in storage_databases().items():
+        if database not in replicated_aliases():
+            problem = (
+                f"STORAGES[{alias!r}] stores its files in database {database!r}, which is missing "
+                "or not replicated."
+            )
+            messages.append(error("E031", problem, how_to_add_database(database)))
+        elif settings.DATABASES[database].get(RESERVED_FOR) == "cache":
+            messages.append(error("E032", *describe_cache_only(f"STORAGES[{alias!r}]", database)))
+    return messages

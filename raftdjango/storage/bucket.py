@@ -14,7 +14,14 @@ from typing import IO, TYPE_CHECKING, Any
 from django.core.exceptions import ImproperlyConfigured, SuspiciousFileOperation
 from django.db import connections
 
-from raftdjango.conf import get_settings, how_to_add_database, replicated_aliases
+from raftdjango.conf import (
+    describe_cache_only,
+    get_settings,
+    group_of,
+    how_to_add_database,
+    is_cache_only,
+    replicated_aliases,
+)
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.storage.files import ContentReader
 from raftdjango.storage.tables import FileRow, FileTables, now
@@ -39,6 +46,8 @@ class Bucket:
                 f"ReplicatedStorage requires a replicated database named {database!r}. "
                 + how_to_add_database(database)
             )
+        if is_cache_only(group_of(database)):
+            raise ImproperlyConfigured(" ".join(describe_cache_only("ReplicatedStorage", database)))
         self.database = database
         self.name = name
         self.tables = FileTables(database, name)

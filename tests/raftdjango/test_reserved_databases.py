@@ -8,6 +8,9 @@ from typing import Any
 import pytest
 from django.conf import settings
 from django.contrib.auth.models import Group
+from django.core.checks import run_checks
+from django.core.exceptions import ImproperlyConfigured
+from django.core.files.base import ContentFile
 from django.core.management import CommandError, call_command
 from django.db.models.signals import post_migrate
 
@@ -16,6 +19,7 @@ from raftdjango.conf import RESERVED_FOR
 from raftdjango.consistency import at_least, last_write
 from raftdjango.models import NamedLock
 from raftdjango.routers import replicated_alias_of
+from raftdjango.storage import ReplicatedStorage
 
 uses_databases = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -68,3 +72,36 @@ def test_dumpdata_explains_that_there_are_no_models(reserved: str) -> None:
     with pytest.raises(CommandError, match="Omit --database"):
         call_command("dumpdata", "auth", database=reserved)
     call_command("dumpdata", "auth")
+
+
+def has_error(code: str) -> bool:
+    messages = run_checks(tags=["compatibility", "models"], databases=[])
+    return any(message.id == f"raftdjango.{code}" for message in messages)
+
+
+@uses_databases
+def test_files_cannot_be_stored_where_backups_would_omit_them(
+    reserved: str, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = {"BACKEND": "raftdjango.storage.ReplicatedStorage", "OPTIONS": {"database": reserved}}
+    settings.STORAGES = settings.STORAGES | {"reports": storage}
+    assert has_error("E032")
+    with pytest.raises(ImproperlyConfigured, match="is not backed up"):
+        ReplicatedStorage(database=reserved).save("report", ContentFile(b"lost"))
+    monkeypatch.delitem(settings.DATABASES[reserved], RESERVED_FOR)
+    assert not has_error("E032")
+
+
+class GroupRouter:
+    def db_for_write(self, model: type, **hints: Any) -> str | None:
+        return "other" if model is Group else None
+
+
+@uses_databases
+def test_models_cannot_be_routed_to_a_reserved_database(
+    reserved: str, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.DATABASE_ROUTERS = [GroupRouter()]
+    assert has_error("E033")
+    monkeypatch.delitem(settings.DATABASES[reserved], RESERVED_FOR)
+    assert not has_error("E033")

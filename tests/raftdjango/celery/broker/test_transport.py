@@ -390,6 +390,16 @@ def test_broker_url_with_an_invalid_database_is_rejected(app: Celery, alias: str
     assert not check_broker()
 
 
+def test_broker_cannot_use_the_caches_database(
+    app: Celery, settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(settings.DATABASES["other"], "RESERVED_FOR", "cache")
+    app.conf.broker_url = "raftdjango://other"
+    assert [problem.id for problem in check_broker()] == ["raftdjango.E032"]
+    app.conf.broker_url = "raftdjango://"
+    assert not check_broker()
+
+
 def test_a_process_with_many_open_files_can_wait_for_replies(app: Celery) -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with ExitStack() as stack:

@@ -59,10 +59,11 @@ def last_part(name: str) -> str:
 
 NAMES = sorted({name for feature in FEATURES for name in feature.names})
 KNOWN = set(map(last_part, NAMES))
-REMOVABLE = sorted(KNOWN - {"ready", "compile", "__init__", "send", "connection_created"})
-"""Without `AppConfig.ready()`, no check of an app would run. Django calls `re.compile()` too.
+REMOVABLE = sorted(KNOWN - {"ready", "compile", "run", "__init__", "send", "connection_created"})
+"""Without `AppConfig.ready()`, no check of an app would run.
 
-The other names are Python's own or documented.
+Django also calls `re.compile()` and `subprocess.run()`. The other names are Python's own or
+documented.
 """
 UNDOCUMENTED = ("django.db.backends.", "django.db.models.sql", "django.db.utils")
 """The packages whose names count as internal, also without an underscore."""

@@ -18,6 +18,7 @@ from tests.support.harness import ROOT, STEADY, Cluster, Server
 from tests.support.sources import libraries
 from tests.support.waiting import wait_until, wait_while, why_unapplied
 from tests.system.celery.brokers import Redis
+from tests.system.init.checkout import Checkout, stop_raftnode
 from tests.system.sites.servers import Gunicorn
 from tests.system.sites.user import USERS
 
@@ -27,6 +28,17 @@ COMMAND_TIMEOUT_S = 3600
 NODE_SETTINGS = STEADY | {"COMMIT_TIMEOUT_S": 30}
 """A write must be able to outlast an election."""
 RUNPERIODIC = ["runperiodic", "--verbosity=2"]
+MACHINE_SETTINGS = """
+import json, os
+from production import *
+
+CELERY_TASK_ACKS_LATE = True
+CELERY_TASK_REJECT_ON_WORKER_LOST = True
+
+# The harness chooses the timeouts, and its buyers use plain HTTP.
+RAFTDJANGO |= json.loads(os.environ["CLUSTER_NODE"])["raftdjango"]
+SECURE_SSL_REDIRECT = False
+"""
 
 
 def configuration(data_directory: Path, broker: str, result_backend: str) -> dict[str, str]:
@@ -203,11 +215,31 @@ class Stock(Deployment):
 
 
 class _PretixCluster(Cluster):
+    def write_settings(self) -> None:
+        """Run `init` on an empty installation, as an operator would on their own computer."""
+        checkout = Checkout(self.directory)
+        (checkout.root / "settings.py").write_text(f"from {SETTINGS} import *\n")
+        checkout.environment |= self._configuration("laptop")
+        try:
+            checkout.init(
+                *("--settings=settings", "--no-migrate", "--broker-is-empty"),
+                *("--public-uploads=pub/", "--domain=127.0.0.1", "--backups=none", "--alerts=none"),
+                *("--machines", *self.urls.values()),
+            )
+        finally:
+            stop_raftnode(self.directory / "laptop")
+        assert checkout.count_python_lines() <= 12
+        (checkout.root / "machine.py").write_text(MACHINE_SETTINGS)
+
     def environment(self, name: str) -> dict[str, str]:
+        return super().environment(name) | self._configuration(name)
+
+    def _configuration(self, name: str) -> dict[str, str]:
+        # pretix runs its tasks eagerly unless its own configuration names a broker.
         results = "raftdjango.celery.results.ResultBackend"
-        return super().environment(name) | configuration(
-            self.directory / name, "raftdjango://", results
-        )
+        variables = configuration(self.directory / name, "raftdjango://", results)
+        variables["PYTHONPATH"] += f"{os.pathsep}{self.directory / 'mysite'}"
+        return variables | {"DJANGO_SETTINGS_MODULE": "machine"}
 
 
 class ThreeMachines(Deployment):
@@ -215,10 +247,9 @@ class ThreeMachines(Deployment):
 
     def __init__(self, directory: Path) -> None:
         # pretix has its own version of Django, so its processes cannot be forked from the tests'.
-        self.cluster = _PretixCluster(
-            directory, django_settings=SETTINGS, forks=False, **NODE_SETTINGS
-        )
-        self.cluster.files.append("files.sqlite3")
+        self.cluster = _PretixCluster(directory, forks=False, **NODE_SETTINGS)
+        self.cluster.write_settings()
+        self.cluster.files += ["cache.sqlite3", "files.sqlite3"]
         workers = USERS // len(self.cluster.names)
         self.machines = {
             name: Machine(self.cluster.environment(name), workers=workers, beat=True)

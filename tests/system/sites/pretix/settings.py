@@ -1,16 +1,6 @@
-"""pretix's own settings, followed by the settings blocks of the manual.
-
-The harness passes `CLUSTER_NODE` to the machines of the cluster. Without that variable, these are
-the settings of the reference deployment, which uses stock SQLite and Redis.
-"""
+"""pretix's own settings, adjusted for the tests. They use stock SQLite until `init` has run."""
 
 # ruff: noqa: F403, F405
-
-from __future__ import annotations
-
-import json
-import os
-from pathlib import Path
 
 from pretix.settings import *
 
@@ -27,40 +17,3 @@ DATABASES["default"]["OPTIONS"] = {
     "timeout": 60,
     "init_command": "PRAGMA journal_mode=WAL",
 }
-
-if "CLUSTER_NODE" in os.environ:
-    from raftdjango.celery.maintenance import maintenance
-
-    _node = json.loads(os.environ["CLUSTER_NODE"])
-
-    # docs/guides/adopt.md and docs/guides/manual-deployment.md
-    INSTALLED_APPS = list(dict.fromkeys([*INSTALLED_APPS, "rest_framework", "raftdjango"]))
-    DATABASES["default"] |= {
-        "ENGINE": "raftdjango.backends.sqlite3",
-        "NAME": _node["database"],
-        "CONN_MAX_AGE": None,
-    }
-    RAFTDJANGO = _node["raftdjango"]
-    MIDDLEWARE = [
-        "raftdjango.middleware.ReadYourWritesMiddleware",
-        "raftdjango.middleware.ClusterErrorMiddleware",
-        *MIDDLEWARE,
-    ]
-
-    # docs/guides/files.md
-    DATABASES["files"] = {
-        "ENGINE": "raftdjango.backends.sqlite3",
-        "NAME": Path(DATABASES["default"]["NAME"]).with_name("files.sqlite3"),
-    }
-    STORAGES["default"] = {
-        "BACKEND": "raftdjango.storage.ReplicatedStorage",
-        "OPTIONS": {"public_prefixes": ["pub/"]},
-    }
-    MIDDLEWARE = ["raftdjango.middleware.PublicFilesMiddleware", *MIDDLEWARE]
-
-    # docs/guides/celery.md. The broker and the result backend are set through pretix's configuration.
-    INSTALLED_APPS += ["raftdjango.celery", "django_celery_beat", "django_celery_results"]
-    CELERY_TASK_ACKS_LATE = True
-    CELERY_TASK_REJECT_ON_WORKER_LOST = True
-    CELERY_BEAT_SCHEDULER = "raftdjango.celery.Scheduler"
-    CELERY_BEAT_SCHEDULE = maintenance()

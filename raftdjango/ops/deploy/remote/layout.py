@@ -88,8 +88,9 @@ def _storage_location(definition: dict[str, Any], settings: Any) -> str:
     try:
         storage = import_string(definition["BACKEND"])(**options)
     except Exception:
-        # A project's own backend may import models. Most such backends extend FileSystemStorage.
-        return _absolute(options.get("location", settings.MEDIA_ROOT))
+        # A project's own backend may import models. Its files could be anywhere, so replacing
+        # the backend must count as a change of location.
+        return f"custom:{definition.get('BACKEND')}:{options.get('location', '')}".rstrip(":/")
     if isinstance(storage, InMemoryStorage):
         return ""
     if isinstance(storage, FileSystemStorage):

@@ -9,6 +9,7 @@ import pytest
 
 from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.remote import installed, releases, system
+from raftdjango.ops.deploy.remote.layout import describe
 from tests import ROOT
 
 MANAGE = """
@@ -94,3 +95,9 @@ def test_directory_is_left_behind_if_it_has_files_and_was_not_moved(tmp_path):
     old.symlink_to(new)
     assert not installed.is_left_behind(site, str(old), str(new))
     assert installed.is_left_behind(site, str(old), "remote:bucket")
+
+
+def test_a_storage_that_cannot_be_loaded_is_not_taken_for_media_root(settings):
+    settings.MEDIA_ROOT = "/media"
+    settings.STORAGES = {"default": {"BACKEND": "shop.storages.Bucket"}}
+    assert describe(settings)["storages"] == {"default": "custom:shop.storages.Bucket"}

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from functools import cached_property
 from typing import Any
 
 from django.core import serializers
 from django.core.management import CommandError
 from django.core.management.commands import loaddata
 from django.db.models import FileField
+from django.utils.functional import cached_property
 
 from raftdjango.exceptions import TransactionTooLarge
 from raftdjango.management.fixtures import RoundedDecimals, exceeds_limit

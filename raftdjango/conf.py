@@ -35,6 +35,8 @@ RESERVED_FOR = "RESERVED_FOR"
 """The key that marks a `DATABASES` entry as holding only the `"cache"` or the `"files"`."""
 CONFIGURED_NAME = "CONFIGURED_NAME"
 """The key that keeps the `NAME` of a `DATABASES` entry while tests use a scratch database."""
+REPLACES = "REPLACES"
+"""The key of a `DATABASES` entry that names the engine that `configure()` has replaced."""
 DEFAULT_URL = "http://127.0.0.1:7001"
 
 

@@ -31,6 +31,7 @@ from raftdjango.checks.local_state import check_local_state
 from raftdjango.checks.middleware import check_middleware
 from raftdjango.checks.production import check_daily_backups, check_email, check_production
 from raftdjango.checks.public_files import check_public_files
+from raftdjango.checks.replaced_database import check_replaced_database
 from raftdjango.checks.security import check_deployment, check_secret
 from raftdjango.checks.servers import check_servers
 from raftdjango.checks.settings import check_settings
@@ -62,6 +63,7 @@ __all__ = [
     "check_middleware",
     "check_production",
     "check_public_files",
+    "check_replaced_database",
     "check_secret",
     "check_servers",
     "check_settings",

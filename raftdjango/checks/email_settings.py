@@ -70,7 +70,7 @@ def uses_default_mail_server() -> bool:
     if _uses_mailers():
         options = getattr(settings, "MAILERS", {}).get("default", {}).get("OPTIONS", {})
         return (options.get("host"), options.get("port", 25)) == ("localhost", 25)
-    return (settings.EMAIL_HOST, settings.EMAIL_PORT) == ("localhost", 25)
+    return (settings.EMAIL_HOST, str(settings.EMAIL_PORT)) == ("localhost", "25")
 
 
 def _uses_mailers() -> bool:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
 
-from raftdjango.conf import ENGINE, RESERVED_FOR
+from raftdjango.conf import ENGINE, REPLACES, RESERVED_FOR
 from raftdjango.settings.arguments import reject, settings_helper, string_list
 from raftdjango.settings.data_paths import FILE_STORAGE, SQLITE_ENGINES, is_file_name
 from raftdjango.settings.namespace import (
@@ -98,7 +98,8 @@ def _use_database(settings: Namespace, path: object) -> None:
         if not is_file_name(path):
             reject("database")
         if not is_sqlite:
-            config = _subset(config, "ATOMIC_REQUESTS", "AUTOCOMMIT")
+            kept = _subset(config, "ATOMIC_REQUESTS", "AUTOCOMMIT")
+            config = kept | {REPLACES: config.get("ENGINE")}
         config["NAME"] = path
     elif config.get("ENGINE") and not is_sqlite:
         raise ImproperlyConfigured(

@@ -70,7 +70,12 @@ def test_another_database_is_replaced_only_on_request():
         project(DATABASES={"default": postgresql}), database="/data/db", cache=True
     )
     databases = settings["DATABASES"]
-    assert databases["default"] == {"ENGINE": ENGINE, "NAME": "/data/db", "ATOMIC_REQUESTS": True}
+    assert databases["default"] == {
+        "ENGINE": ENGINE,
+        "NAME": "/data/db",
+        "ATOMIC_REQUESTS": True,
+        "REPLACES": postgresql["ENGINE"],
+    }
     assert databases["cache"]["NAME"] == Path("/data/cache.sqlite3")
     assert "ATOMIC_REQUESTS" not in databases["cache"]
 

@@ -1,0 +1,28 @@
+"""Settings that replace a database server do not silently give another computer an empty site."""
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.cluster
+
+
+def manage(*arguments):
+    return subprocess.run([sys.executable, "manage.py", *arguments], capture_output=True, text=True)
+
+
+def test_migrate_stops_until_the_user_chooses_an_empty_database(site):
+    site.add_settings(
+        'INSTALLED_APPS = ["django.contrib.sessions"]',
+        'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "live"}}',
+        "from raftdjango.settings import configure",
+        'configure(globals(), database="db.sqlite3")',
+    )
+    assert manage("check").returncode == 0
+    for _ in range(2):
+        rejected = manage("migrate")
+        assert rejected.returncode == 1
+        assert "run 'manage.py migrate --skip-checks'" in rejected.stderr
+    assert manage("migrate", "--skip-checks").returncode == 0
+    assert manage("migrate").returncode == 0

@@ -65,7 +65,7 @@ class Edit:
             text = ("\n" if self.new.endswith(b"\n") else "\n\n") + text
         if b"\r\n" in self.new:
             text = text.replace("\n", "\r\n")
-        # Characters that the encoding lacks occur only in strings, where an escape is equivalent.
+        # Unencodable characters occur only in strings, where an escape is equivalent.
         return replace(self, new=self.new + text.encode(self._encoding, "backslashreplace"))
 
     def added_text(self) -> str:

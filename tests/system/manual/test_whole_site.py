@@ -55,6 +55,12 @@ assert list(monitor._find_overdue_backups([get_overview("cache"), get_overview("
 """
 
 
+@pytest.fixture
+def tmp_path(tmp_path_factory) -> Path:
+    """A directory that is not named after the test, because the length of a socket path is limited."""
+    return tmp_path_factory.mktemp("site")
+
+
 def use_extra_databases(cluster: Cluster) -> Cluster:
     cluster.django_settings = "tests.system.manual.whole_site"
     cluster.files += ["cache.sqlite3", "files.sqlite3"]

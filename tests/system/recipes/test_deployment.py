@@ -133,11 +133,9 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     restore_daily = backups.command("python manage.py raftctl restore /backup --all")
     shell(page, second, f"{restore_daily} --yes --timeout 60")
     await_site(network, {"n1", "n2", "n3"}, ["kept"])
-    shutil.copy(
-        backup, second.path(backups.command("python manage.py raftctl backup /").split()[-1])
-    )
+    shell(page, second, backups.command("python manage.py raftctl backup /"))
     assert network.request(SITE, name="undone")[0] == 200
-    restore, bring_back = backups.commands("python manage.py raftctl restore /backup/")
+    restore, _, bring_back = backups.commands("python manage.py raftctl restore /backup/")
     shell(page, second, f"{restore} --yes --timeout 60")
     await_site(network, {"n1", "n2", "n3"}, ["kept"])
 

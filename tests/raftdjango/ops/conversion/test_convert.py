@@ -185,7 +185,8 @@ def test_the_guide_imports_a_fixture_that_is_too_large_for_the_cluster(site):
     site.run("python manage.py dumpdata --all shop.Note shop.Item shop.Tag -o data.json")
     site.append("mysite/settings.py", "RAFTDJANGO = {'TRANSACTION_BYTES_MAX': 2**20}\n")
     site.append("mysite/settings.py", page.take("configure("))
-    output = site.run("python manage.py migrate; python manage.py loaddata data.json", status=1)
+    site.run("python manage.py migrate --skip-checks")
+    output = site.run("python manage.py loaddata data.json", status=1)
     assert "Traceback" not in output
     heading = re.search(r"described under '(.*?)'", output)[1]
     assert f"## {heading}" in page.text

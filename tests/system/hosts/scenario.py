@@ -385,6 +385,10 @@ def test_new_path_of_live_data_stops_the_deploy(
 
 
 def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) -> None:
+    # Uploads are not replicated yet, so a replaced machine has taken its files with it.
+    earlier_keys = set(site.clients.acknowledged)
+    uploaded = {name for host in site.hosts for name in get(host, "/uploads/")["names"]}
+    assert uploaded
     checkout = site.checkout
     checkout.replace("mysite/settings.py", "celery=True", "celery=True, cache=True, uploads=True")
     checkout.append("mysite/production.py", AUDIT_DATABASE)
@@ -393,7 +397,8 @@ def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) ->
 
     site.deploy()
 
-    uploaded = {key for key in site.clients.acknowledged if key.startswith("0")}
+    new_keys = set(site.clients.acknowledged) - earlier_keys
+    uploaded |= {key for key in new_keys if key.startswith("0")}
     site.clients.assert_no_failures()
     wait_until(lambda: uploaded <= set(get(site.hosts[0], "/uploads/")["names"]), "all uploads")
     assert_tasks_run(site)

@@ -49,27 +49,27 @@ def is_in_checkout(settings: Namespace, path: Path) -> bool:
     return not path.root or any(map(path.resolve().is_relative_to, _checkout_directories(settings)))
 
 
-def move_data(settings: Namespace, data_dir: Path) -> None:
-    """Replace each data path that is in the checkout with a path in `data_dir`."""
+def move_data(settings: Namespace, destination: Path) -> None:
+    """Replace each data path that is in the checkout with a path in `destination`."""
     # Without `MEDIA_ROOT`, Django saves uploads in the working directory.
-    settings["MEDIA_ROOT"] = settings.get("MEDIA_ROOT") or str(data_dir / "media")
+    settings["MEDIA_ROOT"] = settings.get("MEDIA_ROOT") or str(destination / "media")
     original_paths: dict[Path, Path] = {}
     for config, key in _path_settings(settings):
         if not is_file_name(config.get(key)):
             continue
         original = path = Path(config[key])
-        if not path.is_relative_to(data_dir) and is_in_checkout(settings, path):
-            path = data_dir / _name_in_data_dir(settings, path, key)
+        if not path.is_relative_to(destination) and is_in_checkout(settings, path):
+            path = destination / _new_name(settings, path, key)
             config[key] = str(path) if isinstance(config[key], str) else path
         if original_paths.setdefault(path, original).resolve() != original.resolve():
             raise ImproperlyConfigured(
                 f"Both {original_paths[path]} and {original} would be stored at {path} in "
-                f"production. Give one of them another path in {data_dir} before you call "
+                f"production. Give one of them another path in {destination} before you call "
                 "configure_production()."
             )
 
 
-def _name_in_data_dir(settings: Namespace, path: Path, key: str) -> str:
+def _new_name(settings: Namespace, path: Path, key: str) -> str:
     # The name of the checkout's own directory may differ between releases.
     if path.name in {"", ".."} or path.resolve() in _checkout_directories(settings):
         return key.lower()

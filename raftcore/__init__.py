@@ -24,6 +24,9 @@ Three more modules support drivers. The core does not depend on their implementa
     starting             aligns the log with the newest snapshot before a core is created
     storage/             log and snapshot stores, on disk and in memory
     snapshot_stream/     transfers a snapshot in chunks
+
+PYTEST_DONT_REWRITE: pytest would otherwise warn if this package is imported before pytest starts,
+because the distribution includes a plugin.
 """
 
 from raftcore.changes import (

@@ -289,3 +289,9 @@ def test_checks_and_tests_run_without_unix_only_apis(project: Path) -> None:
         said = run(project, "windows.py", *command, code=code)
         assert "requires Linux or macOS" in said
         assert "Traceback" not in said
+
+
+def test_a_runner_can_import_the_packages_before_it_starts_pytest(tmp_path: Path) -> None:
+    (tmp_path / "test_plugin.py").write_text("def test(inject_fault): pass")
+    code = "import pytest, raftcore, raftdjango; raise SystemExit(pytest.main(['-Werror']))"
+    assert "1 passed" in run(tmp_path, "-c", code)

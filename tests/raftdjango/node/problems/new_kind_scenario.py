@@ -90,4 +90,5 @@ def test_the_new_kind_is_shown_everywhere():
 
 if __name__ == "__main__":
     sys.meta_path.insert(0, LoaderWithNewRow)
-    sys.exit(pytest.main(["-q", "-p", "no:cacheprovider", __file__]))
+    # pytest's loader for rewriting assertions would take precedence over this loader.
+    sys.exit(pytest.main(["-q", "--assert=plain", "-p", "no:cacheprovider", __file__]))

@@ -51,6 +51,20 @@ from raftdjango.conf import database_directory_problem
 from raftdjango.sql.classify import StatementKind, classify
 
 
+class _EnsureConnection:
+    """Selects `ensure_connection()`, which test runners patch in order to forbid connections.
+
+    An override that called `super()` would recurse forever in code that first saves the bound
+    method, and then patches Django's method with a wrapper around it.
+    """
+
+    def __get__(self, wrapper: Any, owner: Any = None) -> Any:
+        if wrapper is not None and wrapper.alias in unguarded_aliases:
+            return wrapper._ensure_unguarded_connection
+        inherited: Any = super(ReplicatedDatabaseWrapperMixin, wrapper or owner)
+        return inherited.ensure_connection
+
+
 class ReplicatedDatabaseWrapperMixin:
     """Adds replication to Django's SQLite `DatabaseWrapper` or to a subclass of it."""
 
@@ -75,11 +89,10 @@ class ReplicatedDatabaseWrapperMixin:
 
     # -- Connecting -----------------------------------------------------------------------------
 
-    def ensure_connection(self: Any) -> None:
-        """Connect if necessary. Test runners patch the inherited method to forbid connections."""
-        if self.alias not in unguarded_aliases:
-            super().ensure_connection()  # type: ignore[misc]
-        elif self.connection is None:
+    ensure_connection = _EnsureConnection()
+
+    def _ensure_unguarded_connection(self: Any) -> None:
+        if self.connection is None:
             with self.wrap_database_errors:
                 self.connect()
 

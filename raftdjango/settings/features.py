@@ -206,7 +206,8 @@ def _use_celery(settings: Namespace) -> None:
     settings.setdefault("CELERY_BROKER_URL", BROKER_URL)
     settings.setdefault("CELERY_RESULT_BACKEND", RESULT_BACKEND)
     settings["CELERY_BEAT_SCHEDULER"] = "raftdjango.celery.Scheduler"
-    # Defining `CELERY_BEAT_SCHEDULE` would hide a schedule that the project sets on its app.
+    # Celery does not merge `CELERY_BEAT_SCHEDULE` with a schedule that the project sets on its
+    # app. Celery 5.5 ignores the latter schedule, and Celery 5.7 ignores the former.
     settings["RAFTDJANGO"].setdefault("MAINTENANCE", True)
     add_apps(settings, "raftdjango.celery", "django_celery_beat", "django_celery_results")
     # This registers the broker's URL scheme. Commands such as `celery inspect` load the settings

@@ -145,13 +145,13 @@ def test_a_single_public_directory_is_not_split_into_characters():
     assert settings["STORAGES"]["default"]["OPTIONS"]["public_prefixes"] == ["avatars/"]
 
 
-def test_celery_keeps_a_schedule_that_is_set_on_the_app():
+def test_celery_uses_our_broker_and_the_schedule_is_left_to_the_project():
     settings = configured(project(CELERY_BROKER_WRITE_URL="redis://"), celery=True)
     app = Celery(set_as_current=False)
     app.config_from_object(settings, namespace="CELERY")
-    app.conf.beat_schedule = {"own": {}}
     assert app.conf.broker_write_url == "raftdjango://"
-    assert app.conf.beat_schedule == {"own": {}}
+    assert not app.conf.beat_schedule
+    assert settings["RAFTDJANGO"]["MAINTENANCE"] is True
 
 
 @pytest.mark.parametrize("variable", ["CELERY_BROKER_URL", "CELERY_RESULT_BACKEND"])

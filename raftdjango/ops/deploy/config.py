@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import ipaddress
 import os
 import re
 from contextlib import suppress
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 BASE_PACKAGES = ("python3-venv", "tzdata")
+LETS_ENCRYPT_URL = "https://acme-v02.api.letsencrypt.org/directory"
+DOMAIN_PATTERN = r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)+[a-z][a-z0-9-]{0,61}[a-z0-9]"
 
 
 def _matches(pattern: str) -> Callable[[Any], bool]:
@@ -40,6 +43,15 @@ def _is_integer_between(minimum: int, maximum: int) -> Callable[[Any], bool]:
 
 def _is_list_of(is_valid: Callable[[Any], bool]) -> Callable[[Any], bool]:
     return lambda value: isinstance(value, list | tuple) and all(map(is_valid, value))
+
+
+def _is_network(value: Any) -> bool:
+    try:
+        ipaddress.ip_network(value, strict=False)
+    except ValueError:
+        return False
+    # An IPv6 zone may contain any text.
+    return isinstance(value, str) and "%" not in value
 
 
 _is_text = _matches(r"[^\x00\n]+")
@@ -61,6 +73,20 @@ VALIDATORS = {
     "WEB": Validator(_is_text, "a command line"),
     "CELERY": Validator(_is_text, "the value for 'celery -A'"),
     "PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
+    "PROXY_PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
+    "DOMAINS": Validator(
+        _is_list_of(_matches(DOMAIN_PATTERN)),
+        'a list of lowercase ASCII domain names without wildcards, such as ["www.example.com"]',
+    ),
+    "ACME_URL": Validator(
+        _matches(r"https://[\w.:/%~\[\]-]+"), "the https:// URL of an ACME directory"
+    ),
+    "BALANCER": Validator(
+        _is_list_of(_is_network), 'a list of IP addresses or networks, such as ["10.0.0.0/24"]'
+    ),
+    "WORKERS": Validator(_is_integer_between(1, 256), "a number of processes from 1 to 256"),
+    "MAX_UPLOAD_MB": Validator(_is_integer_between(1, 10**9), "a whole number of megabytes"),
+    "READMIT_S": Validator(_is_integer_between(0, 3600), "a whole number of seconds up to 3600"),
     "DRAIN_S": Validator(_is_integer_between(0, 600), "a whole number of seconds up to 600"),
     "TIMEOUT_S": Validator(_is_integer_between(1, 86400), "a whole number of seconds up to 86400"),
     "CHECK_PATH": Validator(_matches(r"/[!-~]*"), "a percent-encoded path that begins with /"),
@@ -88,6 +114,13 @@ class Config:
     web: str = ""
     celery: str = ""
     port: int = 8000
+    proxy_port: int = 7002
+    domains: list[str] = field(default_factory=list)
+    acme_url: str = LETS_ENCRYPT_URL
+    balancer: list[str] | None = None
+    workers: int = 4
+    max_upload_mb: int | None = None
+    readmit_s: int = 180
     drain_s: int = 10
     timeout_s: int = 300
     check_path: str = "/"

@@ -16,6 +16,7 @@ from tests.support.harness import Server
 from tests.support.postgresql import running_postgresql
 from tests.support.waiting import wait_until
 from tests.system.celery.brokers import Redis
+from tests.system.init.checkout import stop_raftnode
 from tests.system.manual import leaving_project as project
 from tests.system.recipes.page import Page
 
@@ -56,9 +57,6 @@ class Site:
         output = self.run('python manage.py shell -c "$(cat)"', stdin=code, fails=fails)
         return re.sub(r"\A\d+ objects imported automatically.*\n+", "", output)
 
-    def wait_for_raftnode_to_exit(self):
-        wait_until(lambda: not list(self.directory.glob("raft/*/node.sock")), "the raftnode's exit")
-
 
 @pytest.fixture
 def site():
@@ -66,7 +64,7 @@ def site():
     with tempfile.TemporaryDirectory(prefix="leaving") as directory:
         site = Site(Path(directory))
         yield site
-        site.wait_for_raftnode_to_exit()
+        stop_raftnode(site.directory)
 
 
 @contextmanager
@@ -101,7 +99,7 @@ def test_leaving_for_sqlite(site):
 
     site.configure(*replicated)
     site.run(page.take("raftctl backup"))
-    site.wait_for_raftnode_to_exit()
+    stop_raftnode(site.directory)
     site.configure(project.EXPORTED_SQLITE)
     site.run(page.take("remove_stale_contenttypes"), stdin="yes\n")
     counts = """

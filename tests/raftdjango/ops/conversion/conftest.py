@@ -15,7 +15,7 @@ import pytest
 from tests import ROOT
 from tests.raftdjango.ops.conversion import project
 from tests.support.postgresql import running_postgresql
-from tests.support.waiting import wait_until
+from tests.system.init.checkout import stop_raftnode
 
 
 class Site:
@@ -100,4 +100,4 @@ def site(template):
         shutil.copytree(template.directory, directory, dirs_exist_ok=True)
         template.postgresql(f"CREATE DATABASE {directory.name} TEMPLATE postgres")
         yield Site(directory, template.port, directory.name)
-        wait_until(lambda: not list(directory.glob("raft/*/node.sock")), "the raftnode's exit")
+        stop_raftnode(directory)

@@ -16,7 +16,7 @@ LAYERS = [
     "init",
     "admin api celery channels management",
     "ops",
-    "checks",
+    "checks web",
     "patches",
     "shards",
     "middleware",

@@ -196,6 +196,10 @@ PRIMITIVES = {
 NEVER_FORKED = ("node/", "ops/deploy/", "ops/restore/", "applier/checkpoints.py", "applier/gate.py")
 """Code that only runs in raftnodes and operators' commands, which don't fork without `exec`."""
 EXPLAINED = {
+    "Each web worker creates these after it is forked, and views cannot reach them.": {
+        "web/gate.py": 2,
+        "web/threads.py": 2,
+    },
     "The object belongs to one call or command, which a child does not continue.": {
         "admin/log.py": 2,
         "celery/event_loops.py": 1,

@@ -1,0 +1,12 @@
+"""The web server that the generated systemd units run behind the proxy.
+
+* `command`: chooses the server and builds its command line.
+* `visitors`: determines a visitor's address and scheme, and whether the visitor has left.
+* `gunicorn_worker`: accepts connections for a WSGI project, and replaces a process that hangs.
+* `threads`: gives each of those connections a thread.
+* `wsgi`: receives a request completely before it calls the project's WSGI application.
+* `gate`: limits how many views compete for Python's global interpreter lock (GIL).
+* `asgi_server`: starts and supervises the processes of an ASGI project.
+* `uvicorn_worker`: accepts connections in one of those processes.
+* `asgi`: passes the visitor's address and scheme to the project's ASGI application.
+"""

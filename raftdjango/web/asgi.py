@@ -1,0 +1,43 @@
+"""Pass the visitor's address and scheme to the project's ASGI application."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from asgiref.compatibility import guarantee_single_callable
+
+from raftdjango.web.visitors import Balancers, is_https, server_address
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+PLAIN_SCHEMES = {"http": "http", "websocket": "ws"}
+SECURE_SCHEMES = {"http": "https", "websocket": "wss"}
+
+
+class ProxiedApplication:
+    """Wraps an ASGI application that is served behind the proxy."""
+
+    def __init__(self, application: Callable[..., Any]) -> None:
+        self._application = guarantee_single_callable(application)  # type: ignore[no-untyped-call]
+        self._balancers = Balancers()
+
+    async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
+        """Call the application with a scope that describes the visitor's connection."""
+        if scope["type"] in PLAIN_SCHEMES:
+            address = self._balancers.visitor_address(
+                _header(scope, b"x-raftdjango-remote"), _header(scope, b"x-forwarded-for")
+            )
+            is_secure = is_https(_header(scope, b"x-forwarded-proto"))
+            schemes = SECURE_SCHEMES if is_secure else PLAIN_SCHEMES
+            scope = {
+                **scope,
+                "client": (address, 0),
+                "scheme": schemes[scope["type"]],
+                "server": server_address(_header(scope, b"host"), is_secure=is_secure),
+            }
+        await self._application(scope, receive, send)
+
+
+def _header(scope: dict[str, Any], name: bytes) -> str:
+    return b",".join(value for key, value in scope["headers"] if key == name).decode("latin-1")

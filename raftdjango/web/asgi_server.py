@@ -1,0 +1,135 @@
+"""Serve an ASGI application with several uvicorn processes.
+
+The application is imported once, before the workers are forked. If the import or a worker's startup
+fails, the server exits with an error. A worker that exits later is replaced.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import multiprocessing
+import signal
+import socket
+import sys
+import time
+from typing import TYPE_CHECKING
+
+import uvicorn
+from django.utils.module_loading import import_string
+
+from raftdjango.web.asgi import ProxiedApplication
+from raftdjango.web.gate import SWITCH_INTERVAL_S
+from raftdjango.web.uvicorn_worker import Worker
+
+if TYPE_CHECKING:
+    from multiprocessing.process import BaseProcess
+
+logger = logging.getLogger("uvicorn.error")
+
+SYSTEMD_SOCKET_FD = 3
+STARTUP_FAILED = 3
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+POLL_INTERVAL_S = 0.1
+
+
+class Supervisor:
+    """Keeps a number of worker processes running until it receives a stop signal."""
+
+    def __init__(self, config: uvicorn.Config, listener: socket.socket) -> None:
+        self._config = config
+        self._listener = listener
+        self._processes: list[BaseProcess] = []
+        self._exit_status: int | None = None
+
+    def run(self, workers: int, graceful_timeout_s: int) -> int:
+        """Run the workers, and return the server's exit status."""
+        for number in STOP_SIGNALS:
+            signal.signal(number, self._request_stop)
+        try:
+            while self._exit_status is None:
+                while len(self._processes) < workers:
+                    self._start_worker()
+                time.sleep(POLL_INTERVAL_S)
+                self._remove_exited_workers()
+        finally:
+            self._stop_workers(graceful_timeout_s)
+        return self._exit_status
+
+    def _request_stop(self, *_: object) -> None:
+        self._exit_status = 0
+
+    def _start_worker(self) -> None:
+        process = multiprocessing.get_context("fork").Process(target=self._serve)
+        # The child would lose a signal that arrived before it has installed its own handlers.
+        signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        process.start()
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+        self._processes.append(process)
+
+    def _serve(self) -> None:
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
+        worker = Worker(self._config, self._listener)
+
+        def stop(*_: object) -> None:
+            worker.should_exit = True
+
+        for number in STOP_SIGNALS:
+            signal.signal(number, stop)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+        try:
+            worker.run()
+        except Exception:
+            logger.exception("The worker failed.")
+        if not worker.started:
+            sys.exit(STARTUP_FAILED)
+
+    def _remove_exited_workers(self) -> None:
+        for process in [process for process in self._processes if not process.is_alive()]:
+            self._processes.remove(process)
+            if process.exitcode == STARTUP_FAILED:
+                logger.error("The application failed to start. Fix the error that is shown above.")
+                self._exit_status = STARTUP_FAILED
+            elif self._exit_status is None:
+                logger.error("Worker %s exited with status %s.", process.pid, process.exitcode)
+
+    def _stop_workers(self, timeout_s: int) -> None:
+        self._listener.close()
+        deadline = time.monotonic() + timeout_s
+        for process in self._processes:
+            process.terminate()
+        for process in self._processes:
+            process.join(max(0, deadline - time.monotonic()))
+            if process.is_alive():
+                logger.warning("Worker %s is killed with unfinished requests.", process.pid)
+                process.kill()
+                process.join()
+
+
+def main() -> int:
+    """Run the server that the command line describes, and return its exit status."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("application", help="the value of ASGI_APPLICATION")
+    parser.add_argument("--workers", type=int, required=True)
+    parser.add_argument("--graceful-timeout", type=int, required=True, help="in seconds")
+    parser.add_argument("--port", type=int, help="listen here instead of on systemd's socket")
+    options = parser.parse_args()
+
+    application = import_string(options.application)
+    if options.port is None:
+        application = ProxiedApplication(application)
+        listener = socket.socket(fileno=SYSTEMD_SOCKET_FD)
+        listener.set_inheritable(False)
+    else:
+        listener = socket.create_server(("0.0.0.0", options.port), backlog=2048)  # noqa: S104
+    listener.setblocking(False)  # noqa: FBT003
+    # uvicorn's own logging configuration would close the handlers that Django has just created.
+    config = uvicorn.Config(
+        application, proxy_headers=options.port is not None, access_log=False, log_config=None
+    )
+    config.load()
+    return Supervisor(config, listener).run(options.workers, options.graceful_timeout)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

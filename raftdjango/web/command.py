@@ -1,0 +1,50 @@
+"""Choose the web server for the current project, and build its command line."""
+
+from __future__ import annotations
+
+import sys
+from importlib.util import find_spec
+
+from django.conf import settings
+
+WORKER_CLASS = "raftdjango.web.gunicorn_worker.Worker"
+
+
+def server_command(*, port: int | None, workers: int, timeout_s: int) -> list[str] | None:
+    """Return the web server's command line, or None if the required server is not installed.
+
+    If `port` is None, the server inherits a Unix socket from systemd and trusts the proxy's
+    headers. Otherwise, it listens on that port of every IPv4 address.
+    """
+    if application := getattr(settings, "ASGI_APPLICATION", None):
+        return _uvicorn_command(application, port, workers, timeout_s)
+    if application := settings.WSGI_APPLICATION:
+        return _gunicorn_command(application, port, workers, timeout_s)
+    return None
+
+
+def _gunicorn_command(
+    application: str, port: int | None, workers: int, timeout_s: int
+) -> list[str] | None:
+    if not find_spec("gunicorn"):
+        return None
+    # With --preload, gunicorn loads the project before it accepts connections.
+    options = ["--preload", "--workers", str(workers)]
+    if port is None:
+        options += ["--worker-class", WORKER_CLASS]
+    else:
+        options += ["--bind", f"0.0.0.0:{port}"]
+    options += ["--timeout", str(timeout_s), "--graceful-timeout", str(timeout_s)]
+    return [sys.executable, "-m", "gunicorn", ":".join(application.rsplit(".", 1)), *options]
+
+
+def _uvicorn_command(
+    application: str, port: int | None, workers: int, timeout_s: int
+) -> list[str] | None:
+    # Without a WebSocket library, uvicorn would start but reject every WebSocket.
+    if not find_spec("uvicorn") or not (find_spec("websockets") or find_spec("wsproto")):
+        return None
+    options = ["--workers", str(workers), "--graceful-timeout", str(timeout_s)]
+    if port is not None:
+        options += ["--port", str(port)]
+    return [sys.executable, "-m", "raftdjango.web.asgi_server", application, *options]

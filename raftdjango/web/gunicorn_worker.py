@@ -1,0 +1,148 @@
+"""A gunicorn worker that gives each connection a thread, but leaves the HTTP protocol to gunicorn.
+
+gunicorn's own threaded worker does not fit here. It accepts connections while other workers are
+idle, never notices a hung view, and in some releases drops accepted connections when it stops.
+
+A thread cannot be killed, so only the exit of the process ends a hung view. However, gunicorn does
+not replace a worker until it has exited, and an exit interrupts the worker's downloads. A worker
+that needs a restart therefore keeps serving until it has no other long request, or until
+`MAX_RESTART_DELAY_S` has passed.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import selectors
+import sys
+import time
+import traceback
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from gunicorn.workers.sync import SyncWorker
+
+from raftdjango.web.gate import SWITCH_INTERVAL_S, Gate
+from raftdjango.web.threads import ThreadPool
+from raftdjango.web.wsgi import ProxiedApplication
+
+if TYPE_CHECKING:
+    import socket
+    from wsgiref.types import WSGIApplication
+
+SILENCE_S = 300.0
+"""Time after which a transfer without progress is ended. The proxy relays slow ones in bursts."""
+BUSY_DELAY_S = 0.01
+"""How long a busy worker leaves a connection to the others. It may be a health check."""
+LONG_REQUEST_S = 1.0
+MAX_RESTART_DELAY_S = 600.0
+FORCED_RESTART_GRACE_S = 5.0
+HEARTBEAT_S = 0.5
+
+
+class Worker(SyncWorker):  # type: ignore[misc]
+    """Serves a WSGI application on the proxy's socket."""
+
+    alive: bool
+    max_requests: int
+    wsgi: WSGIApplication
+
+    def run(self) -> None:
+        """Serve requests until the worker is stopped or needs a restart."""
+        sys.setswitchinterval(SWITCH_INTERVAL_S)
+        # gunicorn would reject a request whose `X-Forwarded-Ssl` contradicts the proxy's header.
+        self.cfg.set("secure_scheme_headers", {})
+        self._gate = Gate(self.cfg.threads)
+        self._pool = ThreadPool()
+        self._hung_threads: set[int] = set()
+        self._restart_deadline = math.inf
+        self._grace_s = self.cfg.graceful_timeout
+        # The base class would stop at this limit immediately, even during a download.
+        self._request_limit = self.max_requests
+        self.max_requests = sys.maxsize
+        self.wsgi = ProxiedApplication(self.wsgi, self._gate)
+        try:
+            self._accept_connections()
+            self._finish_requests()
+        except Exception:
+            self.log.exception("The worker failed, and will be restarted.")
+        finally:
+            if unfinished := self._pool.job_count:
+                self.log.warning("The worker is exiting with %d unfinished requests.", unfinished)
+                os._exit(0)  # A normal exit would wait for the threads.
+            self._pool.stop_idle_threads()
+
+    def handle_request(self, *args: Any) -> None:
+        """Respond to a request, without logging an error if the visitor stops reading."""
+        with suppress(TimeoutError):
+            super().handle_request(*args)
+
+    def _accept_connections(self) -> None:
+        signal_pipe = self.PIPE[0]
+        with selectors.DefaultSelector() as selector:
+            selector.register(signal_pipe, selectors.EVENT_READ)
+            for listener in self.sockets:
+                listener.setblocking(False)  # noqa: FBT003
+                selector.register(listener, selectors.EVENT_READ, listener)
+            while self.alive and self.is_parent_alive():
+                self.notify()
+                self._find_hung_views()
+                if self._should_restart():
+                    return
+                for key, _ in selector.select(HEARTBEAT_S):
+                    if key.fd == signal_pipe:
+                        os.read(signal_pipe, 4096)
+                    else:
+                        self._accept(key.data)
+
+    def _accept(self, listener: socket.socket) -> None:
+        if self._pool.job_count >= self.cfg.worker_connections:
+            time.sleep(BUSY_DELAY_S)
+            return
+        self._gate.wait_until_free(BUSY_DELAY_S)
+        try:
+            connection, address = listener.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            return
+        connection.settimeout(SILENCE_S)
+        self._gate.expect_request()
+        try:
+            self._pool.submit(partial(self.handle, listener, connection, address))
+        except RuntimeError:
+            connection.close()
+            self.log.error(
+                "A request was dropped because no thread could be started for it. Check the "
+                "machine's free memory and the service's TasksMax limit."
+            )
+
+    def _find_hung_views(self) -> None:
+        hung_threads = self._gate.running_longer_than(self.cfg.timeout or math.inf)
+        for thread_id in hung_threads - self._hung_threads:
+            self.log.error(
+                "A view has run for more than %d seconds, so its worker will be restarted. Move "
+                "long work to a background task. The view's stack is:\n%s",
+                self.cfg.timeout,
+                "".join(traceback.format_stack(sys._current_frames().get(thread_id))),
+            )
+        self._hung_threads = hung_threads
+
+    def _should_restart(self) -> bool:
+        if not self._hung_threads and self.nr < self._request_limit:
+            self._restart_deadline = math.inf
+            return False
+        now = time.monotonic()
+        self._restart_deadline = min(self._restart_deadline, now + MAX_RESTART_DELAY_S)
+        if now >= self._restart_deadline:
+            self._grace_s = FORCED_RESTART_GRACE_S
+            return True
+        return self._pool.count_older_than(LONG_REQUEST_S) <= len(self._hung_threads)
+
+    def _finish_requests(self) -> None:
+        deadline = time.monotonic() + self._grace_s
+        while time.monotonic() < deadline:
+            self.notify()
+            self._find_hung_views()
+            if self._pool.job_count <= len(self._hung_threads):
+                return
+            time.sleep(BUSY_DELAY_S)

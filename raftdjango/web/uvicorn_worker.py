@@ -1,0 +1,77 @@
+"""A uvicorn server that shares its listening socket with earlier and later servers.
+
+This class accepts connections itself, for three reasons. The event loop may delete a Unix socket
+when it stops listening. uvicorn would run requests that were abandoned while no server was running.
+And when it stops, uvicorn closes the connections whose requests it has not read yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from typing import TYPE_CHECKING
+
+import uvicorn
+
+from raftdjango.web.visitors import has_left
+
+if TYPE_CHECKING:
+    import socket
+
+REQUEST_WAIT_S = 5.0
+"""How long a stopping server waits for the request on a connection that it has accepted."""
+
+
+class Worker(uvicorn.Server):
+    """Serves an ASGI application in a child process of `asgi_server`."""
+
+    def __init__(self, config: uvicorn.Config, listener: socket.socket) -> None:
+        super().__init__(config)
+        self._listener = listener
+        self._parent_pid = os.getppid()
+        self._connecting: set[asyncio.Task[object]] = set()
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Start the application, and then accept connections."""
+        await super().startup(sockets=[])
+        if self.started:
+            asyncio.get_running_loop().add_reader(self._listener.fileno(), self._accept)
+
+    async def on_tick(self, counter: int) -> bool:
+        """Return whether the server should stop."""
+        return await super().on_tick(counter) or os.getppid() != self._parent_pid
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Stop accepting connections, and respond on those that have been accepted."""
+        asyncio.get_running_loop().remove_reader(self._listener.fileno())
+        self._listener.close()
+        deadline = time.monotonic() + REQUEST_WAIT_S
+        while self._has_unread_request() and time.monotonic() < deadline:
+            await asyncio.sleep(0.01)
+        await super().shutdown()
+
+    def _accept(self) -> None:
+        try:
+            connection, _ = self._listener.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            return
+        if has_left(connection):
+            connection.close()
+            return
+        loop = asyncio.get_running_loop()
+        task = loop.create_task(loop.connect_accepted_socket(self._create_protocol, connection))
+        self._connecting.add(task)
+        task.add_done_callback(self._connecting.discard)
+
+    def _create_protocol(self) -> asyncio.Protocol:
+        return self.config.http_protocol_class(  # type: ignore[call-arg]
+            config=self.config, server_state=self.server_state, app_state=self.lifespan.state
+        )
+
+    def _has_unread_request(self) -> bool:
+        # An HTTP connection gets a `cycle` with its first request. A WebSocket has no such field.
+        return bool(self._connecting) or any(
+            hasattr(connection, "cycle") and connection.cycle is None
+            for connection in self.server_state.connections
+        )

@@ -1,0 +1,117 @@
+"""Call the project's WSGI application so that it never waits for a visitor.
+
+The proxy does not buffer. This wrapper therefore receives the whole body before the view starts,
+and the response is sent after the view has left the gate. Otherwise, a view that reads its body
+inside a transaction would hold the write lock for as long as the upload takes.
+"""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, nullcontext
+from tempfile import SpooledTemporaryFile
+from typing import IO, TYPE_CHECKING
+
+from django.conf import settings
+
+from raftdjango.web.visitors import Balancers, has_left, is_https, server_address
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+
+    from raftdjango.web.gate import Gate
+
+CHUNK_BYTES = 64 * 1024
+MEMORY_BYTES = 256 * 1024
+"""A larger request body is stored in a temporary file."""
+HEALTH_PATHS = ("/raft/health", "/raft/health/writable")
+
+
+class IncompleteRequest(Exception):
+    """The visitor left or fell silent before the view could start."""
+
+
+class ProxiedApplication:
+    """Wraps a WSGI application that gunicorn serves behind the proxy."""
+
+    def __init__(self, application: WSGIApplication, gate: Gate) -> None:
+        self._application = application
+        self._gate = gate
+        self._balancers = Balancers()
+
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        """Receive the request, and call the application when the gate admits the request."""
+        self._identify_visitor(environ)
+        environ["wsgi.multithread"] = True
+        with ExitStack() as cleanup:
+            try:
+                if "CONTENT_LENGTH" in environ or "HTTP_TRANSFER_ENCODING" in environ:
+                    _receive_body(environ, cleanup.enter_context(_temporary_file()))
+                response = self._call_application(environ, start_response)
+            except IncompleteRequest:
+                start_response("400 Bad Request", [("Content-Type", "text/plain")])
+                return [b"The request was not received completely. Send it again.\n"]
+            if hasattr(response, "close"):
+                cleanup.callback(response.close)
+            # gunicorn uses sendfile() only if it recognizes its own file wrapper.
+            if not isinstance(response, environ["wsgi.file_wrapper"]):
+                return _ChunkedResponse(response, cleanup.pop_all())
+            response.close = cleanup.pop_all().close
+            return response  # type: ignore[no-any-return]
+
+    def _identify_visitor(self, environ: WSGIEnvironment) -> None:
+        environ["REMOTE_ADDR"] = self._balancers.visitor_address(
+            environ.get("HTTP_X_RAFTDJANGO_REMOTE", ""), environ.get("HTTP_X_FORWARDED_FOR", "")
+        )
+        is_secure = is_https(environ.get("HTTP_X_FORWARDED_PROTO", ""))
+        environ["wsgi.url_scheme"] = "https" if is_secure else "http"
+        name, port = server_address(environ.get("HTTP_HOST", ""), is_secure=is_secure)
+        environ["SERVER_NAME"] = name
+        environ["SERVER_PORT"] = str(port)
+
+    def _call_application(
+        self, environ: WSGIEnvironment, start_response: StartResponse
+    ) -> Iterable[bytes]:
+        is_health_check = environ["PATH_INFO"] in HEALTH_PATHS
+        with nullcontext() if is_health_check else self._gate.admit():
+            if has_left(environ["gunicorn.socket"]):
+                raise IncompleteRequest
+            return self._application(environ, start_response)
+
+
+class _ChunkedResponse:
+    """Splits a response's body, because the socket's timeout applies to each write as a whole."""
+
+    def __init__(self, response: Iterable[bytes], cleanup: ExitStack) -> None:
+        self._response = response
+        self.close = cleanup.close
+
+    def __iter__(self) -> Iterator[bytes]:
+        for data in self._response:
+            # An empty chunk is passed on too, because it makes gunicorn send the headers.
+            for start in range(0, len(data) or 1, CHUNK_BYTES):
+                yield data[start : start + CHUNK_BYTES]
+
+
+def _temporary_file() -> IO[bytes]:
+    return SpooledTemporaryFile(MEMORY_BYTES, dir=settings.FILE_UPLOAD_TEMP_DIR)
+
+
+def _receive_body(environ: WSGIEnvironment, file: IO[bytes]) -> None:
+    """Copy the request's body to `file`, and make the application read it from there."""
+    while chunk := _read_chunk(environ["wsgi.input"]):
+        file.write(chunk)
+    if file.tell() < int(environ.get("CONTENT_LENGTH") or 0):
+        raise IncompleteRequest
+    # Django would treat a body without a length as empty.
+    environ["CONTENT_LENGTH"] = str(file.tell())
+    environ.pop("HTTP_TRANSFER_ENCODING", None)
+    environ["wsgi.input"] = file
+    file.seek(0)
+
+
+def _read_chunk(body: IO[bytes]) -> bytes:
+    try:
+        return body.read(CHUNK_BYTES)
+    except OSError as error:
+        raise IncompleteRequest from error

@@ -11,6 +11,7 @@ implement the operations and are grouped by subject:
     health/          status, and the data on the admin page
     history/         history
     missing_rows/    restore --missing-rows
+    proxy/           the configuration of Caddy, which `raftctl systemd` writes
     repair/          verify, resync, reject, vacuum and recover
     restore/         restore, and the choice of a timeline for --as-of
     systemd/         systemd

@@ -18,6 +18,7 @@ from raftdjango.ops.systemd.project import (
     is_worker_missing,
     required_paths,
 )
+from raftdjango.ops.systemd.proxy_units import CONFIG_SUFFIX, installed_config
 
 if TYPE_CHECKING:
     from raftdjango.ops.systemd.project import Project
@@ -83,13 +84,29 @@ class Systemd(Operation):
             "--web",
             default="",
             metavar="COMMAND",
-            help="Command that starts the web server. Defaults to gunicorn for WSGI projects.",
+            help="Command that starts the web server. Defaults to gunicorn or uvicorn.",
         ),
         Argument(
             "--port",
             type=int,
             metavar="PORT",
-            help=f"Port on which gunicorn listens. Defaults to {DEFAULT_PORT}.",
+            help=f"Port for the load balancer. Defaults to {DEFAULT_PORT}.",
+        ),
+        Argument(
+            "--proxy",
+            action="store_true",
+            help="Run the web server behind Caddy. This is the default if DEPLOY has the key "
+            "DOMAINS or BALANCER.",
+        ),
+        Argument(
+            "--static-dir",
+            action="append",
+            default=[],
+            type=Path,
+            dest="static_directories",
+            metavar="DIRECTORY",
+            help="Directory from which the proxy serves static files. Defaults to STATIC_ROOT. "
+            "Can be used multiple times.",
         ),
         Argument(
             "--drain",
@@ -128,6 +145,8 @@ class Systemd(Operation):
             copied=options.copied,
             port=options.port,
             drain_s=options.drain,
+            proxy=options.proxy,
+            static_directories=options.static_directories,
         )
         paths = write_files(project, directory)
         self.dialog.report(
@@ -149,9 +168,16 @@ def _format_installation(project: Project, directory: Path, paths: list[Path]) -
     unit_files = f"{source}/{project.name}-*.service"
     if project.backup_command:
         unit_files += f" {source}/{project.name}-backup.timer"
+    private_files = {f"{node}.env": installed_env_file(project)}
+    if project.proxy:
+        unit_files += f" {source}/{project.name}-web.socket"
+        private_files[f"{node}{CONFIG_SUFFIX}"] = installed_config(project.name)
     commands = [
         f"mkdir -p {data_directories} && chown {project.user} {data_directories}",
-        f"install -m 600 -o {project.user} {source}/{node}.env {installed_env_file(project)}",
+        *(
+            f"install -m 600 -o {project.user} {source}/{file} {target}"
+            for file, target in private_files.items()
+        ),
         f"install -m 644 {unit_files} /etc/systemd/system",
         "systemctl daemon-reload",
         f"systemctl enable --now {project.name}-raftnode",
@@ -160,8 +186,8 @@ def _format_installation(project: Project, directory: Path, paths: list[Path]) -
         [
             f"Created these files in {directory}: {', '.join(path.name for path in paths)}.",
             *project.notes,
-            f"Run the following commands as root on each machine, replacing {node}.env with that "
-            "machine's environment file:",
+            f"Run the following commands as root on each machine, replacing {node} with that "
+            "machine's node id:",
             *(f"    {command}" for command in commands),
         ]
     )

@@ -1,7 +1,9 @@
 """`raftctl systemd`: generate a project's systemd units and an environment file for each node.
 
-project.py     determines the project's services, directories and environment variables
-celery_app.py  finds the project's Celery app
-files.py       renders and writes the files
-quoting.py     quotes paths, commands and values according to systemd's rules
+project.py            determines the project's services, directories and environment variables
+celery_app.py         finds the project's Celery app
+files.py              renders the main units and the environment files, and writes all files
+proxy_units.py        renders the files of the proxy and of the web server's socket
+backup_and_alerts.py  renders the units for backups and alerts
+quoting.py            quotes paths, commands and values according to systemd's rules
 """

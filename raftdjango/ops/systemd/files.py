@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftdjango.conf import DRAIN_DIR_VARIABLE, NODE_ID_VARIABLE
 from raftdjango.fileio import durable
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.systemd import proxy_units
 from raftdjango.ops.systemd.backup_and_alerts import render_backup_and_alert_units
 from raftdjango.ops.systemd.quoting import (
     escape_line_value,
@@ -43,7 +44,7 @@ OOMPolicy=continue
 # Send SIGTERM only to the main process, so that it can shut down its children gracefully.
 KillMode=mixed
 TimeoutStopSec={stop_timeout_s}
-{draining}
+{web_directives}
 NoNewPrivileges=yes
 CapabilityBoundingSet=
 PrivateDevices=yes
@@ -125,6 +126,8 @@ def write_files(project: Project, directory: Path) -> list[Path]:
         project, installed_env_file(project), _app_protection(project)
     )
     contents |= {f"{node}.env": _render_env_file(project, node) for node in project.nodes}
+    if project.proxy:
+        contents |= proxy_units.render_proxy_files(project.proxy, project.user)
     existing_names = [name for name in contents if os.path.lexists(directory / name)]
     if existing_names:
         raise OperationAborted(
@@ -145,7 +148,7 @@ def _create_files(directory: Path, contents: dict[str, str]) -> None:
     with ExitStack() as cleanup:
         for name, text in contents.items():
             path = directory / name
-            mode = 0o600 if name.endswith(".env") else 0o644
+            mode = 0o600 if name.endswith((".env", proxy_units.CONFIG_SUFFIX)) else 0o644
             durable.create_file(path, text.encode(), mode)
             cleanup.callback(durable.remove, path)
         cleanup.pop_all()
@@ -168,9 +171,12 @@ def _render_unit(project: Project, service: str) -> str:
         dependencies += f"\nRequiresMountsFor={directories}"
         protection = _app_protection(project)
     description, stop_timeout_s = SERVICES[service]
-    draining = ""
+    web_directives = ""
     if service == "web":
-        draining = _draining(project)
+        web_directives = _draining(project)
+        if project.proxy:
+            dependencies += proxy_units.WEB_DEPENDENCIES.format(name=project.name)
+            web_directives += proxy_units.WEB_DIRECTIVES.format(name=project.name)
         # The timeout applies separately to `ExecStop=` and to the shutdown of the server.
         longest_step_s = max(project.drain_s, project.request_timeout_s)
         stop_timeout_s = max(stop_timeout_s, longest_step_s + STOP_MARGIN_S)
@@ -184,7 +190,7 @@ def _render_unit(project: Project, service: str) -> str:
         env_file=installed_env_file(project),
         command=format_command_line(project.commands[service]),
         stop_timeout_s=stop_timeout_s,
-        draining=draining,
+        web_directives=web_directives,
         protection=protection,
     )
 

@@ -11,7 +11,6 @@ import shutil
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
-from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,9 +23,11 @@ from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE, database_path, r
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_location
 from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
-from raftdjango.ops.deploy.config import read_deploy_setting
+from raftdjango.ops.deploy.config import Config, read_deploy_setting
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.proxy.options import Proxy, is_proxy_configured, read_proxy
 from raftdjango.ops.systemd.celery_app import find_celery_app
+from raftdjango.web.command import server_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -67,7 +68,9 @@ class Project:
     notes: list[str] = field(default_factory=list)
     """Messages for the operator about the generated configuration."""
     port: int = DEFAULT_PORT
-    """The port on which gunicorn listens."""
+    """The port for the load balancer."""
+    proxy: Proxy | None = None
+    """The proxy, or None if the web server listens on the port itself."""
     drain_s: int = DEFAULT_DRAIN_S
     """How long the web server fails its health check before it is stopped."""
     request_timeout_s: int = 0
@@ -83,6 +86,8 @@ def inspect_project(
     copied: Sequence[str] = (),
     port: int | None = None,
     drain_s: int | None = None,
+    proxy: bool = False,
+    static_directories: Sequence[Path] = (),
 ) -> Project:
     """Inspect the current Django project. The arguments are the options of `raftctl systemd`."""
     if not IS_UNIX:
@@ -107,7 +112,9 @@ def inspect_project(
     )
     project.commands["raftnode"] = [sys.executable, *manage_arguments, "raftnode"]
     _add_environment(project, raft_settings, copied)
-    _add_web_server(project, web)
+    if proxy or static_directories or is_proxy_configured():
+        _add_proxy(project, raft_settings, static_directories)
+    _add_web_server(project, web, defaults.get("WORKERS", Config.workers))
     _add_celery(project, celery or defaults.get("CELERY", ""))
     _add_writable_directories(project, raft_settings)
     _add_backups_and_alerts(project, raft_settings, [sys.executable, *manage_arguments, "raftctl"])
@@ -159,7 +166,7 @@ def _web_options(
     command: str, port: int | None, drain_s: int | None, defaults: dict[str, Any]
 ) -> tuple[str, int, int]:
     """Complete the web server's options with the values in `DEPLOY`, and validate them."""
-    # An explicit port asks for gunicorn, because any other command contains its own port.
+    # An explicit port asks for the default server, because any other command has its own port.
     if port is None:
         command = command or defaults.get("WEB", "")
         port = DEFAULT_PORT if command else defaults.get("PORT", DEFAULT_PORT)
@@ -333,21 +340,38 @@ def _add_environment(
     project.environment[SERVICE_VARIABLE] = f"{project.name}-raftnode"
 
 
-def _add_web_server(project: Project, web_command: str) -> None:
-    application = settings.WSGI_APPLICATION
+def _add_proxy(
+    project: Project, raft_settings: LenientSettings, static_directories: Sequence[Path]
+) -> None:
+    project.proxy = read_proxy(
+        name=project.name,
+        port=project.port,
+        secret=raft_settings.secret or project.environment[SECRET_VARIABLE],
+        request_timeout_s=project.request_timeout_s,
+        static_directories=static_directories,
+    )
+    project.notes.append(
+        f"{project.name}-proxy needs your distribution's Caddy, version 2.6.2 or newer. The "
+        "package's own service must not use the same ports."
+    )
+
+
+def _add_web_server(project: Project, web_command: str, workers: int) -> None:
+    if web_command and project.proxy:
+        raise OperationAborted(
+            "The proxy cannot be combined with your own web server command. To use the proxy, "
+            "remove DEPLOY['WEB'] or --web. To keep your command, omit --proxy and pass "
+            "proxy=False to configure_production(), or remove DOMAINS and BALANCER from DEPLOY."
+        )
+    port = None if project.proxy else project.port
     if web_command:
         project.commands["web"] = _parse_command(web_command)
-    elif application and find_spec("gunicorn") and not getattr(settings, "ASGI_APPLICATION", ""):
-        wsgi_app = ":".join(application.rsplit(".", 1))
-        timeout = str(project.request_timeout_s)
-        # With --preload, gunicorn loads the project before it opens its port.
-        options = ["--preload", "--workers", "4", "--bind", f"0.0.0.0:{project.port}"]
-        options += ["--timeout", timeout, "--graceful-timeout", timeout]
-        project.commands["web"] = [sys.executable, "-m", "gunicorn", wsgi_app, *options]
+    elif command := server_command(port=port, workers=workers, timeout_s=project.request_timeout_s):
+        project.commands["web"] = command
     else:
         project.notes.append(
-            "No unit was generated for a web server. Specify the server's command with --web, or "
-            "install gunicorn if this is a WSGI project."
+            "No unit was generated for a web server. Install gunicorn for a WSGI project or "
+            "uvicorn for an ASGI project, or specify the server's command with --web."
         )
 
 

@@ -275,7 +275,7 @@ def test_stopping_the_web_unit_drains_the_machine(
 def test_web_and_beat_units_are_skipped_for_unknown_setups(
     write: Write, out: Path, tmp_path: Path, settings: Any, monkeypatch: Any
 ) -> None:
-    settings.ASGI_APPLICATION = "mysite.asgi.application"
+    settings.WSGI_APPLICATION = None
     app = celery_app(tmp_path, "with_another_scheduler", "'celery.beat:Scheduler'", monkeypatch)
     printed = write("--celery", app)
     assert "No unit was generated for a web server" in printed

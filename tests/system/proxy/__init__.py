@@ -1,0 +1,1 @@
+"""The generated configuration, in real Caddy processes on loopback addresses."""

@@ -1,0 +1,74 @@
+import os
+import tempfile
+from contextlib import ExitStack, closing
+from itertools import count
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from raftdjango.ops.certificates import issue_disposable
+from raftdjango.ops.proxy.options import Forwarding, Proxy
+from tests.support.needs import find
+from tests.system.proxy.machines import Machine
+
+_numbers = count()
+
+
+def new_address():
+    """Return a loopback address of this process's own, on which the tests can use fixed ports."""
+    high, low = divmod(os.getpid(), 256)
+    return f"127.{1 + high % 250}.{low}.{1 + next(_numbers) % 250}"
+
+
+@pytest.fixture
+def directory():
+    # The paths of pytest's own directories are too long for sockets.
+    with tempfile.TemporaryDirectory(prefix="proxy") as name:
+        yield Path(name)
+
+
+@pytest.fixture
+def create(directory):
+    """A function that creates machines with the given options of `Proxy`, without starting Caddy."""
+
+    def create(size=3, *, authority="", **options):
+        hosts = {f"n{number + 1}": new_address() for number in range(size)}
+        node_authority, certificates = issue_disposable(hosts, 1)
+        ca_file = directory / "ca.crt"
+        ca_file.write_bytes(node_authority.public_bytes(Encoding.PEM))
+        machines = []
+        for node in hosts:
+            pem = directory / f"{node}.pem"
+            pem.write_text("".join(certificates[node]))
+            files = {"ca_file": str(ca_file), "cert_file": str(pem), "key_file": str(pem)}
+            proxy = Proxy(
+                name="shop",
+                hosts=hosts,
+                port=6800,
+                http_port=6880,
+                https_port=6843,
+                request_timeout_s=60,
+                forwarding=Forwarding(port=6802, tokens=["new", "old"], **files)
+                if size > 1
+                else None,
+                **options,
+            )
+            machine = Machine(find("caddy"), proxy, node, directory / node, authority)
+            machines.append(cleanup.enter_context(closing(machine)))
+        return machines
+
+    with ExitStack() as cleanup:
+        yield create
+
+
+@pytest.fixture
+def start(create):
+    def start(size=3, **options):
+        machines = create(size, **options)
+        # The first machine starts last, so that its first health checks find the peers.
+        for machine in reversed(machines):
+            machine.caddy.start()
+        return machines
+
+    return start

@@ -15,6 +15,10 @@ probed. The status reports between members are not used for this, because they c
 during an election, every machine could defer to another one that is no longer ready.
 
 A machine whose raftnode does not respond cannot know how stale its data is, so it is a last resort.
+
+The strict URL, `/raft/health/writable`, reports `not_ready` instead of `read_only`, so it never
+probes a peer. A machine cannot tell a partition from dead peers, but a proxy that asks every
+machine can.
 """
 
 from __future__ import annotations
@@ -62,6 +66,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("raftdjango.requests")
 
 HEALTH_PATH = "/raft/health"
+WRITABLE_PATH = "/raft/health/writable"
+METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 STATUS_TIMEOUT_S = 2.0
 """Time after which the raftnode is not asked for the status of any further database."""
 
@@ -76,7 +82,7 @@ class MachineStatus(StrEnum):
 
 
 class HealthCheckMiddleware(Middleware):
-    """Responds to GET and HEAD requests for `/raft/health`. It must be first in `MIDDLEWARE`."""
+    """Responds to `/raft/health` and `/raft/health/writable`. It must be first in `MIDDLEWARE`."""
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         super().__init__(get_response)
@@ -85,14 +91,14 @@ class HealthCheckMiddleware(Middleware):
 
     def __call__(self, request: HttpRequest) -> Any:
         """Respond to a health check, and pass any other request on."""
-        if request.path_info != HEALTH_PATH or request.method not in {"GET", "HEAD"}:
+        if request.path_info not in {HEALTH_PATH, WRITABLE_PATH} or request.method not in METHODS:
             return self.get_response(request)
         if self._async:
             return sync_to_async(self._respond, thread_sensitive=False)(request)
         return self._respond(request)
 
     def _respond(self, request: HttpRequest) -> HttpResponseBase:
-        status = self._machine_status()
+        status = self._machine_status(needs_writes=request.path_info == WRITABLE_PATH)
         is_in_service = status in {MachineStatus.OK, MachineStatus.READ_ONLY}
         response = JsonResponse(
             {"status": status},
@@ -111,10 +117,10 @@ class HealthCheckMiddleware(Middleware):
         )
         return response
 
-    def _machine_status(self) -> MachineStatus:
+    def _machine_status(self, *, needs_writes: bool) -> MachineStatus:
         if not self._urlconf_loads():
             return MachineStatus.NOT_READY
-        status = self._database_status()
+        status = self._database_status(needs_writes=needs_writes)
         # A deploy waits for `draining` to learn that the machine can be put back into service.
         if status is not MachineStatus.NOT_READY and _is_draining():
             return MachineStatus.DRAINING
@@ -130,14 +136,16 @@ class HealthCheckMiddleware(Middleware):
             return False
         return True
 
-    def _database_status(self) -> MachineStatus:
+    def _database_status(self, *, needs_writes: bool) -> MachineStatus:
         # Test databases have no raftnode.
         aliases = [alias for alias in replicated_aliases() if alias not in component_overrides]
         statuses = _local_statuses(aliases)
+        if _can_write(statuses):
+            return MachineStatus.OK
+        if needs_writes:
+            return MachineStatus.NOT_READY
         if statuses is None:
             return self._status_without_raftnode(aliases)
-        if all(status.get("ready") for status in statuses):
-            return MachineStatus.OK
         if not all(status.get("may_serve_reads") for status in statuses):
             return MachineStatus.NOT_READY
         if self._peers.any_peer_passes("ready", get_settings()):
@@ -145,13 +153,18 @@ class HealthCheckMiddleware(Middleware):
         return MachineStatus.READ_ONLY
 
     def _status_without_raftnode(self, aliases: list[str]) -> MachineStatus:
-        if not raw_settings().get("NODES"):
-            return MachineStatus.OK  # The next write starts a raftnode on demand.
         if not all(map(_is_file_usable, aliases)):
             return MachineStatus.NOT_READY
         if self._peers.any_peer_passes("reads", get_settings()):
             return MachineStatus.NOT_READY
         return MachineStatus.READ_ONLY
+
+
+def _can_write(statuses: list[Status] | None) -> bool:
+    if statuses is None:
+        # Without `NODES`, the next write starts a raftnode on demand.
+        return not raw_settings().get("NODES")
+    return all(status.get("ready") for status in statuses)
 
 
 def _local_statuses(aliases: list[str]) -> list[Status] | None:

@@ -32,6 +32,7 @@ DRAINING = (503, "draining")
 READY = {"ready": True, "may_serve_reads": True}
 LEADERLESS = {"ready": False, "may_serve_reads": True}
 DIVERGED = {"ready": False, "may_serve_reads": False}
+WRITABLE = "/raft/health/writable"
 
 urlpatterns = []
 
@@ -72,9 +73,9 @@ def nodes(settings, monkeypatch):
         pool.close_all()
 
 
-def check(middleware=None):
+def check(middleware=None, path="/raft/health"):
     middleware = middleware or HealthCheckMiddleware(lambda request: None)
-    response = middleware(RequestFactory().get("/raft/health"))
+    response = middleware(RequestFactory().get(path))
     body = json.loads(response.content)
     assert list(body) == ["status"]
     return response.status_code, body["status"]
@@ -91,6 +92,24 @@ def test_responds_before_redirects_and_host_validation(test_mode, settings):
     assert asyncio.run(AsyncClient().get("/other")).status_code == 400
 
 
+@pytest.mark.parametrize("path", ["/raft/health", WRITABLE])
+@pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
+def test_every_method_that_load_balancers_use_is_answered(test_mode, method, path):
+    assert Client().generic(method, path).status_code == 200
+
+
+@pytest.mark.parametrize(
+    ("statuses", "expected"),
+    [([READY, READY], OK), ([READY, LEADERLESS], NOT_READY), (None, NOT_READY)],
+)
+def test_strict_check_requires_writes_and_probes_no_peer(settings, monkeypatch, statuses, expected):
+    settings.RAFTDJANGO = {"NODE_ID": "n1", "NODES": {"n1": "http://127.0.0.1:7001"}}
+    monkeypatch.setattr(health, "_local_statuses", lambda aliases: statuses)
+    with mock.patch.object(peer_probes.PeerProbes, "any_peer_passes") as probe:
+        assert check(path=WRITABLE) == expected
+    probe.assert_not_called()
+
+
 def test_draining_is_reported_only_by_a_working_machine(test_mode, settings, tmp_path, monkeypatch):
     directory = tmp_path / "drain"
     monkeypatch.setenv("RAFTDJANGO_DRAIN_DIR", str(directory))
@@ -99,6 +118,7 @@ def test_draining_is_reported_only_by_a_working_machine(test_mode, settings, tmp
     assert check() == OK
     (directory / "deploy").touch()
     assert check() == DRAINING
+    assert check(path=WRITABLE) == DRAINING
     settings.ROOT_URLCONF = "does.not.exist"
     assert check() == NOT_READY
 
@@ -107,6 +127,7 @@ def test_failed_check_is_not_logged_as_an_error(test_mode, tmp_path, monkeypatch
     monkeypatch.setenv("RAFTDJANGO_DRAIN_DIR", str(tmp_path))
     (tmp_path / "deploy").touch()
     assert Client().get("/raft/health").status_code == 503
+    assert Client().get(WRITABLE).status_code == 503
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 

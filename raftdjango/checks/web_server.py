@@ -11,6 +11,7 @@ from django.core.checks import CheckMessage, Tags, register
 from django.core.files.storage import FileSystemStorage
 from django.utils.module_loading import import_string
 
+from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.middleware import HealthCheckMiddleware
@@ -52,6 +53,8 @@ def check_static_files(**kwargs: Any) -> list[CheckMessage]:
     """Warn if the settings do not show that anything serves static files (W059)."""
     if not apps.is_installed("django.contrib.staticfiles") or _has_remote_static_files():
         return []
+    if settings.STATIC_ROOT and _has_proxy():
+        return []
     has_files = settings.STATIC_ROOT or getattr(settings, "WHITENOISE_USE_FINDERS", False)
     if has_files and any(map(_serves_static_files, settings.MIDDLEWARE or ())):
         return []
@@ -60,12 +63,18 @@ def check_static_files(**kwargs: Any) -> list[CheckMessage]:
             "W059",
             "Nothing appears to serve static files in production. Without them, the admin's "
             "cluster page is unusable.",
-            "Install WhiteNoise, and pass serve_static=True to configure_production(). Without "
-            "that function, add 'whitenoise.middleware.WhiteNoiseMiddleware' to MIDDLEWARE, "
-            "set STATIC_ROOT, and run 'manage.py collectstatic'. If another server, such as "
-            "nginx, serves STATIC_URL, you can silence this check.",
+            "Set STATIC_ROOT. If the site runs without raftdjango's proxy, also install "
+            "WhiteNoise, add 'whitenoise.middleware.WhiteNoiseMiddleware' to MIDDLEWARE, and run "
+            "'manage.py collectstatic'. If another server, such as nginx, serves STATIC_URL, you "
+            "can silence this check.",
         )
     ]
+
+
+def _has_proxy() -> bool:
+    # `raftctl deploy` installs the proxy for every site that has no web command of its own.
+    deploy = LenientSettings().valid.get("DEPLOY") or {}
+    return "WEB" not in deploy and not deploy.keys().isdisjoint({"NAME", "DOMAINS", "BALANCER"})
 
 
 def _has_remote_static_files() -> bool:

@@ -83,6 +83,12 @@ def _add_production_options(parser: ArgumentParser) -> None:
     add("--name", help="The name of the site's services and directories on the machines.")
     add("--domain", help="The site's domain.")
     add("--machines", nargs="+", metavar="[ID=]ADDRESS", help="The machines of the cluster.")
+    add(
+        "--balancer",
+        nargs="+",
+        metavar="ADDRESS",
+        help="The addresses or networks of a load balancer that terminates TLS, or 'none'.",
+    )
     add("--backups", metavar="LOCATION", help="A directory, the URL of a bucket, or 'none'.")
     add("--alerts", nargs="+", metavar="EMAIL", help="The recipients of alerts, or 'none'.")
     add("--mail", metavar="URL", help="The mail server, as smtp://USER@HOST:PORT, or 'none'.")

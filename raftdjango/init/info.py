@@ -57,7 +57,7 @@ class SettingsInfo:
     has_nodes: bool
     has_lock_policy: bool
     """Whether the project has already chosen how transactions hold the write lock."""
-    uses_uvicorn: bool
+    uses_asgi: bool
 
     @property
     def stores(self) -> dict[str, Store | None]:

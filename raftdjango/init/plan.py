@@ -80,8 +80,8 @@ def _plan_production(
     if production is None:
         return None, set()
     settings = editor.add_production(production, options.production_settings)
-    servers = {"uvicorn", "websockets"} if settings.uses_uvicorn else {"gunicorn"}
-    return settings.module, {"whitenoise", *servers, *production.packages}
+    servers = {"uvicorn", "websockets"} if settings.uses_asgi else {"gunicorn"}
+    return settings.module, servers | production.packages
 
 
 def _changes_deployed_extras(survey: Survey, features: Features) -> bool:

@@ -19,6 +19,7 @@ OPTIONS = (
     "name",
     "domain",
     "machines",
+    "balancer",
     "backups",
     "alerts",
     "mail",
@@ -37,6 +38,7 @@ class Production:
     name: str
     domain: str
     machines: dict[str, str]
+    balancer: str | list[str] | None
     backups: str | None
     alerts: str | list[str] | None
     mail: str | None
@@ -51,16 +53,19 @@ class Production:
     def lines(self) -> list[str]:
         """Return the source code of the call."""
         site = {"name": self.name, "domain": self.domain}
+        network: dict[str, object] = {"machines": self.machines}
         operations = {"backups": self.backups, "alerts": self.alerts}
         if self.ssh_user:
             site["ssh_user"] = self.ssh_user
+        if self.balancer:
+            network["balancer"] = self.balancer
         if self.mail:
             operations["mail"] = self.mail
         opening = "configure_production("
         indent = " " * len(opening)
         return [
             f"{opening}globals(), {', '.join(format_arguments(site))},",
-            f"{indent}{', '.join(format_arguments({'machines': self.machines}))},",
+            f"{indent}{', '.join(format_arguments(network))},",
             f"{indent}{', '.join(format_arguments(operations))})",
         ]
 
@@ -79,6 +84,12 @@ def choose_production(survey: Survey, options: Namespace, dialog: Dialog) -> Pro
     name = answer("name", "What should the site's services be called?", _default_name(survey))
     domain = answer("domain", "What is the site's domain, such as www.example.com?")
     machines = answer("machines", "What are the machines' addresses? Separate them with spaces.")
+    balancer = answer(
+        "balancer",
+        "If a load balancer terminates TLS, which addresses or networks does it connect from? "
+        "With 'none', the machines serve HTTPS themselves.",
+        "none",
+    )
     ssh_user = answer(
         "ssh_user", "Which user logs in over SSH? With 'none', ~/.ssh/config decides.", "none"
     )
@@ -94,13 +105,13 @@ def choose_production(survey: Survey, options: Namespace, dialog: Dialog) -> Pro
         "project's own email settings apply.",
         "none",
     )
-    addresses = _split(alerts)
     return Production(
         name=name,
         domain=domain,
         machines=parse_machines(machines),
+        balancer=_optional_items(balancer),
         backups=_optional(backups),
-        alerts=addresses if len(addresses) > 1 else _optional(alerts),
+        alerts=_optional_items(alerts),
         mail=_optional(mail),
         ssh_user=_optional(ssh_user),
     )
@@ -158,3 +169,8 @@ def _split(text: str) -> list[str]:
 
 def _optional(answer: str) -> str | None:
     return None if answer.lower() == "none" else answer
+
+
+def _optional_items(answer: str) -> str | list[str] | None:
+    items = _split(answer)
+    return items if len(items) > 1 else _optional(answer)

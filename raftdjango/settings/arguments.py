@@ -24,8 +24,13 @@ EXPECTED = {
         'underscores, as in name="mysite"'
     ),
     "domain": (
-        "an ASCII host name without a scheme, port or path, or a list of such names, as in "
-        'domain="www.example.com"'
+        "a host name or a list of host names, without a scheme, port or path. Write an "
+        "international name in its xn-- form, a wildcard with a leading dot instead of '*.', and "
+        'any other name as in domain="www.example.com"'
+    ),
+    "balancer": (
+        "the IP address or network from which the load balancer connects, or a list of them, as in "
+        'balancer="10.0.0.0/24"'
     ),
     "machines": (
         "a dictionary that maps each node id to a different address, as in "

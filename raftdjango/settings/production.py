@@ -5,7 +5,6 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-import shlex
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -26,6 +25,7 @@ from raftdjango.settings.namespace import (
     editable,
     has_app,
 )
+from raftdjango.settings.proxy import use_proxy
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -52,8 +52,9 @@ def configure_production(
     mail: str | None = None,
     ssh_user: str | None = None,
     data_dir: str | os.PathLike[str] | None = None,
+    balancer: str | Sequence[str] | None = None,
     https: bool = True,
-    serve_static: bool = True,
+    proxy: bool = True,
 ) -> None:
     """Turn a project's settings into the settings of a cluster in production.
 
@@ -64,7 +65,15 @@ def configure_production(
     _use_site(settings, name, ssh_user)
     _use_machines(settings, name, machines)
     _read_secrets(settings)
-    _use_domain(settings, domain)
+    hosts = _host_names(domain)
+    _use_hosts(settings, hosts)
+    if proxy:
+        use_proxy(settings, hosts, balancer, https=https)
+    elif balancer is not None:
+        raise ImproperlyConfigured(
+            "The argument 'balancer' configures the proxy, so it has no effect with proxy=False. "
+            "Remove one of the two arguments."
+        )
     move_data(settings, _data_directory(name, data_dir))
     log_errors(settings)
     use_mail_server(settings, mail)
@@ -75,7 +84,7 @@ def configure_production(
     if https:
         _require_https(settings)
     if has_app(settings, "django.contrib.staticfiles"):
-        _use_static_files(settings, serve=serve_static)
+        _use_static_files(settings, serve=not proxy)
 
 
 def _check_replicated(settings: Namespace) -> None:
@@ -100,10 +109,6 @@ def _use_site(settings: Namespace, name: object, ssh_user: object) -> None:
         if not isinstance(ssh_user, str) or not re.fullmatch(r"\w[\w.-]*", ssh_user):
             reject("ssh_user")
         deploy["SSH_USER"] = ssh_user
-    if application := settings.get("ASGI_APPLICATION"):
-        target = shlex.quote(":".join(application.rsplit(".", 1)))
-        port = deploy.get("PORT", 8000)
-        deploy.setdefault("WEB", f"uvicorn {target} --host 0.0.0.0 --port {port} --workers 4")
 
 
 def _use_machines(settings: Namespace, name: str, machines: object) -> None:
@@ -143,10 +148,14 @@ def _read_secrets(settings: Namespace) -> None:
     options.setdefault("MONITORING_TOKEN", os.environ.get("MONITORING_TOKEN", ""))
 
 
-def _use_domain(settings: Namespace, domain: object) -> None:
+def _host_names(domain: object) -> list[str]:
     hosts = [name.lower().removesuffix(".") for name in string_list("domain", domain)]
     if not hosts or not all(re.fullmatch(rf"\.?{HOST}", host, re.ASCII) for host in hosts):
         reject("domain")
+    return hosts
+
+
+def _use_hosts(settings: Namespace, hosts: list[str]) -> None:
     # The domain comes first, because the deploy requests a page from the first host.
     others = [host for host in settings.get("ALLOWED_HOSTS", ()) if host not in {"*", *hosts}]
     settings["ALLOWED_HOSTS"] = [*hosts, *others]

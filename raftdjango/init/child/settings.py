@@ -58,7 +58,7 @@ def describe(*, use_placeholders: bool) -> SettingsInfo:
         debug=bool(values["DEBUG"]),
         has_nodes=bool(raft.get("NODES")),
         has_lock_policy=bool(raft.keys() & {"KEEP_LOCK", "LOCK_YIELD_MS"}),
-        uses_uvicorn="uvicorn" in str(raft.get("DEPLOY", {}).get("WEB")),
+        uses_asgi=bool(values.get("ASGI_APPLICATION")),
     )
 
 

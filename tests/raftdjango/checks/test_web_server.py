@@ -39,6 +39,10 @@ def test_health_middleware_must_be_first(settings, middleware, expected):
         ({"MIDDLEWARE": [WHITENOISE]}, False),
         ({"MIDDLEWARE": [f"{__name__}.CustomWhiteNoise"]}, False),
         ({"STATIC_URL": "https://cdn.example.com/"}, False),
+        ({"RAFTDJANGO": {"DEPLOY": {"NAME": "shop"}}}, False),
+        ({"RAFTDJANGO": {"DEPLOY": {"BALANCER": []}}}, False),
+        ({"RAFTDJANGO": {"DEPLOY": {"NAME": "shop"}}, "STATIC_ROOT": None}, True),
+        ({"RAFTDJANGO": {"DEPLOY": {"NAME": "shop", "WEB": "daphne"}}}, True),
         ({"STORAGES": REMOTE_STORAGE}, False),
     ],
 )

@@ -23,14 +23,20 @@ def test_open_question_without_a_terminal_names_its_flag(site):
 
 def test_questions_on_a_terminal(site, monkeypatch):
     features = ["what?", "n", "", "y"]
-    production = ["y", "", "", "example.com", "a b c", "admin", "s3://b", "a@example.com", ""]
+    network = ["example.com", "a b c", "10.0.0.8, 10.0.0.9"]
+    production = ["y", "", "", *network, "admin", "s3://b", "a@example.com", ""]
     terminal = io.StringIO("\n".join([*features, *production, "n"]))
     terminal.isatty = lambda: True
     monkeypatch.setattr("sys.stdin", terminal)
     output = site.rejection()
     assert "+configure(globals(), uploads=True, keep_lock=True)" in output
     assert 'name="mysite", domain="example.com", ssh_user="admin"' in output
+    assert 'balancer=["10.0.0.8", "10.0.0.9"]' in output
     assert "not confirmed" in output
+
+
+def test_domain_that_cannot_get_a_certificate_is_rejected(site):
+    assert "cannot obtain a certificate" in site.rejection("--yes", *PRODUCTION, "--domain=.a.test")
 
 
 def test_yes_does_not_decide_whether_existing_uploads_are_public(site):

@@ -29,6 +29,8 @@ WRONG_VALUES = {
     "mail": ["mail.example.com", "smtp://user:hunter2@host", "smtp://host:port", True],
     "ssh_user": ["admin@host", "-o"],
     "data_dir": ["data", 1],
+    "balancer": ["lb.example.com", "10.0.0.9:80", "", [], True],
+    "proxy": ["caddy"],
     "https": ["no"],
 }
 
@@ -62,6 +64,9 @@ def test_the_example_in_the_error_works(name, value):
         (lambda: configure(project(), public_uploads=["a/"]), "Add uploads=True"),
         (lambda: configure_production(project(), **SITE), r"Call configure\(globals"),
         (lambda: configure_production(project(), name="a"), "requires the argument 'domain'"),
+        (lambda: call(domain="müller.de"), "xn-- form"),
+        (lambda: call(domain="*.example.com"), "leading dot"),
+        (lambda: call(balancer="10.0.0.9", proxy=False), "Remove one of the two"),
         (lambda: call(backups="s3://bucket?secret_key=a"), "endpoint_url"),
     ],
 )

@@ -156,16 +156,12 @@ def test_a_projects_own_storage_is_not_replaced_with_the_bucket():
         in_production(project(STORAGES={"archive": {}}), backups="s3://bucket")
 
 
-def test_whitenoise_serves_only_local_static_files():
-    middleware = in_production(project())["MIDDLEWARE"]
+def test_whitenoise_serves_local_static_files_if_there_is_no_proxy():
+    middleware = in_production(project(), proxy=False)["MIDDLEWARE"]
     assert middleware[middleware.index(SECURITY) + 1] == WHITENOISE
-    assert WHITENOISE not in in_production(project(), serve_static=False)["MIDDLEWARE"]
-    assert WHITENOISE not in in_production(project(STATIC_URL="https://cdn.test/"))["MIDDLEWARE"]
-
-
-def test_an_asgi_project_gets_an_asgi_server():
-    settings = in_production(project(ASGI_APPLICATION="shop.asgi.application"))
-    assert settings["RAFTDJANGO"]["DEPLOY"]["WEB"].startswith("uvicorn shop.asgi:application ")
+    assert WHITENOISE not in in_production(project())["MIDDLEWARE"]
+    with_cdn = project(STATIC_URL="https://cdn.test/")
+    assert WHITENOISE not in in_production(with_cdn, proxy=False)["MIDDLEWARE"]
 
 
 FAILING_SITE = """

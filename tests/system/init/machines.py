@@ -35,7 +35,8 @@ class Machines(ExitStack):
         """The production options for `init`."""
         urls = [f"http://127.0.0.1:{port}" for port in self._raft_ports.values()]
         backups = self._directory / "backups"
-        return ["--domain=127.0.0.1", f"--backups={backups}", "--alerts=none", "--machines", *urls]
+        site = ["--domain=127.0.0.1", "--balancer=127.0.0.1"]
+        return [*site, f"--backups={backups}", "--alerts=none", "--machines", *urls]
 
     def start(self, module: str, **variables: str) -> None:
         """Start a cluster with the data of the development site, and a web server on each node."""

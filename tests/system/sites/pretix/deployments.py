@@ -224,6 +224,7 @@ class _PretixCluster(Cluster):
             checkout.init(
                 *("--settings=settings", "--no-migrate", "--broker-is-empty"),
                 *("--public-uploads=pub/", "--domain=127.0.0.1", "--backups=none", "--alerts=none"),
+                "--balancer=127.0.0.1",
                 *("--machines", *self.urls.values()),
             )
         finally:

@@ -46,6 +46,9 @@ StartLimitIntervalSec=0
 Type=notify
 User={user}
 ExecStart=/usr/bin/caddy run --config {config}
+# A reload replaces Caddy's listening sockets. Without this setting, Linux would reset the
+# connections that are waiting in the old sockets.
+ExecReload=-+/bin/sh -c "echo 1 > /proc/sys/net/ipv4/tcp_migrate_req"
 ExecReload=/usr/bin/caddy reload --force --config {config}
 SyslogIdentifier={name}-proxy
 Restart=always

@@ -10,10 +10,12 @@ source.py         packs the files of the Git checkout
 ssh.py            opens the SSH connections, and verifies host keys
 machine.py        calls the functions of `remote/` on a machine
 preflight.py      the checks that precede any change
+proxy_ports.py    checks that the proxy's ports are free, and open between the machines
+domains.py        checks that the DNS records lead to the machines
 environment.py    decides on the environment variables and secrets
 staging.py        builds the release on every machine, beside the running one
 live_data.py      compares where the installed code and the release store data
-tls.py            decides which certificates to issue
+tls.py            decides which node certificates to issue
 rollout.py        starts the raftnodes, migrates, and switches one machine at a time
 cluster.py        decides from the cluster's status whether a step is safe
 console.py        shows each machine's progress and errors, without secrets

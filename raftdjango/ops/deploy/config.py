@@ -21,6 +21,8 @@ from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.middleware import HealthCheckMiddleware
+from raftdjango.ops.deploy.remote import static
+from raftdjango.ops.deploy.remote.probes import HTTP_PORT, HTTPS_PORT
 from raftdjango.ops.deploy.remote.site import Site
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 BASE_PACKAGES = ("python3-venv", "tzdata")
+PROXY_PACKAGES = ("caddy", "ca-certificates")
 LETS_ENCRYPT_URL = "https://acme-v02.api.letsencrypt.org/directory"
 DOMAIN_PATTERN = r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)+[a-z][a-z0-9-]{0,61}[a-z0-9]"
 
@@ -129,7 +132,30 @@ class Config:
     @property
     def all_packages(self) -> list[str]:
         """The Debian packages that every machine needs."""
-        return [*BASE_PACKAGES, *self.packages]
+        proxy_packages = PROXY_PACKAGES if self.has_proxy else ()
+        return list(dict.fromkeys([*BASE_PACKAGES, *proxy_packages, *self.packages]))
+
+    @property
+    def has_proxy(self) -> bool:
+        """Whether a deploy puts the proxy in front of the web server."""
+        return not self.web
+
+    @property
+    def has_balancer(self) -> bool:
+        """Whether a load balancer chooses between the machines. Release 0.5 did not name it."""
+        is_implied = self.balancer is None and not self.domains
+        return len(self.nodes) > 1 and (is_implied or bool(self.balancer))
+
+    @property
+    def ports(self) -> dict[str, int]:
+        """The ports on which visitors arrive, by the name of the proxy's server."""
+        ports = {"http": HTTP_PORT, "https": HTTPS_PORT} if self.domains else {}
+        if self.balancer or not self.domains:
+            ports["balancer"] = self.port
+        has_tls = all(url.startswith("https:") for url in self.nodes.values())
+        if self.has_proxy and has_tls and len(self.nodes) > 1:
+            ports["peers"] = self.proxy_port
+        return ports
 
     @property
     def systemd_options(self) -> list[str]:
@@ -141,11 +167,19 @@ class Config:
             "drain": self.drain_s,
         }
         options |= {"web": self.web} if self.web else {"port": self.port}
-        return [f"--{name}={value}" for name, value in options.items()]
+        arguments = [f"--{name}={value}" for name, value in options.items()]
+        if self.has_proxy:
+            links = self.site(next(iter(self.nodes))).static_links
+            arguments += ["--proxy", *(f"--static-dir={links / name}" for name in static.LINKS)]
+        return arguments
+
+    def host(self, node: str) -> str:
+        """Return the host name or address at which the other machines reach a node."""
+        return urlsplit(self.nodes[node]).hostname or ""
 
     def ssh_destination(self, node: str) -> str:
         """Return the `[user@]host[:port]` at which a node accepts SSH connections."""
-        destination = self.ssh.get(node) or urlsplit(self.nodes[node]).hostname or ""
+        destination = self.ssh.get(node) or self.host(node)
         if self.ssh_user and "@" not in destination:
             return f"{self.ssh_user}@{destination}"
         return destination
@@ -162,6 +196,8 @@ class Config:
             timeout_s=self.timeout_s,
             check_path=self.check_path,
             check_headers=_visitor_headers(),
+            acme_url=self.acme_url,
+            has_balancer=self.has_balancer,
         )
 
 
@@ -192,8 +228,25 @@ def read_config() -> Config:
             f"DEPLOY['SSH'] has an entry for {', '.join(unknown_nodes)}, which is not in NODES. "
             "Correct or remove the entry."
         )
+    _check_proxy_settings(config)
     _check_health_url()
     return config
+
+
+def _check_proxy_settings(config: Config) -> None:
+    if config.web and (config.domains or config.balancer is not None):
+        raise OperationAborted(
+            "DEPLOY['WEB'] runs your own web server without the proxy, so it cannot be combined "
+            "with DOMAINS or BALANCER. Remove WEB to use the proxy. To keep your command, remove "
+            "those keys or pass proxy=False to configure_production()."
+        )
+    ports = [*config.ports.values(), *{urlsplit(url).port for url in config.nodes.values()}]
+    for port in ports:
+        if ports.count(port) > 1:
+            raise OperationAborted(
+                f"The site would use port {port} for two purposes. Choose different ports for "
+                "DEPLOY['PORT'], DEPLOY['PROXY_PORT'] and NODES."
+            )
 
 
 def _check_has_name(values: dict[str, Any]) -> None:

@@ -1,9 +1,10 @@
 """The steps of a deploy, in order.
 
 1. Check the settings, and pack the code.
-2. Connect to the machines, and check their systems and the network between them.
+2. Connect to the machines, and check their systems, their ports and the DNS records.
 3. Build and check the release on every machine. The running site is not affected up to here.
 4. Start missing raftnodes, migrate, and switch one machine at a time (see `rollout.py`).
+5. Obtain the missing certificates for the domains (see `remote/acme.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,15 @@ from django.conf import ENVIRONMENT_VARIABLE
 
 from raftdjango import __version__
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
-from raftdjango.ops.deploy import environment, live_data, preflight, source, staging
+from raftdjango.ops.deploy import (
+    domains,
+    environment,
+    live_data,
+    preflight,
+    proxy_ports,
+    source,
+    staging,
+)
 from raftdjango.ops.deploy.config import (
     check_are_migrated,
     check_data_paths,
@@ -78,6 +87,7 @@ class _Deployment:
         self._copied = _copy_variables(request.copied_variables)
         self._copied[SERVICE_VARIABLE] = f"{self._config.name}-raftnode"
         self._has_static_files = has_static_files()
+        self._missing_certificates: dict[str, list[str]] = {}
         self._checkout = source.find_checkout()
         check_data_paths(self._config.name, self._checkout.root)
         self._archive = Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "code.tar.gz")
@@ -94,7 +104,7 @@ class _Deployment:
         states = preflight.lock_and_survey(config, machines)
         new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
         on_each(new_machines, live_data.check_site_name)
-        preflight.check_network(config, machines)
+        self._check_network(machines, states)
         user_id = preflight.choose_user_id(config.name, states.values())
         shared = self._merge_environment(machines, states)
         release_id = self._release_id(code_digest, shared, states)
@@ -103,7 +113,7 @@ class _Deployment:
         if self._request.dry_run:
             return self._describe_changes(release_id, states, shared)
         self._console.say(f"Deploying {self._checkout.describe()} as release {release_id}.")
-        on_each(machines, lambda item: staging.provision(item, states[item.node], user_id))
+        on_each(machines, lambda item: staging.provision(item, states[item.node], user_id, config))
         changes = self._stage(machines, release_by_node)
         rollout = Rollout(
             config=config,
@@ -117,6 +127,16 @@ class _Deployment:
         )
         self._roll_out(rollout, shared)
         return {"release": release_id, "nodes": self._nodes}
+
+    def _check_network(
+        self, machines: Sequence[Machine], states: Mapping[str, MachineState]
+    ) -> None:
+        config = self._config
+        proxy_ports.check_keeps_balancer(config, states)
+        preflight.check_network(config, machines)
+        proxy_ports.check(config, machines, self._console)
+        if config.domains and not self._request.raftnodes_only:
+            self._missing_certificates = domains.check(config, machines, self._console)
 
     def _stage(
         self, machines: Sequence[Machine], release_by_node: Mapping[str, Release]
@@ -206,20 +226,35 @@ class _Deployment:
             )
             return
         rollout.check_can_switch()
+        rollout.prepare_proxies()
         rollout.add_databases()
         rollout.import_uploads()
         rollout.migrate()
         rollout.switch_machines()
+        rollout.complete_proxies()
         rollout.verify()
         self._console.say(
-            f"Release {rollout.release_id} is running on {', '.join(self._nodes)}. The web servers "
-            f"listen on port {self._config.port}, and their health URL is /raft/health."
+            f"Release {rollout.release_id} is running on {', '.join(self._nodes)}. "
+            f"{self._describe_address()}"
+        )
+
+    def _describe_address(self) -> str:
+        config = self._config
+        if config.domains:
+            return f"The site is at https://{config.domains[0]}/"
+        host = config.host(self._nodes[0])
+        address = f"[{host}]" if ":" in host else host
+        return (
+            f"The machines listen on port {config.port}, with health URLs such as "
+            f"http://{address}:{config.port}/raft/health"
         )
 
     def _describe_changes(
         self, release_id: str, states: Mapping[str, MachineState], shared: Environment
     ) -> dict[str, object]:
         changes = {node: self._changes_on(states.get(node), release_id) for node in self._nodes}
+        for node, names in self._missing_certificates.items():
+            changes[node] += [f"request a certificate for {name}" for name in names]
         self._console.say(f"This is a dry run for {self._checkout.describe()}.")
         if shared.generated:
             self._console.say(f"Would generate {', '.join(shared.generated)}.")
@@ -230,7 +265,8 @@ class _Deployment:
                 self._console.say(f"{node}: Already running release {release_id}.")
         self._console.say(
             "A deploy also checks that no data would be left behind, runs 'check --deploy' and "
-            "'migrate', and issues any certificates that are missing or due. Nothing was changed."
+            "'migrate', and issues any node certificates that are missing or due. Nothing was "
+            "changed."
         )
         return {"changes": changes}
 
@@ -246,7 +282,17 @@ class _Deployment:
             steps.append("start the raftnode")
         if state["release"] != release_id:
             steps.append("install the code and its requirements")
-            steps.append("drain and restart the site" if state["is_serving"] else "start the site")
+            steps += self._switch_steps(state)
+        return steps
+
+    def _switch_steps(self, state: MachineState) -> list[str]:
+        if state["has_proxy"] and self._config.has_proxy:
+            return ["restart the site behind its proxy"]
+        steps = ["drain and restart the site" if state["is_serving"] else "start the site"]
+        if self._config.has_proxy:
+            steps.append("start the proxy")
+        elif state["has_proxy"]:
+            steps.append("remove the proxy")
         return steps
 
 

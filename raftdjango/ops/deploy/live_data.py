@@ -61,7 +61,8 @@ def check_site_name(machine: Machine) -> None:
                 f"The raftnode at {machine.site.node_url} belongs to the site {name!r}. A site "
                 f"cannot be renamed, because {machine.site.name!r} would start without its data "
                 f"and secrets. Set DEPLOY['NAME'], or the name in configure_production(), to "
-                f"{name!r}. If this is a second site, use other ports in NODES and DEPLOY['PORT']."
+                f"{name!r}. If this is a second site, use other ports in NODES, DEPLOY['PORT'] "
+                "and DEPLOY['PROXY_PORT']."
             )
 
 

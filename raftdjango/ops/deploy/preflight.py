@@ -63,7 +63,7 @@ def lock_and_survey(config: Config, machines: Sequence[Machine]) -> dict[str, Ma
 
 
 def check_network(config: Config, machines: Sequence[Machine]) -> None:
-    """Check that the ports are free, and that each machine can reach the others' raftnode port."""
+    """Check that the raftnodes' ports are free, and that each machine can reach all of them."""
     is_listening = on_each(machines, lambda machine: machine.call(survey.open_ports))
     urls = {node: config.nodes[node] for node in is_listening if is_listening[node]}
     on_each(machines, lambda machine: machine.call(survey.check_connections, urls))

@@ -6,6 +6,7 @@
 2. Migrate once, with the new code, while the previous code keeps serving.
 3. Switch one machine at a time, and stop at the first failure. Machines that serve no visitors come
    first, because that costs nothing and makes it safer to restart the others.
+4. Obtain missing certificates. Every proxy now knows all machines, and can pass challenges on.
 
 A database works only while a majority of the raftnodes serves it. So if a release adds a database,
 the raftnodes are switched before step 2. If it removes a database, the raftnodes are switched only
@@ -14,6 +15,7 @@ after the application processes of all machines.
 
 from __future__ import annotations
 
+import math
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -22,7 +24,16 @@ from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.ops.deploy import cluster
 from raftdjango.ops.deploy.console import errors_of, on_each
-from raftdjango.ops.deploy.remote import activation, probes, releases, survey
+from raftdjango.ops.deploy.remote import (
+    acme,
+    activation,
+    probes,
+    proxy,
+    releases,
+    static,
+    survey,
+    visitors,
+)
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
@@ -164,8 +175,8 @@ class Rollout:
         for machine in sorted(machines, key=lambda item: self.states[item.node]["is_serving"]):
             with errors_of(machine.node):
                 if machine.call(activation.must_restart_raftnode, self.release_id):
-                    self._check_can_restart(machine)
-                    machine.call(activation.switch_raftnode, self.release_id)
+                    drain = self._prepare_restart(machine, None)
+                    machine.call(activation.switch_raftnode, self.release_id, drain=drain)
 
     def _wait_for_databases(self, machine: Machine) -> None:
         release = self.release_by_node[machine.node]
@@ -248,7 +259,6 @@ class Rollout:
         for position, machine in enumerate(pending):
             try:
                 with errors_of(machine.node):
-                    self._check_can_restart(machine)
                     self._activate(machine, applications_only=applications_only)
             except OperationAborted as error:
                 raise OperationAborted(
@@ -257,6 +267,7 @@ class Rollout:
             machine.say(f"Running release {self.release_id}.")
 
     def _activate(self, machine: Machine, *, applications_only: bool) -> None:
+        drain = self._prepare_restart(machine, self.release_id)
         changes = self.changes[machine.node]
         # A raftnode cannot become ready if the others have removed one of its databases already.
         if applications_only and machine.call(probes.raftnode_problem):
@@ -265,6 +276,7 @@ class Rollout:
             activation.activate,
             self.release_by_node[machine.node],
             changes.imports,
+            drain=drain,
             applications_only=applications_only,
         )
         changes.imports = {}
@@ -289,7 +301,16 @@ class Rollout:
         """Return the machines that don't run the release yet, in the order of their restarts."""
         active = on_each(self.machines, lambda machine: machine.call(activation.active_release))
         pending = [machine for machine in self.machines if active[machine.node] != self.release_id]
-        return sorted(pending, key=lambda machine: self.states[machine.node]["is_serving"])
+        return sorted(pending, key=self._switch_order)
+
+    def _switch_order(self, machine: Machine) -> tuple[bool, bool]:
+        state = self.states[machine.node]
+        # A new machine does not have the static files that the previous release's pages refer to,
+        # so it comes last if the others can cover for each other. Without a load balancer, it gets
+        # no requests for static files until it opens port 443.
+        serving_count = sum(other["is_serving"] for other in self.states.values())
+        is_last = self.config.has_balancer and not state["has_web_server"] and serving_count > 1
+        return is_last, state["is_serving"]
 
     def _describe_rest(self, pending: Sequence[Machine], position: int) -> str:
         sentences = []
@@ -300,6 +321,29 @@ class Rollout:
             sentences.append(f"It was not started on {', '.join(untouched)}.")
         sentences.append("Migrations remain applied. Fix the cause, and deploy again.")
         return " ".join(sentences)
+
+    def _prepare_restart(self, machine: Machine, release_id: str | None) -> bool:
+        """Wait until the site can spare a machine, and return whether it must be drained."""
+        self._check_can_restart(machine)
+        drain = machine.call(visitors.must_drain, release_id)
+        while drain and (delay_s := self._readmission_delay_s(machine)) > 0:
+            machine.say(
+                f"Waiting {delay_s} seconds before draining, because the load balancer may not "
+                "have readmitted any other machine yet. If yours is faster, lower "
+                "DEPLOY['READMIT_S']."
+            )
+            time.sleep(delay_s)
+            self._check_can_restart(machine)
+        return drain
+
+    def _readmission_delay_s(self, machine: Machine) -> int:
+        """Return the time until the load balancer is sure to send visitors to another machine."""
+        if self.allow_downtime or not self.config.has_balancer:
+            return 0
+        times = on_each(self.machines, lambda item: item.call(visitors.time_in_service_s))
+        if times.pop(machine.node) is None:
+            return 0
+        return math.ceil(self.config.readmit_s - max(filter(None, times.values()), default=0))
 
     def _check_can_restart(self, machine: Machine) -> None:
         if not self.allow_downtime:
@@ -314,6 +358,27 @@ class Rollout:
         if machine.call(activation.must_restart_raftnode, self.release_id):
             return cluster.restart_problem(self._statuses(machine), machine.node)
         return None
+
+    # -- The proxies -------------------------------------------------------------------------------
+
+    def prepare_proxies(self) -> None:
+        """Give every proxy the new static files and node certificates before the first switch."""
+
+        def prepare(machine: Machine) -> None:
+            machine.call(static.link_releases, self.release_id)
+            try:
+                machine.call(proxy.reload_if_outdated)
+            except OperationAborted as error:
+                # The release may be the repair for an installed configuration that is broken.
+                self.console.warn(f"{machine.node}: {error}")
+
+        if self.config.has_proxy or any(state["has_proxy"] for state in self.states.values()):
+            on_each(self.machines, prepare)
+
+    def complete_proxies(self) -> None:
+        """Obtain the missing certificates, and check that each machine serves through its proxy."""
+        if self.config.has_proxy:
+            on_each(self.machines, lambda item: item.call(acme.complete_proxy, self.release_id))
 
     # -- Afterwards --------------------------------------------------------------------------------
 

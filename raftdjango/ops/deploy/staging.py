@@ -7,7 +7,7 @@ import secrets
 from typing import TYPE_CHECKING
 
 from raftdjango.ops.deploy.console import on_each
-from raftdjango.ops.deploy.remote import provisioning, releases
+from raftdjango.ops.deploy.remote import caddy_package, provisioning, releases
 from raftdjango.ops.deploy.tls import install_certificates
 from raftdjango.ops.errors import OperationAborted
 
@@ -24,8 +24,10 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 1024 * 1024
 
 
-def provision(machine: Machine, state: MachineState, user_id: int) -> None:
+def provision(machine: Machine, state: MachineState, user_id: int, config: Config) -> None:
     """Install the packages and create the user, if the machine does not have them."""
+    if config.has_proxy and caddy_package.PACKAGE in state["missing_packages"]:
+        machine.call(caddy_package.mask_service)
     if state["missing_packages"]:
         machine.call(provisioning.install_packages, state["missing_packages"])
     if state["user_id"] is None:

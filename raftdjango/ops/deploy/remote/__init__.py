@@ -10,11 +10,19 @@ site.py           the site's settings, and where its files are on a machine
 system.py         running programs, reading files and reporting progress
 durable.py        writing and deleting files so that the change survives a power failure
 survey.py         the state of the machine and its network; changes nothing
+ports.py          whether the ports for visitors are free, and temporary listeners on them
+network.py        where a domain or an address leads
 installed.py      the code that the installed units run, and whether a path has data
 layout.py         a script for a release's own Python, which prints where the settings store data
 provisioning.py   packages, the user, directories and certificates
+caddy_package.py  keeps the package of Caddy from starting a service of its own
 releases.py       builds a release beside the running one, and runs its management commands
 services.py       the systemd units, and the files that define them
-probes.py         HTTP requests to the machine's own raftnode and web server
+probes.py         HTTP requests to the machine's own raftnode, web server and proxy
+proxy_config.py   reads and restricts the proxy's configuration
+proxy.py          starts the proxy, and reloads it only if necessary
+acme.py           obtains the certificates for the domains, and then opens port 443
+static.py         the links to the static files of the retained releases
+visitors.py       keeps visitors away from a web server that restarts
 activation.py     switches the machine to a release, and back if the release does not start
 """

@@ -44,13 +44,23 @@ def find_code(site: Site, unit: str) -> Code | None:
         "env_file": read_text(values.get("EnvironmentFile", site.env_file)) or "",
         "layout": None,
     }
-    if site.releases.resolve() in directory.parents:
-        release_id = directory.relative_to(site.releases.resolve()).parts[0]
-        if build := releases.find_build(site, release_id):
-            code["python"] = str(site.releases / release_id / ".venv/bin/python")
-            code["env_file"] = build["files"][str(site.env_file)]
-            code["layout"] = build.get("layout")
+    release_id = _release_at(site, directory)
+    if release_id and (build := releases.find_build(site, release_id)):
+        code["python"] = str(site.releases / release_id / ".venv/bin/python")
+        code["env_file"] = build["files"][str(site.env_file)]
+        code["layout"] = build.get("layout")
     return code
+
+
+def web_release(site: Site) -> str | None:
+    """Return the release of the installed web server, or None if no deploy has installed one."""
+    code = find_code(site, site.web_unit)
+    return _release_at(site, Path(code["directory"])) if code else None
+
+
+def _release_at(site: Site, directory: Path) -> str | None:
+    root = site.releases.resolve()
+    return directory.relative_to(root).parts[0] if root in directory.parents else None
 
 
 def find_other_sites(site: Site) -> dict[str, Code]:

@@ -1,13 +1,17 @@
-"""Ask the machine's own raftnode and web server whether they are ready."""
+"""Ask the machine's own raftnode, web server and proxy whether they are ready."""
 
 from __future__ import annotations
 
 import http.client
 import json
+import re
 import socket
 import ssl
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
+
+from . import proxy_config, services
+from .system import read_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -16,9 +20,15 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT_S = 5
 RESPONSE_TIMEOUT_S = 30
+SOCKET_HEALTH_TIMEOUT_S = 5
+"""The socket accepts connections even if the web server has crashed, so silence is common there."""
 BODY_BYTES_MAX = 65536
 WEB_HEALTH_PATH = "/raft/health"
 NO_RESPONSE = "no response"
+PROXY_PATH = "/raft/proxy"
+HTTP_PORT = 80
+HTTPS_PORT = 443
+PORT_COMMENT = "# raftctl deploy expects this server on port "
 
 
 class Response(NamedTuple):
@@ -65,39 +75,125 @@ def web_status(site: Site) -> str:
 
 
 def is_serving(site: Site) -> bool:
-    """Return whether a load balancer would send visitors to this machine."""
+    """Return whether this machine's own web server would get visitors."""
+    if uses_proxy(site) and (
+        site.switching_file.exists() or not services.is_active(site.proxy_unit)
+    ):
+        return False
     return web_status(site) in {"ok", "read_only"}
 
 
+def uses_proxy(site: Site) -> bool:
+    """Return whether the installed web server listens on the socket rather than on a port."""
+    return site.socket_unit in services.installed_unit(site.web_unit)
+
+
+def installed_web_port(site: Site) -> int:
+    """Return the port of a web server without a proxy, even if the setting has changed since."""
+    unit = services.installed_unit(site.web_unit)
+    # The units of release 0.5 have no comment.
+    ports = re.findall(rf'(?:{PORT_COMMENT}|--bind "?0\.0\.0\.0:)(\d+)', unit)
+    return int(ports[-1]) if ports else site.web_port
+
+
 def get_page(site: Site, path: str) -> Response | None:
-    """Request a page from the web server. Return None if the server does not respond."""
+    """Request a page from the web server, bypassing the proxy. Return None if it is silent."""
+    if uses_proxy(site):
+        return _get_from_socket(site, path) if services.is_active(site.web_unit) else None
     # A web server that is started with DEPLOY["WEB"] may listen on the node's address only.
     node_host = urlsplit(site.node_url).netloc.rpartition(":")[0]
     for host in ("127.0.0.1", node_host):
-        if response := _get(f"http://{host}:{site.web_port}", path, site.check_headers):
+        if response := _get(f"http://{host}:{installed_web_port(site)}", path, site.check_headers):
             return response
     return None
 
 
+def _get_from_socket(site: Site, path: str) -> Response | None:
+    headers = {
+        "X-Raftdjango-Remote": "127.0.0.1",
+        "X-Forwarded-For": "127.0.0.1",
+        "X-Forwarded-Proto": "https",
+    }
+    headers |= {name.title(): value for name, value in site.check_headers.items()}
+    with socket.socket(socket.AF_UNIX) as stream:
+        stream.settimeout(
+            SOCKET_HEALTH_TIMEOUT_S if path == WEB_HEALTH_PATH else RESPONSE_TIMEOUT_S
+        )
+        if stream.connect_ex(str(site.web_socket)):
+            return None
+        return _request(stream, path, headers)
+
+
+# -- The proxy -------------------------------------------------------------------------------------
+
+
+def proxy_ports(site: Site) -> dict[str, int]:
+    """Return the ports in the proxy's installed configuration, by the name of their server."""
+    return proxy_config.ports(read_text(site.proxy_file))
+
+
+def proxy_problem(site: Site) -> str | None:
+    """Return the reason why the proxy is not ready, or None if it responds."""
+    return _problem(_ask_proxy(site, PROXY_PATH))
+
+
+def has_peer(site: Site) -> bool:
+    """Return whether the proxy could pass visitors to another machine now."""
+    return _problem(_ask_proxy(site, f"{PROXY_PATH}/peer")) is None
+
+
+def visitor_problem(site: Site) -> str | None:
+    """Return the reason why a request through the proxy fails, or None if all of them succeed."""
+    for domain in proxy_config.domains(read_text(site.proxy_file)):
+        url = f"https://127.0.0.1:{HTTPS_PORT}"
+        if problem := _problem(_get(url, WEB_HEALTH_PATH, {"Host": domain})):
+            return f"https://{domain}{WEB_HEALTH_PATH} reports: {problem}"
+    if "balancer" in proxy_ports(site) and (problem := _problem(_ask_proxy(site, WEB_HEALTH_PATH))):
+        return f"{WEB_HEALTH_PATH} reports: {problem}"
+    return None
+
+
+def _ask_proxy(site: Site, path: str) -> Response | None:
+    port = proxy_ports(site).get("balancer", HTTP_PORT)
+    return _get(f"http://127.0.0.1:{port}", path, site.check_headers)
+
+
+def _problem(response: Response | None) -> str | None:
+    if response is None:
+        return NO_RESPONSE
+    return None if response.status == http.client.OK else response.field("status")
+
+
+# -- HTTP ------------------------------------------------------------------------------------------
+
+
 def _get(url: str, path: str, headers: Mapping[str, str]) -> Response | None:
-    connection = _connect(url)
+    try:
+        stream = socket.create_connection(address_of(url), RESPONSE_TIMEOUT_S)
+        if url.startswith("https:"):
+            stream = _start_tls(stream, headers.get("Host", address_of(url)[0]))
+    except OSError:
+        return None
+    return _request(stream, path, {"Host": urlsplit(url).netloc, **headers})
+
+
+def _start_tls(stream: socket.socket, host: str) -> socket.socket:
+    # The request goes to this machine and carries no secret, so there is nothing to verify. If the
+    # other nodes reject the node's certificate, this node does not become ready.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context.wrap_socket(stream, server_hostname=host)
+
+
+def _request(stream: socket.socket, path: str, headers: Mapping[str, str]) -> Response | None:
+    connection = http.client.HTTPConnection("localhost")
+    connection.sock = stream
     try:
         connection.request("GET", path, headers=headers)
-        response = connection.getresponse()
-        return Response(response.status, response.read(BODY_BYTES_MAX))
+        with connection.getresponse() as response:
+            return Response(response.status, response.read(BODY_BYTES_MAX))
     except (OSError, http.client.HTTPException):
         return None
     finally:
         connection.close()
-
-
-def _connect(url: str) -> http.client.HTTPConnection:
-    host, port = address_of(url)
-    if not url.startswith("https:"):
-        return http.client.HTTPConnection(host, port, timeout=RESPONSE_TIMEOUT_S)
-    # The request goes to this machine and carries no secret, so there is nothing to verify. If the
-    # other nodes reject the certificate, this node does not become ready.
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return http.client.HTTPSConnection(host, port, timeout=RESPONSE_TIMEOUT_S, context=context)

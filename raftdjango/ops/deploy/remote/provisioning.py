@@ -20,6 +20,8 @@ def install_packages(site: Site, packages: list[str]) -> None:
     """Install Debian packages."""
     progress(f"Installing {', '.join(packages)}.")
     environment = {"DEBIAN_FRONTEND": "noninteractive"}
+    # apt-get refuses to work after an installation that a power failure has interrupted.
+    try_run(["dpkg", "--configure", "--pending"], environment=environment)
     # One unreachable source makes the update fail, although the others may have the packages.
     try_run([*APT_GET, "update"], environment=environment)
     run(

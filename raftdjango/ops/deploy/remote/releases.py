@@ -20,7 +20,7 @@ from importlib.resources import files as package_files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
-from . import durable
+from . import durable, probes, proxy
 from .provisioning import create_directory
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, progress, quote_output, read_text, run, try_run
@@ -84,6 +84,13 @@ def find_build(site: Site, release_id: str) -> Build | None:
     """Return the record of a release, or None if the release is not complete on this machine."""
     text = read_text(_record_path(site, release_id))
     return None if text is None or not (site.releases / release_id).is_dir() else json.loads(text)
+
+
+def files_of(site: Site, release_id: str) -> Files:
+    """Return the files that select a complete release."""
+    record = find_build(site, release_id)
+    assert record is not None
+    return record["files"]
 
 
 def _record_path(site: Site, release_id: str) -> Path:
@@ -206,10 +213,12 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
         result = _run_python(site, release, ["manage.py", *arguments])
         report = parse_json(result.stdout)
         units = {unit: read_text(Path(output, unit)) for unit in site.units}
+        proxy_text = read_text(Path(output, f"{site.node}.proxy.json"))
     if units[site.web_unit] is None:
         raise StepFailed(
-            f"The release has no web server. Add gunicorn to {release['requirements']} or, for "
-            "ASGI or another server, set DEPLOY['WEB'] to the server's command."
+            f"The release has no web server. Add gunicorn to {release['requirements']}, or "
+            "uvicorn[standard] if your settings have ASGI_APPLICATION. To run another server "
+            "without the proxy, set DEPLOY['WEB'] to its command."
         )
     if report["is_worker_missing"]:
         raise StepFailed(
@@ -218,6 +227,10 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
             "value that you pass to 'celery -A'."
         )
     files = {str(UNIT_DIRECTORY / unit): text for unit, text in units.items() if text}
+    if proxy_text:
+        files[str(site.proxy_file)] = proxy_text
+    else:
+        files[str(UNIT_DIRECTORY / site.web_unit)] += f"\n{probes.PORT_COMMENT}{site.web_port}\n"
     files[str(site.env_file)] = release["env_file"]
     files[str(site.manage_script)] = MANAGE_SCRIPT.format(
         user=shlex.quote(site.name),
@@ -259,6 +272,7 @@ def finish(site: Site, release: Release, result: Build) -> str:
             durable.sync_file_systems(static_root, user=site.name)
     progress("Running check --deploy.")
     check = _run_python(site, release, ["manage.py", "check", "--deploy"])
+    proxy.validate(site, result["files"])
     directory = site.releases / release["id"]
     # The site cannot cache bytecode later. A file that does not compile may be a template.
     compile_all = ["-m", "compileall", "-qq", "-x", r"/\.venv/", str(directory)]
@@ -323,16 +337,36 @@ def get_release_statuses(site: Site, release: Release) -> dict[str, Any]:
         return {}
 
 
-def prune(site: Site, release_id: str) -> None:
-    """Delete all but the newest releases. The given release is in service, and is always kept."""
-    others = [
-        directory
-        for directory in site.releases.iterdir()
-        if RELEASE_ID_PATTERN.fullmatch(directory.name) and directory.name != release_id
+def set_current(site: Site, release_id: str) -> None:
+    """Record that a release has started successfully."""
+    history = list(dict.fromkeys([release_id, *_history(site)]))[:RELEASES_KEPT]
+    durable.write_text(site.records / "history", "\n".join(history), mode=0o600)
+    durable.set_link(site.current_link, site.releases / release_id)
+
+
+def _history(site: Site) -> list[str]:
+    """Return the releases that have been in service, latest first. Release 0.5 kept no list."""
+    current = [site.current_link.readlink().name] if site.current_link.is_symlink() else []
+    return current + (read_text(site.records / "history") or "").split()
+
+
+def by_importance(site: Site) -> list[str]:
+    """Return the releases that have been in service, then other complete ones, then the rest."""
+
+    def rank(name: str) -> tuple[bool, float]:
+        return _record_path(site, name).exists(), (site.releases / name).stat().st_mtime
+
+    names = [
+        path.name for path in site.releases.iterdir() if RELEASE_ID_PATTERN.fullmatch(path.name)
     ]
-    others.sort(key=lambda directory: directory.stat().st_mtime, reverse=True)
-    for directory in others[RELEASES_KEPT - 1 :]:
-        _delete(site, directory.name)
+    served = [name for name in _history(site) if name in names]
+    return list(dict.fromkeys([*served, *sorted(names, key=rank, reverse=True)]))
+
+
+def prune(site: Site) -> None:
+    """Delete old releases, but not the last ones in service, whose pages may still be open."""
+    for release_id in by_importance(site)[RELEASES_KEPT:]:
+        _delete(site, release_id)
 
 
 def _delete(site: Site, release_id: str) -> None:

@@ -8,29 +8,43 @@ from typing import TYPE_CHECKING
 
 from . import durable
 from .site import UNIT_DIRECTORY
-from .system import StepFailed, quote_output, read_text, run, try_run
+from .system import StepFailed, progress, quote_output, read_text, run, try_run
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from .site import Site
 
+POLL_INTERVAL_S = 0.25
+REPORT_INTERVAL_S = 15
+
 Files = dict[str, str]
-"""The contents, by path, of the files that select a release: the units, the environment file and
-the script for management commands."""
+"""The contents, by path, of the files that select a release: the units, the environment file,
+the proxy's configuration and the script for management commands."""
 
 
 def installed_files(site: Site) -> Files:
     """Return the files that are installed at present."""
-    paths = [site.env_file, site.raftnode_env_file, site.manage_script]
+    paths = [site.env_file, site.raftnode_env_file, site.proxy_file, site.manage_script]
     paths += [UNIT_DIRECTORY / unit for unit in site.units]
     contents = {str(path): read_text(path) for path in paths}
     return {path: text for path, text in contents.items() if text is not None}
 
 
+def installed_unit(unit: str) -> str:
+    """Return the contents of a unit's file, or an empty string if it is not installed."""
+    return read_text(UNIT_DIRECTORY / unit) or ""
+
+
+def unit_in(files: Files, unit: str) -> str:
+    """Return the contents of a unit's file, or an empty string if it is not among the files."""
+    return files.get(str(UNIT_DIRECTORY / unit), "")
+
+
 def install_files(site: Site, files: Files) -> None:
     """Install the given files, and leave the site's other files as they are."""
-    modes = {site.env_file: 0o640, site.raftnode_env_file: 0o640, site.manage_script: 0o755}
+    modes = dict.fromkeys([site.env_file, site.raftnode_env_file, site.proxy_file], 0o640)
+    modes[site.manage_script] = 0o755
     for name, text in files.items():
         path = Path(name)
         durable.write_text(path, text, mode=modes.get(path, 0o644), group_of=site.name)
@@ -49,13 +63,15 @@ def raftnode_files(site: Site, files: Files) -> Files:
 
 
 def remove_other_units(site: Site, files: Files) -> None:
-    """Remove the site's units that are not among the given files."""
+    """Remove the site's units, and the proxy's configuration, unless they are among the files."""
     for unit in site.units:
         path = UNIT_DIRECTORY / unit
         if path.exists() and str(path) not in files:
             run(["systemctl", "disable", "--now", unit])
             sync_enabled_units()
             durable.remove(path)
+    if site.proxy_file.exists() and str(site.proxy_file) not in files:
+        durable.remove(site.proxy_file)
 
 
 def sync_enabled_units() -> None:
@@ -67,7 +83,7 @@ def sync_enabled_units() -> None:
 
 def permanent_units(site: Site, files: Files) -> list[str]:
     """Return the units among the files that should always run, unlike those that a timer starts."""
-    return [unit for unit in site.units if "[Install]" in files.get(str(UNIT_DIRECTORY / unit), "")]
+    return [unit for unit in site.units if "\n[Install]" in unit_in(files, unit)]
 
 
 def stop(units: Iterable[str]) -> None:
@@ -122,6 +138,24 @@ class StartedUnit:
         is_same_run = get_property(self._unit, "InvocationID") == self._invocation_id
         if not is_same_run or not is_active(self._unit):
             raise self.failure(f"{self._unit} exited after it was started.")
+
+    def wait(self, site: Site, subject: str, find_problem: Callable[[], str | None]) -> None:
+        """Wait until `find_problem()` returns None. Fail as soon as the unit exits."""
+        started_at = time.monotonic()
+        next_report_at = started_at + REPORT_INTERVAL_S
+        while problem := find_problem():
+            self.check()
+            now = time.monotonic()
+            if now > started_at + site.timeout_s:
+                raise self.failure(
+                    f"{subject} was not ready after {site.timeout_s} seconds "
+                    f"({problem.rstrip('.')}). If it only needs more time, raise "
+                    "DEPLOY['TIMEOUT_S']."
+                )
+            if now > next_report_at:
+                progress(f"{subject} is not ready yet ({problem.rstrip('.')}).")
+                next_report_at = now + REPORT_INTERVAL_S
+            time.sleep(POLL_INTERVAL_S)
 
     def failure(self, sentence: str) -> StepFailed:
         """Return an error that consists of the sentence and the end of the unit's log."""

@@ -25,6 +25,9 @@ class Site:
     check_path: str
     """A page that must not fail before the machine receives visitors."""
     check_headers: dict[str, str]
+    acme_url: str
+    has_balancer: bool
+    """Whether a load balancer would send this machine's visitors elsewhere if it were drained."""
 
     @property
     def releases(self) -> Path:
@@ -66,6 +69,35 @@ class Site:
         return Path("/run", f"{self.name}-web", "deploy")
 
     @property
+    def switching_file(self) -> Path:
+        """The proxy passes visitors to a peer, and passes health checks, while this file exists."""
+        return Path("/run", f"{self.name}.switching")
+
+    @property
+    def return_time_file(self) -> Path:
+        """The time at which a deploy last made the machine pass its health checks again."""
+        return Path("/run", f"{self.name}.returned")
+
+    @property
+    def web_socket(self) -> Path:
+        return Path("/run", f"{self.name}-web.sock")
+
+    @property
+    def proxy_file(self) -> Path:
+        """The proxy's configuration, which contains a secret."""
+        return Path("/etc", f"{self.name}.proxy.json")
+
+    @property
+    def certificates(self) -> Path:
+        """The directory in which the proxy keeps the certificates of the site's domains."""
+        return Path("/var/lib", f"{self.name}-proxy", "certificates")
+
+    @property
+    def static_links(self) -> Path:
+        """The links to each release's static files. `/srv/NAME/static` may be a `STATIC_ROOT`."""
+        return Path("/srv", self.name, "static-links")
+
+    @property
     def lock_file(self) -> Path:
         return Path("/run", f"{self.name}.deploy.lock")
 
@@ -78,8 +110,17 @@ class Site:
         return f"{self.name}-web.service"
 
     @property
+    def proxy_unit(self) -> str:
+        return f"{self.name}-proxy.service"
+
+    @property
+    def socket_unit(self) -> str:
+        return f"{self.name}-web.socket"
+
+    @property
     def units(self) -> list[str]:
         """The names of all units that `raftctl systemd` can generate."""
-        services = ("raftnode", "web", "celery", "beat", "alerts", "backup")
+        services = ("web-queue", "raftnode", "web", "celery", "beat", "alerts", "backup")
         names = [f"{self.name}-{service}.service" for service in services]
-        return [*names, f"{self.name}-backup.timer"]
+        # The socket is installed before the web server that needs it.
+        return [self.proxy_unit, self.socket_unit, *names, f"{self.name}-backup.timer"]

@@ -10,7 +10,7 @@ import socket
 import sys
 from typing import TYPE_CHECKING, TypedDict
 
-from . import activation, probes, services
+from . import activation, caddy_package, probes, services
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, read_text, try_run
 
@@ -34,6 +34,8 @@ class MachineState(TypedDict):
     has_raftnode: bool
     """Whether the raftnode's unit is installed. If it is not, the machine is new."""
     has_web_server: bool
+    has_proxy: bool
+    has_domains: bool
     is_raftnode_running: bool
     is_serving: bool
     release: str | None
@@ -48,12 +50,14 @@ def get_state(site: Site, packages: list[str]) -> MachineState:
     group_ids = [group.gr_gid for group in grp.getgrall() if group.gr_name != site.name]
     return {
         "python": f"{sys.version_info.major}.{sys.version_info.minor}",
-        "missing_packages": [package for package in packages if not _is_installed(package)],
+        "missing_packages": _missing_packages(packages),
         "user_id": user_ids.get(site.name),
         "used_ids": [*user_ids.values(), *group_ids],
         "env_file": read_text(site.env_file),
         "has_raftnode": (UNIT_DIRECTORY / site.raftnode_unit).exists(),
         "has_web_server": (UNIT_DIRECTORY / site.web_unit).exists(),
+        "has_proxy": probes.uses_proxy(site),
+        "has_domains": "http" in probes.proxy_ports(site),
         "is_raftnode_running": is_raftnode_running(site),
         "is_serving": probes.is_serving(site),
         "release": activation.active_release(site),
@@ -72,6 +76,15 @@ def _check_service_user(site: Site) -> None:
         )
 
 
+def _missing_packages(packages: list[str]) -> list[str]:
+    missing = [package for package in packages if not _is_installed(package)]
+    if caddy_package.PACKAGE in missing:
+        caddy_package.check_can_install()
+        if caddy_package.is_installed_by_hand():
+            missing.remove(caddy_package.PACKAGE)
+    return missing
+
+
 def _is_installed(package: str) -> bool:
     result = try_run(["dpkg-query", "--show", "--showformat=${db:Status-Status}", package])
     return result.stdout == "installed"
@@ -86,27 +99,28 @@ def is_raftnode_running(site: Site) -> bool:
 
 
 def open_ports(site: Site) -> bool:
-    """Check that the site's ports are free, and listen in place of a missing raftnode.
+    """Listen in place of a missing raftnode, which also shows that its port is free.
 
     Return whether the other machines can now expect an answer at this node's address.
     """
-    if not (UNIT_DIRECTORY / site.web_unit).exists():
-        _listen(("", site.web_port), "Stop that program, or set DEPLOY['PORT'].").close()
     if (UNIT_DIRECTORY / site.raftnode_unit).exists():
         return not probes.connection_error(site.node_url)
     address = probes.address_of(f"//{site.listen}" if site.listen else site.node_url)
-    _listeners.append(_listen(address, "Stop that program, or change the port in NODES."))
+    _listeners.append(_listen(address))
     return True
 
 
-def _listen(address: tuple[str, int], advice_if_used: str) -> socket.socket:
+def _listen(address: tuple[str, int]) -> socket.socket:
     host, port = address
     try:
         family = socket.getaddrinfo(host or "127.0.0.1", port, type=socket.SOCK_STREAM)[0][0]
         return socket.create_server(address, family=family)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            raise StepFailed(f"Another program is using port {port}. {advice_if_used}") from None
+            raise StepFailed(
+                f"Another program is using port {port}. Stop that program, or change the port in "
+                "NODES."
+            ) from None
         raise StepFailed(
             f"The raftnode cannot listen on {host}, because that is not an address of this "
             f"machine. Correct NODES or, behind NAT, set RAFTDJANGO['LISTEN'] to '0.0.0.0:{port}'."

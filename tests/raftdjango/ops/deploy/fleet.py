@@ -7,7 +7,7 @@ small models. Time is simulated and the machines take turns, so every run is det
 import base64
 import json
 from concurrent.futures import Future
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from subprocess import CompletedProcess
@@ -16,37 +16,61 @@ from types import SimpleNamespace
 from raftdjango.ops.deploy import console, deployment, preflight, rollout, source
 from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.remote import (
+    acme,
     activation,
+    caddy_package,
     durable,
     installed,
+    network,
+    ports,
     probes,
+    proxy,
     releases,
     services,
+    static,
     survey,
     system,
+    visitors,
 )
 from raftdjango.ops.deploy.remote.site import Site
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.operation import Dialog
+from tests.raftdjango.ops.deploy.proxy_model import PROXY, SOCKET, Caddy, Network
 
 RAFTNODE = "shop-raftnode.service"
 WEB = "shop-web.service"
 CELERY = "shop-celery.service"
 MEDIA = "/data/media"
 REAL_CALLS = {
+    acme.complete_proxy,
+    acme.missing_certificates,
     activation.activate,
     activation.active_release,
     activation.must_restart_raftnode,
     activation.start_raftnode,
     activation.switch_raftnode,
     activation.wait_for_raftnode,
+    caddy_package.mask_service,
     installed.find_code,
     installed.find_other_sites,
+    ports.check_are_free,
+    proxy.reload_if_outdated,
     releases.find_build,
+    static.link_releases,
     survey.get_state,
     survey.is_raftnode_running,
+    visitors.must_drain,
+    visitors.time_in_service_s,
 }
-CHANGING_CALLS = {"activate", "start_raftnode", "switch_raftnode", "install", "finish", "manage"}
+CHANGING_CALLS = {
+    "activate",
+    "start_raftnode",
+    "switch_raftnode",
+    "install",
+    "finish",
+    "manage",
+    "complete_proxy",
+}
 IGNORED_CALLS = {"lock", "open_ports", "check_connections", "close_ports", "create_user"}
 
 
@@ -70,6 +94,11 @@ class RootedSite(Site):
     raftnode_env_file = _below_root("raftnode_env_file")
     manage_script = _below_root("manage_script")
     drain_file = _below_root("drain_file")
+    switching_file = _below_root("switching_file")
+    return_time_file = _below_root("return_time_file")
+    proxy_file = _below_root("proxy_file")
+    certificates = _below_root("certificates")
+    static_links = _below_root("static_links")
 
 
 class Host:
@@ -93,6 +122,13 @@ class Host:
         """A file whose next write fails because the disk is full."""
         self.uploads = set()
         """The names of the files in `MEDIA`."""
+        self.caddy = Caddy(self)
+        self.started_at = {}
+        self.masked = set()
+        self.missing_packages = {"caddy"}
+        self.blocked_ports = set()
+        self.other_ports = set()
+        """The ports of other programs, and of the deploy's temporary listeners."""
         self._upload = b""
 
     # -- The interface of `Machine` ----------------------------------------------------------------
@@ -119,6 +155,16 @@ class Host:
         except (system.StepFailed, OSError) as error:
             raise OperationAborted(str(error)) from None
 
+    def install_packages(self, packages):
+        assert "caddy.service" in self.masked
+        self.missing_packages -= set(packages)
+
+    def start_listening(self, port):
+        self.other_ports.add(port)
+
+    def stop_listening(self):
+        self.other_ports.clear()
+
     # -- Releases ----------------------------------------------------------------------------------
 
     def upload(self, offset, data):
@@ -140,7 +186,17 @@ class Host:
         files[str(self.site.env_file)] = release["env_file"]
         files[str(self.site.manage_script)] = release["id"]
         tls = dict.fromkeys(["ca_file", "cert_file", "key_file"], "")
-        return {**installation, "files": files, "paths": {"tls": tls}}
+        if project["port"]:
+            files[str(self.unit_directory / WEB)] += f"\n--bind 0.0.0.0:{project['port']}"
+        else:
+            files[str(self.unit_directory / WEB)] += f"\nSockets={SOCKET}"
+            proxy_units = {PROXY: project["proxy_unit"] + "\n[Install]", SOCKET: "[Socket]"}
+            files = {str(self.unit_directory / k): text for k, text in proxy_units.items()} | files
+            files[str(self.site.proxy_file)] = self.caddy.generate_config()
+        static_root = self.site.releases / release["id"]
+        (static_root / f"{project['version']}.css").touch()
+        paths = {"tls": tls, "static_root": str(static_root)}
+        return {**installation, "files": files, "paths": paths}
 
     def finish(self, release, build):
         self.write(self.site.records / f"{release['id']}.json", json.dumps(build))
@@ -203,32 +259,62 @@ class Host:
         output = ""
         match command:
             case ["systemctl", "show", _, _, name, unit]:
-                output = {
-                    "ActiveState": "active" if unit in self.running else "inactive",
-                    "UnitFileState": "enabled" if unit in self.enabled else "disabled",
-                    "InvocationID": str(self.starts.count(unit)),
-                }[name]
-            case ["systemctl", "enable", "--now", *units]:
-                self.enabled.update(units)
-                for unit in units:
-                    self._start_unit(unit)
+                output = self._properties(unit)[name]
+            case ["systemctl", "reload", _]:
+                self.caddy.load()
                 self.fleet.step("change")
+            case ["systemctl", "mask", unit]:
+                self.masked.add(unit)
+            case ["systemctl", "enable", "--now", *units]:
+                self._enable(units)
             case ["systemctl", "disable", "--now", *units]:
                 self.enabled.difference_update(units)
                 self.run(["systemctl", "stop", *units])
             case ["systemctl", "stop", *units]:
-                for unit in units:
-                    self.running.pop(unit, None)
-                self.fleet.step("change")
-            case ["dpkg-query", *_]:
-                output = "installed"
+                self._stop(units)
+            case ["dpkg-query", *_, package]:
+                output = "" if package in self.missing_packages else "installed"
+            case ["journalctl", *_]:
+                output = self.caddy.log
             case _:
-                assert command[0] == "journalctl" or command == ["systemctl", "daemon-reload"]
+                assert command[0] == "sync" or command == ["systemctl", "daemon-reload"]
         return CompletedProcess(command, 0, output, "")
 
+    def _is_active(self, unit):
+        return bool(self.caddy.loaded) if unit == PROXY else unit in self.running
+
+    def _properties(self, unit):
+        return {
+            "ActiveState": "active" if self._is_active(unit) else "inactive",
+            "UnitFileState": "enabled" if unit in self.enabled else "disabled",
+            "LoadState": "loaded" if unit in self.enabled else "not-found",
+            "InvocationID": str(self.starts.count(unit)),
+        }
+
+    def _enable(self, units):
+        for unit in units:
+            if unit not in self.enabled or not self._is_active(unit):
+                self.enabled.add(unit)
+                self._start_unit(unit)
+                self.fleet.step("change")
+
+    def _stop(self, units):
+        for unit in units:
+            self.running.pop(unit, None)
+        if PROXY in units:
+            self.caddy.stop()
+        if SOCKET in units:
+            assert not self.caddy.loaded
+        self.fleet.step("change")
+
     def _start_unit(self, unit):
-        if unit not in self.running:
-            self.starts.append(unit)
+        if self._is_active(unit):
+            return
+        self.starts.append(unit)
+        self.started_at[unit] = self.fleet.now
+        if unit == PROXY:
+            self.caddy.load()
+        else:
             text = (self.unit_directory / unit).read_text()
             project = self.fleet.projects[text.split()[0]]
             env_file = Path(text.partition("EnvironmentFile=")[2].splitlines()[0])
@@ -239,7 +325,9 @@ class Host:
     def power_off(self):
         self.is_up = False
         self.running.clear()
-        self.site.drain_file.unlink(missing_ok=True)
+        self.caddy.stop()
+        for path in (self.site.drain_file, self.site.switching_file, self.site.return_time_file):
+            path.unlink(missing_ok=True)
 
     def boot(self):
         self.is_up = True
@@ -267,6 +355,17 @@ class Host:
             return "draining"
         return "ok" if self.fleet.has_majority() else "read_only"
 
+    def web_port(self):
+        return self.running.get(WEB, {}).get("port")
+
+    def open_ports(self):
+        return {self.web_port(), *self.caddy.ports.values(), *self.other_ports}
+
+    def passes_health_check(self):
+        if self.caddy.loaded and self.site.switching_file.exists():
+            return True
+        return bool(self.caddy.loaded or self.web_port()) and self.web_status() == "ok"
+
     def versions(self):
         return {unit: project["version"] for unit, project in self.running.items()}
 
@@ -276,7 +375,9 @@ class Fleet:
 
     def __init__(self, directory, monkeypatch, size):
         self.directory = directory
-        self.config = Config(name="shop", nodes={})
+        self.config = Config(name="shop", nodes={}, acme_url="https://acme.invalid/directory")
+        self.network = Network(self)
+        self.proxy_unit = "[Service]"
         self.hosts = {}
         self.current = None
         self.dialog = Dialog()
@@ -301,9 +402,21 @@ class Fleet:
 
     def add_host(self, node, url=None):
         """Create an empty machine, in place of the node's former machine if there is one."""
-        self.config.nodes[node] = url or f"http://{node}.invalid:7001"
+        self.config.nodes[node] = url or f"https://{node}.invalid:7001"
         self._hosts_created += 1
         self.hosts[node] = Host(self, node, self.directory / str(self._hosts_created))
+        self.configure()
+
+    def configure(self, **settings):
+        self.config = replace(self.config, **settings)
+        for node, host in self.hosts.items():
+            host.site = RootedSite(**asdict(self.config.site(node)), root=host.site.root)
+
+    def use_domains(self, *domains, **settings):
+        """Set `DOMAINS`, and create a DNS record for each machine."""
+        self.configure(domains=list(domains), **settings)
+        for domain in domains:
+            self.network.records[domain] = list(self.network.public_addresses)[: len(self.hosts)]
 
     def deploy(self, version, *, crashes="", page=200, units=(RAFTNODE, WEB, CELERY), **request):
         layout = {
@@ -322,6 +435,8 @@ class Fleet:
             "crashes": crashes,
             "page": page,
             "units": units,
+            "port": self.config.port if self.config.web else None,
+            "proxy_unit": self.proxy_unit,
             "databases": list(self.config.migrate),
         }
         return deployment.deploy(deployment.DeployRequest(**request), self.dialog)
@@ -332,7 +447,12 @@ class Fleet:
         assert {(alias, version) for alias in self.config.migrate} <= self.migrated
         for host in self.hosts.values():
             assert host.versions() == dict.fromkeys(units, version)
-            assert host.enabled == set(units)
+            assert host.enabled - {PROXY} == set(units)
+            assert (
+                (PROXY in host.enabled) == host.site.proxy_file.exists() == bool(host.caddy.loaded)
+            )
+            assert host.passes_health_check()
+            assert not host.site.switching_file.exists()
             assert not host.site.raftnode_env_file.exists()
             assert host.web_status() == "ok"
         secrets = {
@@ -341,6 +461,12 @@ class Fleet:
         }
         assert len(secrets) == 1
 
+    def assert_deployed(self, version):
+        """Like `assert_runs()`, but the proxies must also match the current settings."""
+        self.assert_runs(version)
+        for host in self.hosts.values():
+            assert host.caddy.loaded == (None if self.config.web else host.caddy.generate_config())
+
     def require_availability(self):
         """Fail at any later step at which the site cannot write or nobody serves visitors."""
         self.on_step = lambda kind: self.assert_available()
@@ -348,7 +474,7 @@ class Fleet:
     def assert_available(self):
         assert self.has_majority()
         serving = [host for host in self.hosts.values() if host.web_status() == "ok"]
-        assert serving
+        assert any(host.passes_health_check() for host in serving)
         for host in serving:
             for alias in host.running[WEB]["databases"]:
                 assert (alias, host.running[WEB]["version"]) in self.migrated
@@ -402,7 +528,7 @@ class Fleet:
 
     def enter(self, host):
         self.current = host
-        for module in (activation, installed, services, survey):
+        for module in (activation, caddy_package, installed, services, survey):
             module.UNIT_DIRECTORY = host.unit_directory
 
     def _sleep(self, seconds):
@@ -417,11 +543,23 @@ class Fleet:
 
     def _write_archive(self, checkout, paths, archive):
         archive.write_text(json.dumps(self.project))
-        return json.dumps([self.project, self.config.nodes])
+        return json.dumps([self.project, self.config.nodes, self.config.domains, self.config.ports])
 
     def _sync_directory(self, directory):
-        if directory != self.current.unit_directory:  # `systemctl` already counts as a step.
+        # `systemctl` already counts as a step.
+        if directory != self.current.unit_directory:
             self.step("change")
+
+    def _get(self, url, path, headers):
+        caddy = self.current.caddy
+        return caddy.get(path) if probes.address_of(url)[1] in caddy.ports.values() else None
+
+    def _web_status(self, site):
+        is_reachable = self.current.web_port() in {None, probes.installed_web_port(site)}
+        return self.current.web_status() if is_reachable else probes.NO_RESPONSE
+
+    def _progress(self, text):
+        self.current.say(text)
 
     def _patch(self, monkeypatch):
         def run(command, **options):
@@ -445,23 +583,41 @@ class Fleet:
         def import_uploads(site, release, directories):
             self.current.import_uploads(release, directories)
 
-        self.probe_calls = {raftnode_problem, probes.is_serving}
+        self.probe_calls = {
+            raftnode_problem,
+            probes.is_serving,
+            self.network.resolve,
+            self.network.contact,
+        }
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
         checkout = SimpleNamespace(root=Path(), project_directory=Path(), describe=lambda: "code")
         replacements = {
             # Without `subprocess`, no path through the code can run a program on this computer.
             system: {"subprocess": None},
-            durable: {"write_text": write_text, "sync_directory": self._sync_directory},
+            durable: {"write_text": write_text, "sync_directory": self._sync_directory, "run": run},
+            acme: {"try_run": run, "progress": self._progress, "time": clock},
+            caddy_package: {
+                "run": run,
+                "PROGRAM": self.directory / "caddy",
+                "PACKAGE_MASK_RECORD": self.directory / "mask",
+                "UNIT_DIRECTORY": None,
+            },
+            network: {"resolve": self.network.resolve, "contact": self.network.contact},
+            ports: {"_bind": self.network.bind},
+            proxy: {"run": run, "progress": self._progress},
+            visitors: {"progress": self._progress, "time": clock},
             services: {
                 "run": run,
                 "try_run": run,
                 "runs_in": runs_in,
-                "uptime_s": lambda unit: 0,
+                "uptime_s": lambda unit: self.now - self.current.started_at[unit],
+                "progress": self._progress,
+                "time": clock,
                 "UNIT_DIRECTORY": None,
             },
             activation: {
                 "try_run": run,
-                "progress": lambda text: self.current.say(text),
+                "progress": self._progress,
                 "time": clock,
                 "UNIT_DIRECTORY": None,
             },
@@ -469,7 +625,8 @@ class Fleet:
             probes: {
                 "connection_error": connection_error,
                 "raftnode_problem": raftnode_problem,
-                "web_status": lambda site: self.current.web_status(),
+                "web_status": self._web_status,
+                "_get": self._get,
                 "get_page": get_page,
             },
             rollout: {"time": clock},

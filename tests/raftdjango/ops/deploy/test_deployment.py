@@ -10,22 +10,7 @@ import pytest
 
 from raftdjango.ops.deploy.environment import parse_env_file
 from raftdjango.ops.errors import OperationAborted, UsageError
-from tests.raftdjango.ops.deploy.fleet import CELERY, MEDIA, RAFTNODE, WEB, Fleet, Interrupted
-
-
-@pytest.fixture
-def new_fleet(tmp_path, monkeypatch):
-    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop.production")
-    numbers = itertools.count()
-    return lambda size=3: Fleet(tmp_path / str(next(numbers)), monkeypatch, size)
-
-
-@pytest.fixture
-def fleet(new_fleet):
-    """Three machines that run version 1."""
-    fleet = new_fleet()
-    fleet.deploy(1)
-    return fleet
+from tests.raftdjango.ops.deploy.fleet import CELERY, MEDIA, RAFTNODE, WEB, Interrupted
 
 
 def variables(host):
@@ -68,7 +53,7 @@ def test_dry_run_changes_nothing(fleet):
     kinds = set()
     fleet.on_step = kinds.add
     changes = fleet.deploy(2, dry_run=True)["changes"]
-    assert "drain and restart the site" in changes["n1"]
+    assert "restart the site behind its proxy" in changes["n1"]
     assert kinds == {"query"}
     assert fleet.migrated == {("default", 1)}
 
@@ -378,7 +363,7 @@ def test_uploads_are_imported_including_those_that_arrive_during_the_deploy(flee
 # -- New machines ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("url", [None, "http://elsewhere.invalid:7001"])
+@pytest.mark.parametrize("url", [None, "https://n1.elsewhere.invalid:7001"])
 def test_replaces_a_machine(fleet, url):
     questions = []
     fleet.dialog.confirm = questions.append
@@ -464,17 +449,33 @@ def test_invalid_options(new_fleet, request_options, message):
 # -- Interruptions ---------------------------------------------------------------------------------
 
 
+SCENARIOS = [
+    "update",
+    "install",
+    "replace",
+    "add database",
+    "remove database",
+    "add proxy",
+    "remove proxy",
+]
+
+
 def prepare(fleet, scenario):
     if scenario == "remove database":
         fleet.config.migrate.append("files")
+    if scenario in {"install", "replace"}:
+        fleet.use_domains("shop.invalid")
+    if scenario == "add proxy":
+        fleet.configure(web="gunicorn")
     if scenario != "install":
         fleet.deploy(1)
+    fleet.configure(web="gunicorn" if scenario == "remove proxy" else "")
     if scenario == "remove database":
         fleet.config.migrate.remove("files")
     if scenario == "add database":
         fleet.config.migrate.append("files")
     if scenario == "replace":
-        fleet.add_host("n2", "http://elsewhere.invalid:7001")
+        fleet.add_host("n2", "https://n2.elsewhere.invalid:7001")
     if scenario == "grow":
         fleet.add_host("n4")
         fleet.add_host("n5")
@@ -511,11 +512,9 @@ def deploy_until(fleet, kind, count, *, is_available, **project):
 @pytest.mark.parametrize(
     ("scenario", "kind"),
     [
-        *itertools.product(["install", "update", "replace"], ["call", "change"]),
-        ("add database", "call"),
-        ("remove database", "call"),
-        pytest.param("add database", "change", marks=pytest.mark.slow),
-        pytest.param("remove database", "change", marks=pytest.mark.slow),
+        *((scenario, "call") for scenario in SCENARIOS),
+        ("update", "change"),
+        *(pytest.param(scenario, "change", marks=pytest.mark.slow) for scenario in SCENARIOS[1:]),
     ],
 )
 def test_rerun_completes_a_deploy_that_was_interrupted_at_any_step(new_fleet, scenario, kind):
@@ -527,7 +526,7 @@ def test_rerun_completes_a_deploy_that_was_interrupted_at_any_step(new_fleet, sc
         if is_available:
             fleet.require_availability()
         fleet.deploy(2)
-        fleet.assert_runs(2)
+        fleet.assert_deployed(2)
         if not was_interrupted:
             break
     assert count > 5
@@ -537,7 +536,7 @@ def test_rerun_completes_a_deploy_that_was_interrupted_at_any_step(new_fleet, sc
 def test_series_of_interrupted_and_broken_deploys(new_fleet, seed):
     rng = random.Random(seed)
     fleet = new_fleet()
-    prepare(fleet, rng.choice(["update", "replace", "grow", "add database", "remove database"]))
+    prepare(fleet, rng.choice(["update", "replace", "grow", *SCENARIOS[3:]]))
     for version in range(2, 8):
         fault = rng.choice([{}, {}, {"crashes": WEB}, {"crashes": CELERY}, {"page": 500}])
         kind = rng.choice(["call", "change"])
@@ -551,4 +550,4 @@ def test_series_of_interrupted_and_broken_deploys(new_fleet, seed):
         )
     fleet.require_availability()
     fleet.deploy(8)
-    fleet.assert_runs(8)
+    fleet.assert_deployed(8)

@@ -1,0 +1,87 @@
+"""Keep visitors away from a machine's web server while the machine restarts its services.
+
+There are two ways to do that:
+
+* A *handover* creates the proxy's marker file. The proxy passes visitors to a peer or, if there is
+  none, lets them wait in the socket. It passes health checks, so a load balancer notices nothing.
+* *Draining* fails the health checks until the load balancer has removed the machine. This is slow,
+  and a balancer may take minutes to readmit the machine, so it is only the fallback.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Self
+
+from . import durable, probes, proxy, proxy_config, releases, services
+from .system import progress, read_text
+
+if TYPE_CHECKING:
+    from .site import Site
+
+NOTICE_S = 2
+"""The time in which all proxies notice a change of health. They check it every second."""
+
+
+def must_drain(site: Site, release_id: str | None) -> bool:
+    """Return whether a handover is impossible. Without a release, only the raftnode restarts."""
+    files = releases.files_of(site, release_id) if release_id else services.installed_files(site)
+    if not proxy.can_keep_running(site, files):
+        return True
+    if not site.has_balancer:
+        return False
+    new_port = proxy_config.ports(files.get(str(site.proxy_file))).get("balancer")
+    if probes.proxy_ports(site).get("balancer", new_port) != new_port:
+        return True
+    if probes.has_peer(site):
+        return False
+    # A peer may only just have returned to service.
+    time.sleep(NOTICE_S)
+    return not probes.has_peer(site)
+
+
+def time_in_service_s(site: Site) -> float | None:
+    """Return how long the machine has been passing health checks, or None if it fails them."""
+    if not probes.is_serving(site):
+        return None
+    uptime_s = services.uptime_s(site.proxy_unit if probes.uses_proxy(site) else site.web_unit)
+    returned_at = read_text(site.return_time_file)
+    return min(uptime_s, time.monotonic() - float(returned_at)) if returned_at else uptime_s
+
+
+class Diversion:
+    """Diverts visitors from `begin()` until `end()`. A handover also ends with the `with` block."""
+
+    def __init__(self, site: Site, *, drain: bool) -> None:
+        self._site = site
+        self.is_draining = drain
+        self._has_failed_health_checks = drain or not probes.is_serving(site)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        # A marker that stayed would hide every later failure from the load balancer.
+        durable.remove(self._site.switching_file)
+
+    def begin(self) -> None:
+        """Divert the visitors, and wait until no more of them arrive."""
+        site = self._site
+        was_serving = probes.is_serving(site)
+        if not self.is_draining:
+            durable.write_text(site.switching_file, "")
+            if was_serving:
+                time.sleep(NOTICE_S)
+        # A handover needs this file too, or the unit would drain the machine when it is stopped.
+        durable.write_text(site.drain_file, "")
+        if self.is_draining and was_serving:
+            progress(f"Draining for {site.drain_s} seconds.")
+            time.sleep(site.drain_s)
+
+    def end(self) -> None:
+        """Let visitors reach the web server again."""
+        if self._has_failed_health_checks:
+            # The monotonic clock is the same for all processes, and a reboot deletes the file.
+            durable.write_text(self._site.return_time_file, str(time.monotonic()))
+        durable.remove(self._site.drain_file)
+        durable.remove(self._site.switching_file)

@@ -17,8 +17,11 @@ from raftdjango.conf import get_settings, group_of, is_cache_only, replicated_al
 from raftdjango.node.status.audit_trail.files import new_event, submit_event, wall_time
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts.mail import send_to_admins
-from raftdjango.ops.alerts.messages import compose_alert, compose_recovery
+from raftdjango.ops.alerts.messages import Email, compose_alert, compose_recovery
 from raftdjango.ops.alerts.policy import Action, Condition, History, Observation, Schedule, decide
+from raftdjango.ops.alerts.proxy_messages import compose_proxy_email
+from raftdjango.ops.alerts.proxy_probes import State
+from raftdjango.ops.alerts.proxy_watch import ProxyWatch, find_targets
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.health.overview import Overview, get_overview, run_concurrently
@@ -55,11 +58,22 @@ class Monitor:
         self._history = History()
         self._last_alert: AlertStatus = {"time": 0.0, "key": ""}
         """The newest known event. It is kept in memory too, because the disk may be full."""
+        self._proxies: list[ProxyWatch] = []
+        try:
+            self._proxies = [ProxyWatch(target) for target in find_targets()]
+        except OperationAborted as error:
+            log(f"{error} The proxies are not monitored until you correct the setting.")
 
     def poll(self) -> None:
         """Observe the site once, and send an email if one is due."""
         overviews = run_concurrently((_fetch_overview, alias) for alias in replicated_aliases())
         site = build_site_view(overviews)
+        self._poll_cluster(site, overviews)
+        if self._proxies:
+            # Without its raftnode, this machine cannot learn what the others have reported.
+            self._poll_proxies(_running_machines(site) if overviews[0].is_local else set())
+
+    def _poll_cluster(self, site: Site, overviews: list[Overview]) -> None:
         overdue_backups = _find_overdue_backups(overviews)
         now = time.monotonic()
         observation = _observe(site, overdue_backups, can_publish=overviews[0].is_local)
@@ -76,14 +90,36 @@ class Monitor:
             email = compose_alert(site, overdue_backups)
         else:
             email = compose_recovery(site, overdue_backups, resolved=reported - decision.reported)
-        try:
-            send_to_admins(email.subject, email.body)
-        except OperationAborted as error:
-            self._log(f"{error} This machine will try again, unless another machine sends it.")
+        if not self._send(email):
             return
         if decision.action is Action.ALERT:
             self._history = self._history.after_sending_alert()
         self._publish(decision, f"An email was sent to ADMINS: {email.subject}.")
+
+    def _poll_proxies(self, running: set[str]) -> None:
+        events = read_audit_trail(self._alias)
+        for watch in self._proxies:
+            watch.update(events, running, time.monotonic())
+        for state in reversed(State):
+            due = [watch for watch in self._proxies if watch.is_due and watch.state is state]
+            if due and self.schedule.may_act(wall_time()):
+                self._report_proxies(state, due)
+
+    def _report_proxies(self, state: State, watches: list[ProxyWatch]) -> None:
+        email = compose_proxy_email(state, {watch.target.node: watch.findings for watch in watches})
+        if self._send(email):
+            text = f"An email was sent to ADMINS: {email.subject}."
+            for watch in watches:
+                _submit(self._alias, watch.mark_reported(text))
+            self._log(text)
+
+    def _send(self, email: Email) -> bool:
+        try:
+            send_to_admins(email.subject, email.body)
+        except OperationAborted as error:
+            self._log(f"{error} This machine will try again, unless another machine sends it.")
+            return False
+        return True
 
     def _read_reported(self, overview: Overview) -> frozenset[Condition]:
         alerts = [self._last_alert]
@@ -112,6 +148,11 @@ def _fetch_overview(alias: str) -> Overview:
         problem = f"The status of database {alias} could not be read: {error!r}."
         status: Status = {"members": [], "health": down_health(problem)}
         return Overview(alias, status, source=None, local_problem=problem)
+
+
+def _running_machines(site: Site) -> set[str]:
+    silent = {MemberState.DOWN, MemberState.UNKNOWN}
+    return {machine.row["id"] for machine in site.machines if machine.row["state"] not in silent}
 
 
 def _observe(

@@ -2,6 +2,7 @@
 
 import io
 import subprocess
+from unittest import mock
 
 import pytest
 
@@ -33,6 +34,18 @@ def test_questions_on_a_terminal(site, monkeypatch):
     assert 'name="mysite", domain="example.com", ssh_user="admin"' in output
     assert 'balancer=["10.0.0.8", "10.0.0.9"]' in output
     assert "not confirmed" in output
+
+
+@pytest.mark.parametrize(
+    ("settings", "packages"),
+    [("", {"gunicorn"}), ('ASGI_APPLICATION = "mysite.asgi.app"', {"uvicorn", "websockets"})],
+)
+def test_production_requires_only_a_web_server(site, requirements_plan, settings, packages):
+    site.append("mysite/settings.py", settings)
+    with mock.patch("raftdjango.init.plan.plan_requirements") as plan_requirements:
+        plan_requirements.return_value = requirements_plan
+        site.plan(*PRODUCTION)
+    assert plan_requirements.call_args.kwargs["packages"] == packages
 
 
 def test_domain_that_cannot_get_a_certificate_is_rejected(site):

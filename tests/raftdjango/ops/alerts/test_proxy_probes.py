@@ -1,0 +1,103 @@
+"""A probe judges a certificate by a real TLS handshake."""
+
+import socket
+import ssl
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from raftdjango.ops.alerts import proxy_probes
+from raftdjango.ops.alerts.proxy_probes import State, Target, probe
+from tests.support.waiting import TIMEOUT_S
+
+DOMAIN = "shop.test"
+
+
+def self_signed(lifetime_days=90, days_left=60):
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string(f"CN={DOMAIN}")
+    end = datetime.now(UTC) + timedelta(days=days_left)
+    certificate = (
+        x509.CertificateBuilder(name, name, key.public_key(), serial_number=1)
+        .not_valid_before(end - timedelta(days=lifetime_days))
+        .not_valid_after(end)
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName(DOMAIN)]), critical=False)
+        .sign(key, SHA256())
+    )
+    private_key = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return certificate.public_bytes(Encoding.PEM) + private_key
+
+
+@pytest.fixture
+def server(monkeypatch):
+    """A socket that stands for port 443, and that does not listen yet."""
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        server.settimeout(TIMEOUT_S)
+        monkeypatch.setattr(proxy_probes, "HTTPS_PORT", server.getsockname()[1])
+        monkeypatch.setattr(proxy_probes, "TIMEOUT_S", TIMEOUT_S)
+        yield server
+
+
+@pytest.fixture
+def probe_certificate(server, tmp_path, monkeypatch):
+    def run(pem, *, is_trusted=True, domains=(DOMAIN,)):
+        path = tmp_path / "certificate.pem"
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        if pem:
+            path.write_bytes(pem)
+            context.load_cert_chain(path)
+        if is_trusted:
+            monkeypatch.setenv("SSL_CERT_FILE", str(path))
+        server.listen()
+        with ThreadPoolExecutor() as executor:
+            findings = executor.submit(probe, Target("n2", "127.0.0.1", domains))
+            for _ in domains:
+                with server.accept()[0] as connection, suppress(OSError):
+                    context.wrap_socket(connection, server_side=True).close()
+        return findings.result()
+
+    return run
+
+
+@pytest.mark.parametrize("days", [90, 45, 6])
+def test_renewal_is_overdue_only_after_caddy_has_had_time(probe_certificate, days):
+    assert probe_certificate(self_signed(days, days_left=days * 0.3)) == []
+    (finding,) = probe_certificate(self_signed(days, days_left=days * 0.2))
+    assert finding.state is State.RENEWAL_OVERDUE
+
+
+@pytest.mark.parametrize(
+    ("pem", "options", "text"),
+    [
+        (self_signed(days_left=-1), {}, "has expired"),
+        (self_signed(), {"is_trusted": False}, "signed certificate"),
+        (self_signed(), {"domains": [DOMAIN, "other.test"]}, "other.test on n2 is invalid"),
+        (None, {}, "n2 presents no certificate for shop.test"),
+    ],
+    ids=["expired", "untrusted", "second-domain", "missing"],
+)
+def test_certificate_that_a_browser_would_reject(probe_certificate, pem, options, text):
+    (finding,) = probe_certificate(pem, **options)
+    assert finding.state is State.INVALID_CERTIFICATE
+    assert text in finding.text
+
+
+def test_hanging_proxy_is_reported_once_for_all_domains(server, monkeypatch):
+    monkeypatch.setattr(proxy_probes, "TIMEOUT_S", 0.01)
+    server.listen()
+    (finding,) = probe(Target("n2", "127.0.0.1", [DOMAIN, "other.test"]))
+    assert finding.state is State.UNREACHABLE
+
+
+def test_port_of_the_load_balancer(server):
+    target = Target("n1", "127.0.0.1", [], local_port=server.getsockname()[1])
+    assert [finding.state for finding in probe(target)] == [State.UNREACHABLE]
+    server.listen()
+    assert probe(target) == []

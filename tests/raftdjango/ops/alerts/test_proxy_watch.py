@@ -1,0 +1,183 @@
+"""Three alert services report each change of a proxy once, even if they disagree."""
+
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+
+from raftdjango.node.status.audit_trail import files
+from raftdjango.ops.alerts import monitor, proxy_watch
+from raftdjango.ops.alerts.proxy_probes import Finding, State
+from raftdjango.ops.errors import OperationAborted
+
+NAMES = ("n1", "n2", "n3")
+DAY_S = 24 * 3600
+DEGRADED = "The cluster is degraded"
+OVERDUE = "A certificate is not being renewed on n2"
+UNREACHABLE = "The proxy is not responding on n2"
+RECOVERED = "The proxy has recovered on n2"
+
+
+class Site:
+    """Three machines on virtual time, with one shared audit trail."""
+
+    def __init__(self, settings):
+        self.settings = settings
+        self.deploy = {"NAME": "shop", "DOMAINS": ["shop.test"]}
+        self.now = 1_800_000_000.0
+        self.events = []
+        self.states = {}
+        self.views_of_n1 = {}
+        self.dead = set()
+        self.stopped_services = set()
+        self.mail_fails = set()
+        self.hanging = set()
+        self.probes = []
+
+    def view(self, overviews):
+        rows = [{"id": name, "state": "down" if name in self.dead else "up"} for name in NAMES]
+        return SimpleNamespace(
+            state="degraded" if self.dead else "healthy",
+            machines=[SimpleNamespace(row=row) for row in rows],
+            problems=[],
+            databases=[],
+        )
+
+    def start_probe(self, function, targets):
+        (target,) = targets
+        self.probes.append((self.observer, target.node, target.local_port))
+        states = self.states | dict.fromkeys(self.dead, State.UNREACHABLE)
+        if self.observer == "n1":
+            states |= self.views_of_n1
+        state = states.get(target.node)
+        result = Future()
+        if target.node not in self.hanging:
+            result.set_result([Finding(state, f"{target.node} is broken.")] if state else [])
+        return [result]
+
+    def send(self, subject, body):
+        if self.observer in self.mail_fails:
+            raise OperationAborted("The mail server is down.")
+        self.subjects.append(subject)
+        self.body = body
+
+    def run(self, seconds=480):
+        """Restart the alert services, run them, and return the subjects of their emails."""
+        self.subjects = []
+        services = {}
+        nodes = dict.fromkeys(NAMES, "https://127.0.0.1:7001")
+        for name in sorted(set(NAMES) - self.dead - self.stopped_services):
+            self.settings.RAFTDJANGO = {"NODE_ID": name, "NODES": nodes, "DEPLOY": self.deploy}
+            services[name] = monitor.Monitor(log=print)
+        for _ in range(seconds // 10):
+            self.now += 10
+            for name, service in services.items():
+                self.observer = name
+                service.poll()
+        return self.subjects
+
+
+@pytest.fixture
+def site(settings, monkeypatch):
+    site = Site(settings)
+    clock = SimpleNamespace(time=lambda: site.now, monotonic=lambda: site.now)
+    overview = SimpleNamespace(is_local=True, status={})
+    monkeypatch.setattr(files, "time", clock)
+    monkeypatch.setattr(monitor, "time", clock)
+    monkeypatch.setattr(monitor, "run_concurrently", lambda calls: [overview])
+    monkeypatch.setattr(monitor, "build_site_view", site.view)
+    monkeypatch.setattr(monitor, "send_to_admins", site.send)
+    monkeypatch.setattr(monitor, "read_audit_trail", lambda alias: site.events)
+    monkeypatch.setattr(monitor, "_submit", lambda alias, event: site.events.append(event))
+    monkeypatch.setattr(proxy_watch, "start_threads", site.start_probe)
+    return site
+
+
+def test_alert_reminder_expiry_and_recovery(site):
+    site.states["n2"] = State.RENEWAL_OVERDUE
+    assert site.run(170) == []
+    assert site.run() == [OVERDUE]
+    assert "n2 is broken." in site.body
+    assert "systemctl restart shop-proxy" in site.body
+    assert site.run() == []
+    site.now += DAY_S
+    assert site.run() == [OVERDUE]
+    site.states["n2"] = State.INVALID_CERTIFICATE
+    assert site.run() == ["A certificate is missing or invalid on n2"]
+    site.states.clear()
+    site.now -= DAY_S  # The alert was recorded by a fast clock.
+    assert site.run() == [RECOVERED]
+    site.now += 3 * DAY_S
+    assert site.run() == []
+
+
+def test_one_working_machine_sends_one_email_about_all_machines(site):
+    site.states = dict.fromkeys(NAMES, State.RENEWAL_OVERDUE)
+    site.mail_fails = {"n1", "n2"}
+    assert site.run() == ["A certificate is not being renewed on n1, n2, n3"]
+
+
+def test_dead_machine_is_reported_once_and_hides_nothing(site):
+    site.dead = {"n3"}
+    assert site.run() == [DEGRADED]
+    site.states["n1"] = State.RENEWAL_OVERDUE
+    assert len(site.run()) == 1
+    site.states["n2"] = State.RENEWAL_OVERDUE
+    assert site.run() == [OVERDUE]
+    site.dead = {"n2"}
+    assert site.run() == []
+
+
+def test_probes_are_infrequent_and_are_never_awaited(site):
+    site.hanging = {"n3"}
+    site.states["n2"] = State.UNREACHABLE
+    assert site.run(600) == [UNREACHABLE]
+    assert site.probes.count(("n1", "n2", None)) == 10
+    assert site.probes.count(("n1", "n3", None)) == 1
+
+
+def test_disagreement_causes_no_false_recovery(site):
+    site.views_of_n1["n2"] = State.UNREACHABLE
+    assert site.run(1200) == [UNREACHABLE]
+    assert site.run() == []
+    site.views_of_n1.clear()
+    assert site.run() == [RECOVERED]
+
+
+def test_another_machine_takes_over_from_a_dead_reporter(site):
+    site.views_of_n1["n2"] = State.UNREACHABLE
+    assert site.run() == [UNREACHABLE]
+    site.dead = {"n1"}
+    assert sorted(site.run()) == [DEGRADED, RECOVERED]
+
+
+def test_another_machine_takes_over_from_a_stopped_alert_service(site):
+    site.views_of_n1["n2"] = State.UNREACHABLE
+    assert site.run() == [UNREACHABLE]
+    site.stopped_services = {"n1"}
+    site.now += 2 * DAY_S
+    assert site.run() == [RECOVERED]
+
+
+def test_events_of_other_releases_change_nothing(site):
+    site.states["n2"] = State.RENEWAL_OVERDUE
+    assert site.run() == [OVERDUE]
+    assert [event.kind for event in site.events] == ["proxy-alert"]
+    site.events.append(files.new_event("alert", "n2", "A recovery, as release 0.5 records it."))
+    site.events.append(files.new_event("proxy-alert", "n2", "", key="0.new-state.n1"))
+    assert site.run() == []
+
+
+def test_each_machine_probes_only_itself_behind_a_load_balancer(site):
+    site.deploy = {"BALANCER": [], "PORT": 9000}
+    site.states["n2"] = State.UNREACHABLE
+    assert site.run() == [UNREACHABLE]
+    assert set(site.probes) == {(name, name, 9000) for name in NAMES}
+
+
+@pytest.mark.parametrize("deploy", [{"NAME": "shop"}, {"DOMAINS": "not a list"}])
+def test_cluster_alerts_work_without_valid_proxy_settings(site, deploy):
+    site.deploy = deploy
+    site.dead = {"n3"}
+    assert site.run() == [DEGRADED]
+    assert not site.probes

@@ -338,7 +338,8 @@ class Rollout:
 
     def _readmission_delay_s(self, machine: Machine) -> int:
         """Return the time until the load balancer is sure to send visitors to another machine."""
-        if self.allow_downtime or not self.config.has_balancer:
+        # A site without HTTPS may have a load balancer although BALANCER is empty.
+        if self.allow_downtime or "balancer" not in self.config.ports:
             return 0
         times = on_each(self.machines, lambda item: item.call(visitors.time_in_service_s))
         if times.pop(machine.node) is None:

@@ -92,15 +92,17 @@ def test_blocked_proxy_port_falls_back_to_draining(fleet):
     assert "port 7002 is blocked from n1 to n2 and n3" in warnings[0]
 
 
-def test_takeover_and_return_to_an_own_web_server(old_fleet):
+@pytest.mark.parametrize("balancer", [None, []])
+def test_takeover_and_return_to_a_custom_web_server(old_fleet, balancer):
     fleet = old_fleet
+    fleet.configure(balancer=balancer)
     Balancer(fleet)
     assert fleet.deploy(2, dry_run=True)["changes"]["n1"][-1] == "start the proxy"
     fleet.deploy(2)
     fleet.assert_deployed(2)
     assert [line[:2] for line in fleet.dialog.messages if "READMIT_S" in line] == ["n3"]
     assert stylesheets(fleet.hosts["n1"]) == {1, 2}
-    fleet.configure(web="daphne")
+    fleet.configure(web="daphne", balancer=None)
     with pytest.raises(OperationAborted, match="back in service"):
         fleet.deploy(3, page=500)
     fleet.assert_runs(2)

@@ -20,7 +20,7 @@ def old_fleet(new_fleet):
     fleet.configure(web="")
     for host in fleet.hosts.values():
         (host.site.records / "history").unlink()
-        host.site.return_time_file.unlink()
+        host.site.return_time_file.unlink(missing_ok=True)
     return fleet
 
 
@@ -132,6 +132,14 @@ def test_machine_is_drained_before_its_proxy_closes_the_port(fleet, port, unit, 
     fleet.assert_deployed(2)
     assert balancer.removals == ["n1", "n2", "n3"]
     assert fleet.hosts["n1"].starts.count(PROXY) == starts
+
+
+def test_all_proxies_trust_a_new_authority_before_the_first_switch(fleet):
+    for host in fleet.hosts.values():
+        host.caddy.ca_file.write_text("another authority")
+    with pytest.raises(OperationAborted, match="not started on n2, n3"):
+        fleet.deploy(2, page=500)
+    assert loads(fleet) == [2, 2, 2]
 
 
 def test_new_authority_is_loaded_once_even_after_an_interruption(fleet):

@@ -136,7 +136,7 @@ class _Deployment:
         preflight.check_network(config, machines)
         proxy_ports.check(config, machines, self._console)
         if config.domains and not self._request.raftnodes_only:
-            self._missing_certificates = domains.check(config, machines, self._console)
+            self._missing_certificates = domains.check(config, machines, self._console, self._nodes)
 
     def _stage(
         self, machines: Sequence[Machine], release_by_node: Mapping[str, Release]

@@ -28,14 +28,18 @@ if TYPE_CHECKING:
     from raftdjango.ops.deploy.remote.network import Contact
 
 
-def check(config: Config, machines: Sequence[Machine], console: Console) -> dict[str, list[str]]:
-    """Check the domains that need a certificate, and return them by node."""
-    missing = on_each(machines, lambda item: item.call(acme.missing_certificates, config.domains))
-    # A dry run has no machines if none of them has Python yet.
-    needed = set().union(*missing.values()) if machines else set(config.domains)
-    if needed:
-        console.say(f"Checking the DNS records of {', '.join(sorted(needed))}.")
-        _DomainCheck(config, machines, console, missing).run(sorted(needed))
+def check(
+    config: Config, machines: Sequence[Machine], console: Console, nodes: Sequence[str]
+) -> dict[str, list[str]]:
+    """Check the domains that need a certificate, and return them by node.
+
+    In a dry run, `machines` omits those of the `nodes` that have no Python yet.
+    """
+    answers = on_each(machines, lambda item: item.call(acme.missing_certificates, config.domains))
+    missing = {node: answers.get(node, config.domains) for node in nodes}
+    if needed := sorted(set().union(*missing.values())):
+        console.say(f"Checking the DNS records of {', '.join(needed)}.")
+        _DomainCheck(config, machines, console, missing).run(needed)
     return missing
 
 
@@ -53,6 +57,7 @@ class _DomainCheck:
         self._machines = machines
         self._console = console
         self._missing = missing
+        self._without_python = sorted(set(missing) - {machine.node for machine in machines})
         self._site = config.site(next(iter(config.nodes)))
         self._node_by_address: dict[str, str] = {}
         self._problems: list[str] = []
@@ -108,13 +113,18 @@ class _DomainCheck:
                 f"{domain} has the address {address}, but none of the site's machines answers "
                 f"there on port 80 ({contact['error'] or 'another server responds'})."
             )
-            same_family = [other for other in strays if _version(other) == _version(address)]
+            same_family_count = list(map(_version, strays)).count(_version(address))
             if self._config.balancer and not contact["error"]:
                 self._console.warn(
                     f"{problem} If that is your load balancer, it must pass requests for "
                     "/.well-known/acme-challenge/ on to the site."
                 )
-            elif len(same_family) <= len(absent) and self._may_be_dead(address, contact):
+            elif self._without_python and contact["error"]:
+                self._console.say(
+                    f"{domain} has the address {address}. A deploy will check it after installing "
+                    f"Python on {', '.join(self._without_python)}."
+                )
+            elif same_family_count <= len(absent) and self._may_be_dead(address, contact):
                 self._console.warn(
                     f"{problem} The record may belong to {' or '.join(absent)}. If that machine is "
                     "gone, remove the record, because it delays visitors and certificates."
@@ -127,7 +137,7 @@ class _DomainCheck:
 
     def _possibly_dead(self, domain: str, unlisted: Sequence[str]) -> list[str]:
         """Return the skipped nodes, and the nodes whose former machine may still be in DNS."""
-        if self._machines and len(unlisted) == len(self._config.nodes):
+        if len(unlisted) == len(self._config.nodes):
             return []  # No challenge could reach the site.
         certified = [node for node, domains in self._missing.items() if domain not in domains]
         alive = certified or list(self._missing)

@@ -71,6 +71,18 @@ def test_blocked_port(fleet, port, message):
     fleet.deploy(1)
 
 
+@pytest.mark.parametrize("nodes", [["n2"], ["n1", "n2", "n3"]])
+def test_dry_run_expects_no_answer_from_machines_without_python(fleet, warnings, nodes):
+    for node in nodes:
+        fleet.hosts[node].check_system = lambda: False
+    fleet.deploy(1, dry_run=True)
+    assert warnings == []
+    assert sum("after installing Python" in line for line in fleet.dialog.messages) == len(nodes)
+    fleet.network.other_servers.add("192.0.2.2")
+    with pytest.raises(OperationAborted, match="another server"):
+        fleet.deploy(1, dry_run=True)
+
+
 def test_machines_check_ipv6_and_a_missing_record_is_a_warning(fleet, warnings):
     fleet.network.public_addresses["2001:db8::2"] = "n2"
     fleet.network.records[DOMAIN] = ["192.0.2.1", "2001:db8::2"]

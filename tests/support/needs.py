@@ -27,6 +27,7 @@ DEBIAN_PACKAGES = {
     "ip": "iproute2",
     "mkfs.ext4": "e2fsprogs",
     "nginx": "nginx-light",
+    "pebble": "pebble",
     "promtool": "prometheus",
     "rabbitmq-server": "rabbitmq-server",
     "redis-server": "redis-server",

@@ -17,29 +17,17 @@ from pathlib import Path
 
 import pytest
 
+from raftdjango.wire.releases import OLDEST_SUPPORTED
 from tests import ROOT
 from tests.support import needs
 from tests.support.timing import LOGS
-from tests.system.hosts import image, sandbox
-from tests.system.hosts.lab import LAB_KEY, Lab
+from tests.system.hosts import image, sandbox, scenarios
+from tests.system.hosts.deployment import BalancedSite, DnsSite, EarlierSite, Site
+from tests.system.hosts.lab import Lab
+from tests.system.hosts.plugin import SitePlugin
 
-PROGRAMS = ["debootstrap", "git", "haproxy", "ip", "ssh"]
-SCENARIO = Path(__file__).with_name("scenario.py")
-BRIEF = "dry_run or first_install or repeated_deploy or migration or reboot_of_the_leader"
-UPGRADE = "path_of_live_data or databases_are"
-
-
-class LabPlugin:
-    """Provide the running lab to the tests."""
-
-    def __init__(self, lab: Lab) -> None:
-        self._lab = lab
-
-    def pytest_addoption(self, parser: pytest.Parser) -> None:
-        parser.addoption("--installed-release")
-
-    def pytest_configure(self, config: pytest.Config) -> None:
-        config.stash[LAB_KEY] = self._lab
+PROGRAMS = ["chromium", "debootstrap", "git", "haproxy", "ip", "pebble", "ssh"]
+ALL_SCENARIOS = ["--scenario=dns", "--scenario=balancer", f"--upgrade={OLDEST_SUPPORTED}"]
 
 
 def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
@@ -51,6 +39,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--brief", action="store_true", help="run only the tests that CI runs")
+    mode.add_argument("--scenario", choices=["dns", "balancer"], help="run only this scenario")
     mode.add_argument("--upgrade", metavar="RELEASE", help="start with an earlier release's site")
     mode.add_argument("--shell", action="store_true", help="open a shell instead of running tests")
     mode.add_argument("--up", action="store_true", help="only boot the hosts, and wait for Ctrl-C")
@@ -58,8 +47,8 @@ def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     return parser.parse_known_args()
 
 
-def start_sandbox() -> int:
-    """Download what is missing, and run this program again inside a sandbox."""
+def start_sandboxes(options: argparse.Namespace) -> int:
+    """Download what is missing, and run this program again in a sandbox for each scenario."""
     if os.geteuid():
         sys.exit("The test hosts need root. Run this command with `sudo --preserve-env=PATH`.")
     if missing := [program for program in PROGRAMS if not needs.which(program)]:
@@ -67,7 +56,31 @@ def start_sandbox() -> int:
     with ThreadPoolExecutor() as pool:
         for download in [pool.submit(image.debian), pool.submit(image.wheelhouse)]:
             download.result()
-    return sandbox.run([sys.executable, "-u", "-m", "tests.system.hosts", *sys.argv[1:]])
+    command = [sys.executable, "-u", "-m", "tests.system.hosts", *sys.argv[1:]]
+    if any([options.brief, options.scenario, options.upgrade, options.shell, options.up]):
+        return sandbox.run(command)
+    return run_all_scenarios(command)
+
+
+def run_all_scenarios(command: list[str]) -> int:
+    result = pytest.ExitCode.NO_TESTS_COLLECTED
+    for option in ALL_SCENARIOS:
+        status = sandbox.run([*command, option])
+        if status == pytest.ExitCode.OK:
+            result = status
+        elif status != pytest.ExitCode.NO_TESTS_COLLECTED:  # -k may match only other scenarios.
+            return status
+    return result
+
+
+def choose_scenario(lab: Lab, options: argparse.Namespace) -> tuple[Site, list[str]]:
+    """Return the site, and the arguments with which pytest selects the steps."""
+    if options.brief:
+        return DnsSite(lab), [*scenarios.files("dns"), "-k", scenarios.BRIEF]
+    if options.upgrade:
+        return EarlierSite(lab, options.upgrade), scenarios.files("upgrade")
+    site_class = DnsSite if options.scenario == "dns" else BalancedSite
+    return site_class(lab), scenarios.files(options.scenario)
 
 
 def run_in_sandbox(options: argparse.Namespace, pytest_options: list[str]) -> int:
@@ -83,14 +96,12 @@ def run_in_sandbox(options: argparse.Namespace, pytest_options: list[str]) -> in
             return subprocess.run([lab.laptop.shell]).returncode
         status = 0
         if not options.up:
+            site, arguments = choose_scenario(lab, options)
             # The tests share one site, so they run in order and stop at the first failure.
-            arguments = [str(SCENARIO), f"--rootdir={ROOT}", "-p", "no:randomly", "--exitfirst"]
+            arguments += [f"--rootdir={ROOT}", "-p", "no:randomly", "--exitfirst"]
             arguments += ["--verbose", "--durations=0", "--tb=short", "--timeout=1800"]
-            if options.brief:
-                arguments += ["-k", BRIEF]
-            if options.upgrade:
-                arguments += ["-k", UPGRADE, f"--installed-release={options.upgrade}"]
-            status = pytest.main([*arguments, *pytest_options], plugins=[LabPlugin(lab)])
+            with closing(site):
+                status = pytest.main([*arguments, *pytest_options], plugins=[SitePlugin(site)])
         if options.up or options.keep:
             print("The hosts stay up until you press Ctrl-C or terminate this process.")
             with suppress(KeyboardInterrupt):
@@ -102,7 +113,7 @@ def main() -> int:
     options, pytest_options = parse_arguments()
     if sandbox.is_inside():
         return run_in_sandbox(options, pytest_options)
-    return start_sandbox()
+    return start_sandboxes(options)
 
 
 if __name__ == "__main__":

@@ -1,36 +1,66 @@
-"""Clients that keep writing and reading through the load balancer. They never retry a request."""
+"""Clients that keep writing and reading over HTTPS. They never retry a request."""
 
 from __future__ import annotations
 
+import itertools
 import threading
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
 import requests
+from requests.adapters import HTTPAdapter
 
+from tests.system.hosts.authority import ROOT_CERTIFICATE
 from tests.system.hosts.network import SITE_NAME
 from tests.system.hosts.waiting import wait_until
 
-URL = f"http://{SITE_NAME}"
+URL = f"https://{SITE_NAME}"
 CLIENT_COUNT = 3
-PAUSE_S = 0.2
+PAUSE_S = 0.4
 """The pause between a client's rounds, which leaves processor time for the hosts."""
 TIMEOUT_S = 80
 """Longer than the load balancer's timeout, so that the load balancer's error is reported."""
 
 
-def new_session() -> requests.Session:
+class RotatingAdapter(HTTPAdapter):
+    """Send each request to the next address, and verify the certificate for the site's name."""
+
+    def __init__(self, get_addresses: Callable[[], list[str]], start: int) -> None:
+        super().__init__()
+        self._get_addresses = get_addresses
+        self._counter = itertools.count(start)
+
+    def build_connection_pool_key_attributes(self, request, verify, cert=None):
+        target, options = super().build_connection_pool_key_attributes(request, verify, cert)
+        addresses = self._get_addresses()
+        target["host"] = addresses[next(self._counter) % len(addresses)]
+        return target, options | {"server_hostname": SITE_NAME}
+
+
+def new_session(address: str | None = None) -> requests.Session:
+    """Return a session that trusts only Pebble, and that uses `address` for `URL` if it is given."""
     session = requests.Session()
     session.trust_env = False  # Ignore any proxy in the environment.
+    session.verify = str(ROOT_CERTIFICATE)
+    session.headers["Host"] = SITE_NAME
+    if address:
+        session.mount(URL, RotatingAdapter(lambda: [address], 0))
     return session
 
 
 class Clients:
-    """In each round, a client creates a note and reads it back, usually from another machine."""
+    """In each round, a client creates a note, reads it back, and fetches the note's stylesheet.
 
-    def __init__(self) -> None:
+    Consecutive requests go to different addresses, or to the load balancer's next machine.
+    """
+
+    def __init__(self, addresses: list[str]) -> None:
+        self.request_count = 0
+        self.tolerated_count = 0
+        self._addresses = addresses
+        self._lock = threading.Lock()
         self.acknowledged: list[str] = []
         """The keys of the notes whose creation the site has confirmed."""
         self._failures: list[str] = []
@@ -42,6 +72,15 @@ class Clients:
         ]
         for thread in self._threads:
             thread.start()
+
+    def use(self, addresses: list[str]) -> None:
+        """Switch to these addresses, and wait for the requests to the previous addresses."""
+        self._addresses = addresses
+        self._wait_for_new_rounds()
+
+    def wait_for_writes(self, count: int) -> None:
+        goal = len(self.acknowledged) + count
+        wait_until(lambda: len(self.acknowledged) >= goal, f"{count} more writes")
 
     def assert_no_failures(self) -> None:
         """Wait for the requests in progress, and fail if any request has failed."""
@@ -55,6 +94,7 @@ class Clients:
         self.assert_no_failures()
         yield
         self._wait_for_new_rounds()
+        self.tolerated_count += len(self._failures)
         self._failures.clear()
 
     def close(self) -> None:
@@ -72,24 +112,33 @@ class Clients:
 
     def _run(self, number: int) -> None:
         with new_session() as session:
+            session.mount(URL, RotatingAdapter(lambda: self._addresses, number))
             while not self._stopping.wait(PAUSE_S):
-                key = uuid.uuid4().hex
-                if self._request(session, "POST", "/notes/", 201, data={"key": key}):
-                    self.acknowledged.append(key)
-                    self._request(session, "GET", f"/notes/{key}/", 200)
+                self._run_round(session)
                 self._rounds[number] += 1
+
+    def _run_round(self, session: requests.Session) -> None:
+        key = uuid.uuid4().hex
+        if self._request(session, "POST", "/notes/", 201, data={"key": key}):
+            self.acknowledged.append(key)
+            if note := self._request(session, "GET", f"/notes/{key}/", 200):
+                self._request(session, "GET", note.json()["stylesheet"], 200)
 
     def _request(
         self, session: requests.Session, method: str, path: str, expected: int, **options
-    ) -> bool:
+    ) -> requests.Response | None:
+        with self._lock:
+            self.request_count += 1
         started_at = datetime.now(UTC)
         try:
-            response = session.request(method, URL + path, timeout=TIMEOUT_S, **options)
+            response = session.request(
+                method, URL + path, timeout=TIMEOUT_S, allow_redirects=False, **options
+            )
         except requests.RequestException as error:
             outcome = repr(error)
         else:
             if response.status_code == expected:
-                return True
+                return response
             outcome = f"{response.status_code} {response.text[:200]!r}"
         self._failures.append(f"{started_at:%H:%M:%S.%f} UTC {method} {path}: {outcome}")
-        return False
+        return None

@@ -1,93 +1,51 @@
-"""Change and deploy the sample project as its developers would, and observe the machines."""
+"""Deploy the sample project in one of three setups, and observe the machines."""
 
 from __future__ import annotations
 
 import json
-import os
-import shlex
 import shutil
-import signal
-import subprocess
-from collections.abc import Callable
+import socket
+import ssl
+from abc import ABC, abstractmethod
 from pathlib import Path
-from typing import NamedTuple
+
+import requests
+from cryptography import x509
 
 from tests.support.harness import releases
-from tests.system.hosts import image
-from tests.system.hosts.clients import TIMEOUT_S, Clients, new_session
+from tests.system.hosts import image, network
+from tests.system.hosts.authority import ROOT_CERTIFICATE
+from tests.system.hosts.checkout import Checkout
+from tests.system.hosts.clients import TIMEOUT_S, URL, Clients, new_session
 from tests.system.hosts.host import Host
 from tests.system.hosts.lab import Lab
-from tests.system.hosts.laptop import Laptop
 from tests.system.hosts.network import SITE_NAME
 from tests.system.hosts.waiting import wait_until, wait_while
 
 PROJECT = Path(__file__).with_name("project")
 SERVICES = [f"mysite-{name}.service" for name in ("raftnode", "web", "celery", "beat", "alerts")]
 BACKUP_TIMER = "mysite-backup.timer"
-API_KEY = "key-for-a-third-party-service"
-"""The value of the variable API_KEY, which only the first laptop has."""
-DEPLOY_TIMEOUT_S = 1200
+PROXY = "mysite-proxy.service"
+SECRET_NAMES = ["API_KEY", "MONITORING_TOKEN", "RAFTDJANGO_SECRET", "SECRET_KEY"]
+DNS_SETTINGS = f"""
+ASGI_APPLICATION = "mysite.asgi.application"
+RAFTDJANGO["DEPLOY"]["ACME_URL"] = "https://{network.AUTHORITY_NAME}:14000/dir"
+"""
+EARLIER_SETTINGS = """
+MEDIA_ROOT = "/srv/mysite/data/media"
+
+# The deployment guide of 0.5 recommends these settings for HTTPS.
+SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
+SECURE_SSL_REDIRECT = True
+SESSION_COOKIE_SECURE = True
+CSRF_COOKIE_SECURE = True
+"""
 
 
-class Result(NamedTuple):
-    status: int
-    output: str
-
-
-class Checkout:
-    """The project's Git checkout in `~/mysite` on a laptop."""
-
-    def __init__(self, laptop: Laptop, logs: Path) -> None:
-        self.laptop = laptop
-        self.directory = laptop.home / "mysite"
-        self.raftdjango: Path | None = None
-        """The sources of the release that runs the deploy, instead of the working tree."""
-        self._logs = logs
-
-    def run(self, script: str) -> str:
-        return self.laptop.run(f"cd mysite; {script}")
-
-    def replace(self, name: str, old: str, new: str) -> None:
-        path = self.directory / name
-        text = path.read_text()
-        assert text.count(old) == 1, f"{name} does not contain {old!r} exactly once."
-        path.write_text(text.replace(old, new))
-
-    def append(self, name: str, text: str) -> None:
-        with (self.directory / name).open("a") as file:
-            file.write(f"{text}\n")
-
-    def commit(self, message: str) -> None:
-        self.run(f"git add --all; git commit --message {shlex.quote(message)}")
-
-    def deploy(self, *options: str, kill_when: Callable[[], bool] | None = None) -> Result:
-        """Run `raftctl deploy`. If `kill_when` returns true meanwhile, kill the command."""
-        command = "python manage.py raftctl deploy --settings mysite.production --yes"
-        script = f"cd mysite; exec {command} {shlex.join(options)}"
-        if "API_KEY" in options:
-            script = f"export API_KEY={API_KEY}; {script}"
-        if self.raftdjango:
-            script = f"export PYTHONPATH={self.raftdjango}; {script}"
-        number = len(list(self._logs.glob("deploy-*.log"))) + 1
-        log = self._logs / f"deploy-{number:02}.log"
-        with log.open("w") as output:
-            process = self.laptop.start(
-                script, stdout=output, stderr=subprocess.STDOUT, start_new_session=True
-            )
-        try:
-            wait_until(
-                lambda: process.poll() is not None or (kill_when and kill_when()),
-                f"the deploy that writes to {log}",
-                DEPLOY_TIMEOUT_S,
-            )
-        finally:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-        return Result(process.wait(), log.read_text())
-
-
-class Site:
+class Site(ABC):
     """The sample project on the lab's hosts. Its clients run from the first install onwards."""
+
+    application_file = "mysite/wsgi.py"
 
     def __init__(self, lab: Lab) -> None:
         self.lab = lab
@@ -100,35 +58,37 @@ class Site:
         shutil.copytree(PROJECT, directory, ignore=shutil.ignore_patterns("__pycache__"))
         (directory / "vendor").mkdir()
         shutil.copy(lab.wheel, directory / "vendor")
-        requirements = f"./vendor/{lab.wheel.name}[celery]\ngunicorn\nwhitenoise\n"
+        requirements = f"./vendor/{lab.wheel.name}[celery]\ngunicorn\n"
         (directory / "requirements.txt").write_text(requirements)
         self.checkout.run("git init")
         self.checkout.commit("Start the project")
+
+    @abstractmethod
+    def addresses(self, hosts: list[Host]) -> list[str]:
+        """Return the addresses through which visitors reach these machines."""
+
+    @abstractmethod
+    def route_to(self, hosts: list[Host]) -> None:
+        """Wait until the clients' requests go to exactly these machines."""
+
+    @abstractmethod
+    def request(self, host: Host, path: str) -> requests.Response:
+        """Send a GET request to one machine."""
+
+    def get(self, host: Host, path: str) -> dict:
+        response = self.request(host, path)
+        status = response.status_code
+        assert status == 200, f"{path} on {host} answered {status}: {response.text}"
+        return response.json()
+
+    def others(self, host: Host) -> list[Host]:
+        return [other for other in self.hosts if other is not host]
 
     def install(self) -> None:
         """Deploy for the first time and start the clients, unless that has been done."""
         if self.clients is None:
             self.deploy("--env", "API_KEY")
-            self.clients = Clients()
-
-    def install_with_release(self, release: str) -> None:
-        """Install with an earlier raftdjango and its settings. The next deploy upgrades both."""
-        checkout = self.checkout
-        sources = checkout.laptop.home / release
-        sources.mkdir()
-        releases.unpack(release, sources)
-        wheel = image.build_wheel(sources, sources)
-        checkout.run(
-            f"cp {wheel} vendor; cp {sources}/tests/system/hosts/project/mysite/"
-            "{settings,production}.py mysite"
-        )
-        checkout.append("mysite/production.py", 'MEDIA_ROOT = "/srv/mysite/data/media"')
-        checkout.replace("requirements.txt", self.lab.wheel.name, wheel.name)
-        checkout.commit(f"Use raftdjango {release}")
-        checkout.raftdjango = sources
-        self.install()
-        checkout.raftdjango = None
-        checkout.run("git revert --no-edit HEAD")
+            self.clients = Clients(self.addresses(self.hosts))
 
     def commit_new_version(self, checkout: Checkout | None = None) -> None:
         """Commit the checkout's changes, and increase the version that `/about/` shows."""
@@ -143,17 +103,40 @@ class Site:
         result = (checkout or self.checkout).deploy(*options)
         assert result.status == 0, result.output
         for host in self.hosts:
-            assert get(host, "/about/")["version"] == self.version, host
-            assert get(host, "/raft/health") == {"status": "ok"}, host
+            assert self.get(host, "/about/")["version"] == self.version, host
+            assert self.get(host, "/raft/health") == {"status": "ok"}, host
         self.wait_until_healthy()
 
     def wait_until_healthy(self) -> None:
         """Wait until all units run, the cluster is healthy, and all machines are in rotation."""
         for host in self.hosts:
             wait_while(lambda host=host: _inactive_units(host), f"the units of {host}")
-        self.lab.load_balancer.wait_for_machines([host.name for host in self.hosts])
         script = "output=$(mysite-manage raftctl status --check 2>&1) || echo Unhealthy: $output"
         wait_while(lambda: self.hosts[0].run(script), "a healthy cluster")
+        self.route_to(self.hosts)
+
+    def reboot(self, host: Host) -> None:
+        host.reboot()
+        self.wait_until_healthy()
+        self.clients.assert_no_failures()
+
+    def power_off(self, host: Host) -> None:
+        """Power off a machine. Requests may fail until the others have a leader and all traffic."""
+        with self.clients.tolerating_failures():
+            host.power_off()
+            self.route_to(self.others(host))
+            self.clients.wait_for_writes(10)
+
+    def assert_tasks_run(self) -> None:
+        """Check that a worker runs a task that a view sends, and that beat sends periodic tasks."""
+        host = self.hosts[0]
+        ticks = self.get(host, "/about/")["ticks"]
+        key = wait_until(lambda: self.clients.acknowledged[-1:], "a note")[0]
+        with new_session() as session:
+            url = f"{URL}/notes/{key}/"
+            assert session.post(f"{url}publish/").status_code == 202
+            wait_until(lambda: '"published": true' in session.get(url).text, "a task")
+        wait_until(lambda: self.get(host, "/about/")["ticks"] > ticks, "a periodic task")
 
     def assert_no_write_is_lost(self) -> None:
         """Check that every machine has every write that was acknowledged before this call."""
@@ -161,7 +144,7 @@ class Site:
         assert acknowledged
 
         def missing_notes(host: Host) -> str:
-            return ", ".join(acknowledged - set(get(host, "/notes/")["keys"]))
+            return ", ".join(acknowledged - set(self.get(host, "/notes/")["keys"]))
 
         for host in self.hosts:
             wait_while(lambda host=host: missing_notes(host), f"acknowledged notes on {host}")
@@ -179,21 +162,112 @@ class Site:
             self.clients.close()
 
 
-def get(host: Host, path: str) -> dict:
-    """Request JSON from one machine's web server, bypassing the load balancer."""
-    with new_session() as session:
-        url = f"http://{host.address}:8000{path}"
-        response = session.get(url, headers={"Host": SITE_NAME}, timeout=TIMEOUT_S)
-    assert response.status_code == 200, f"{url} answered {response.status_code}: {response.text}"
-    return response.json()
+class DnsSite(Site):
+    """An ASGI site without a load balancer. Its name has one DNS record for each machine."""
+
+    application_file = "mysite/asgi.py"
+
+    def __init__(self, lab: Lab) -> None:
+        super().__init__(lab)
+        checkout = self.checkout
+        checkout.replace("mysite/production.py", f'    balancer=["{network.ADDRESS}"],\n', "")
+        checkout.append("mysite/production.py", DNS_SETTINGS)
+        checkout.replace("mysite/settings.py", "celery=True", "celery=True, uploads=True")
+        checkout.append("requirements.txt", "uvicorn\nwebsockets")
+        checkout.commit("Serve HTTPS and WebSockets")
+        self.publish_records()
+
+    def publish_records(self) -> None:
+        self.lab.name_server.set_records(self.addresses(self.hosts))
+
+    def addresses(self, hosts: list[Host]) -> list[str]:
+        return [host.address for host in hosts]
+
+    def route_to(self, hosts: list[Host]) -> None:
+        for host in hosts:
+            wait_until(lambda host=host: self.request(host, "/raft/health").ok, f"{host} to serve")
+        if self.clients:
+            self.clients.use(self.addresses(hosts))
+
+    def request(self, host: Host, path: str) -> requests.Response:
+        with new_session(host.address) as session:
+            return session.get(URL + path, timeout=TIMEOUT_S)
+
+    # Unlike a browser, the clients never try a second address, so they must leave a machine first.
+
+    def reboot(self, host: Host) -> None:
+        self.route_to(self.others(host))
+        super().reboot(host)
+
+    def power_off(self, host: Host) -> None:
+        self.route_to(self.others(host))
+        super().power_off(host)
+
+
+class BalancedSite(Site):
+    """A WSGI site behind the load balancer."""
+
+    def addresses(self, hosts: list[Host]) -> list[str]:
+        return [network.ADDRESS]
+
+    def route_to(self, hosts: list[Host]) -> None:
+        self.lab.load_balancer.wait_for_machines([host.name for host in hosts])
+
+    def request(self, host: Host, path: str) -> requests.Response:
+        with new_session() as session:
+            url = f"http://{host.address}:8000{path}"
+            headers = {"X-Forwarded-Proto": "https"}
+            return session.get(url, headers=headers, timeout=TIMEOUT_S, allow_redirects=False)
+
+
+class EarlierSite(BalancedSite):
+    """A site that an earlier raftdjango installs, from the commit with the tag `earlier`.
+
+    Afterwards, the checkout has the current raftdjango and the current settings.
+    """
+
+    def __init__(self, lab: Lab, release: str) -> None:
+        super().__init__(lab)
+        self._release = release
+
+    def install(self) -> None:
+        if self.clients:
+            return
+        checkout = self.checkout
+        sources = checkout.laptop.home / self._release
+        sources.mkdir()
+        releases.unpack(self._release, sources)
+        wheel = image.build_wheel(sources, sources)
+        checkout.run(
+            f"cp {wheel} vendor; cp {sources}/tests/system/hosts/project/mysite/"
+            "{settings,production}.py mysite"
+        )
+        checkout.append("mysite/production.py", EARLIER_SETTINGS)
+        checkout.replace("requirements.txt", self.lab.wheel.name, wheel.name)
+        checkout.append("requirements.txt", "whitenoise")
+        checkout.commit(f"Use raftdjango {self._release}")
+        checkout.raftdjango = sources
+        super().install()
+        checkout.raftdjango = None
+        checkout.run("git tag earlier; git revert --no-edit HEAD")
+
+
+def served_certificate(host: Host) -> x509.Certificate:
+    """Return the certificate on the machine's port 443, after verifying it."""
+    context = ssl.create_default_context(cafile=ROOT_CERTIFICATE)
+    with (
+        socket.create_connection((host.address, 443), TIMEOUT_S) as connection,
+        context.wrap_socket(connection, server_hostname=SITE_NAME) as tls,
+    ):
+        return x509.load_der_x509_certificate(tls.getpeercert(binary_form=True))
 
 
 def current_release(host: Host) -> Path:
     return host.path("/srv/mysite/current").readlink()
 
 
-def is_drained_by_deploy(host: Host) -> bool:
-    return host.path("/run/mysite-web/deploy").exists()
+def is_switching(host: Host) -> bool:
+    return host.path("/run/mysite.switching").exists()
 
 
 def invocations(host: Host) -> dict[str, str]:
@@ -207,6 +281,11 @@ def environment(host: Host) -> dict[str, str]:
     pid = host.run("systemctl show --property=MainPID --value mysite-web")
     assignments = host.run(f"cat /proc/{pid}/environ").strip("\0").split("\0")
     return dict(assignment.split("=", 1) for assignment in assignments)
+
+
+def secrets(host: Host) -> dict[str, str]:
+    variables = environment(host)
+    return {name: variables[name] for name in SECRET_NAMES}
 
 
 def _inactive_units(host: Host) -> str:

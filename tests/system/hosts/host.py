@@ -15,7 +15,7 @@ import uuid
 from pathlib import Path
 
 from tests.support.waiting import TIMEOUT_S
-from tests.system.hosts import image, network, sandbox
+from tests.system.hosts import authority, image, network, sandbox
 from tests.system.hosts.network import ip
 from tests.system.hosts.waiting import wait_until
 
@@ -33,7 +33,7 @@ class Host:
     def __init__(self, number: int, authorized_keys: str, logs: Path) -> None:
         self.name = f"n{number}"
         self.address = f"10.0.0.{number}"
-        self._mac_address = f"02:00:00:00:00:{number:02x}"
+        self.mac_address = f"02:00:00:00:00:{number:02x}"
         self._authorized_keys = authorized_keys
         self._logs = logs
         self._disk = sandbox.DIRECTORY / self.name
@@ -132,7 +132,7 @@ class Host:
         cgroup = sandbox.cgroup() / self.name
         cgroup.mkdir()
         ip("netns", "add", self.name)
-        host_end = ["name", "eth0", "address", self._mac_address, "netns", self.name]
+        host_end = ["name", "eth0", "address", self.mac_address, "netns", self.name]
         bridge_end = [self.name, "up", "master", network.BRIDGE]
         ip("link", "add", *bridge_end, "type", "veth", "peer", *host_end)
 
@@ -171,7 +171,7 @@ class Host:
             "etc/hosts": f"{network.ETC_HOSTS}127.0.1.1 {self.name}\n",
             "etc/machine-id": f"{uuid.uuid4().hex}\n",
             "etc/pip.conf": f"[global]\nno-index = true\nfind-links = {image.WHEELHOUSE}\n",
-            "etc/resolv.conf": "",
+            "etc/resolv.conf": network.RESOLV_CONF,
             "etc/sudoers.d/admin": f"{SSH_USER} ALL=(ALL) NOPASSWD: ALL\n",
             "etc/systemd/network/eth0.network": (
                 "[Match]\nName=eth0\n"
@@ -179,6 +179,9 @@ class Host:
             ),
             f"home/{SSH_USER}/.ssh/authorized_keys": self._authorized_keys,
         }
+        # Installing the package ca-certificates adds these files to the system's trust store.
+        for path in (authority.API_CERTIFICATE, authority.ROOT_CERTIFICATE):
+            files[f"usr/local/share/ca-certificates/pebble-{path.name}"] = path.read_text()
         for name, text in files.items():
             (upper / name).parent.mkdir(parents=True, exist_ok=True)
             (upper / name).write_text(text)

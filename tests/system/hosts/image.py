@@ -35,7 +35,15 @@ INSTALLED_PACKAGES = [
     "systemd-sysv",
 ]
 """What an empty host has in addition to a minimal Debian. Python is deliberately missing."""
-AVAILABLE_PACKAGES = ["ca-certificates", "cron", "curl", "python3", "python3-venv", "sqlite3"]
+AVAILABLE_PACKAGES = [
+    "ca-certificates",
+    "caddy",
+    "cron",
+    "curl",
+    "python3",
+    "python3-venv",
+    "sqlite3",
+]
 """What `apt-get install` can install on a host."""
 
 APT_REPOSITORY = "/mnt/apt"
@@ -136,7 +144,7 @@ def _build_apt_repository(tree: Path, repository: Path) -> None:
 
 def _requirements() -> list[str]:
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    requirements = ["gunicorn", "pip", "whitenoise"]
+    requirements = ["gunicorn", "pip", "uvicorn", "websockets", "whitenoise"]
     requirements += pyproject["build-system"]["requires"]
     requirements += pyproject["project"]["dependencies"]
     for extra, packages in pyproject["project"]["optional-dependencies"].items():

@@ -1,14 +1,14 @@
-"""Everything in a sandbox: hosts, two laptops, a NAS, a load balancer and a mail server."""
+"""Everything in a sandbox: hosts, two laptops, a NAS, and the services outside the hosts."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.system.hosts import image, network, sandbox
+from tests.system.hosts.authority import Authority
 from tests.system.hosts.host import NAS, Host
 from tests.system.hosts.laptop import Laptop
+from tests.system.hosts.name_server import NameServer
 from tests.system.hosts.services import LoadBalancer, MailServer
 
 
@@ -19,13 +19,15 @@ class Lab:
         self.logs = logs
         network.create()
         NAS.mkdir()
+        self.name_server = NameServer()
+        self.authority = Authority(logs)
         self.laptop = Laptop("alice")
         self.second_laptop = Laptop("bob")
         self.hosts: list[Host] = []
         for _ in range(3):
             self.add_host()
         self.wheel = image.build_wheel(self.laptop.home)
-        self.load_balancer = LoadBalancer(logs)
+        self.load_balancer = LoadBalancer(logs, self.authority.issue_with_key())
         self.mail_server = MailServer(logs)
         for host in self.hosts:
             host.wait_until_booted()
@@ -43,7 +45,8 @@ class Lab:
         addresses = ", ".join(host.address for host in self.hosts)
         return (
             f"Hosts:          {addresses} (user admin, with sudo; /mnt/nas is shared)\n"
-            f"Load balancer:  http://{network.SITE_NAME}/\n"
+            f"Load balancer:  https://{network.SITE_NAME}/ at {network.ADDRESS}\n"
+            f"ACME_URL:       https://{network.AUTHORITY_NAME}:14000/dir\n"
             f"Mail server:    mail.{network.SITE_NAME}, port 25\n"
             f"Mail and logs:  {self.logs}\n"
             f"Wheel:          ~/{self.wheel.name}\n"
@@ -57,7 +60,4 @@ class Lab:
                 host.save_journal()
         self.mail_server.close()
         self.load_balancer.close()
-
-
-LAB_KEY = pytest.StashKey[Lab]()
-"""The key under which pytest's configuration stores the running lab."""
+        self.authority.close()

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests import ROOT
-from tests.system.hosts import image, sandbox
+from tests.system.hosts import authority, image, sandbox
 from tests.system.hosts.host import generate_ssh_key
 
 # OpenSSH finds the home directory in /etc/passwd and ignores $HOME. Replacing that file keeps ssh
@@ -46,6 +46,7 @@ class Laptop:
             "PIP_NO_INDEX": "1",
             "PYTHONPATH": ROOT,
             "PYTHONUNBUFFERED": "1",
+            "SSL_CERT_FILE": authority.ROOT_CERTIFICATE,
         }
         assignments = shlex.join(f"{name}={value}" for name, value in variables.items())
         script = SHELL_SCRIPT.format(home=self.home, variables=assignments, passwd=passwd)

@@ -13,16 +13,17 @@ from pathlib import Path
 from aiosmtpd.controller import Controller
 
 from tests.support.needs import find
-from tests.system.hosts import network
+from tests.system.hosts import network, sandbox
 from tests.system.hosts.waiting import wait_until
 
 HAPROXY_CONFIGURATION = Path(__file__).with_name("haproxy.cfg")
 
 
 class LoadBalancer:
-    """HAProxy on port 80."""
+    """HAProxy, which terminates TLS."""
 
-    def __init__(self, logs: Path) -> None:
+    def __init__(self, logs: Path, certificate: bytes) -> None:
+        (sandbox.DIRECTORY / "haproxy.pem").write_bytes(certificate)
         with (logs / "haproxy.log").open("w") as log:
             self._process = subprocess.Popen(
                 [find("haproxy"), "-db", "-f", HAPROXY_CONFIGURATION],
@@ -38,22 +39,31 @@ class LoadBalancer:
         """Wait until exactly these machines are in rotation."""
         wait_until(lambda: self._machines() == sorted(names), f"HAProxy to use exactly {names}")
 
+    def removals(self) -> int:
+        """Return how many times HAProxy has taken a machine out of rotation."""
+        return sum(int(row["chkdown"]) for row in self._servers())
+
     def close(self) -> None:
         self._process.kill()
         self._process.wait()
 
     def _machines(self) -> list[str] | None:
+        try:
+            servers = self._servers()
+        except ConnectionRefusedError:
+            return None
+        down = {row["svname"] for row in servers if not row["status"].startswith("UP")}
+        return sorted({row["svname"] for row in servers} - down)
+
+    def _servers(self) -> list[dict[str, str]]:
         assert self._process.poll() is None, "HAProxy has exited. See haproxy.log."
         connection = HTTPConnection("127.0.0.1", 8404)
         try:
             connection.request("GET", "/;csv")
             rows = csv.DictReader(connection.getresponse().read().decode().splitlines())
-        except ConnectionRefusedError:
-            return None
         finally:
             connection.close()
-        servers = [row for row in rows if row["svname"] not in ("FRONTEND", "BACKEND")]
-        return sorted(row["svname"] for row in servers if row["status"].startswith("UP"))
+        return [row for row in rows if row["svname"] not in ("FRONTEND", "BACKEND")]
 
 
 class MailServer:
@@ -67,6 +77,14 @@ class MailServer:
             self, hostname=network.ADDRESS, port=25, server_hostname="mail", ready_timeout=60
         )
         self._controller.start()
+
+    def alerts(self) -> list[EmailMessage]:
+        """Return the messages, apart from Django's reports of failed requests."""
+        return [
+            message
+            for message in self.messages
+            if not message["Subject"].startswith("[Django] ERROR")
+        ]
 
     async def handle_DATA(self, server, session, envelope) -> str:
         self.messages.append(

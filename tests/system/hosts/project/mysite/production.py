@@ -11,7 +11,12 @@ configure_production(
     alerts="ops@mysite.test",
     mail="smtp://mail.mysite.test:25",
     ssh_user="admin",
-    https=False,
+    balancer=["10.0.0.100"],
 )
 RAFTDJANGO["ALERT_AFTER_S"] = 30
 RAFTDJANGO["DEPLOY"]["DRAIN_S"] = 5
+RAFTDJANGO["DEPLOY"]["READMIT_S"] = 5
+RAFTDJANGO["DEPLOY"]["WORKERS"] = 2
+STORAGES["staticfiles"] = {
+    "BACKEND": "django.contrib.staticfiles.storage.ManifestStaticFilesStorage"
+}

@@ -1,0 +1,29 @@
+"""Each scenario starts with empty hosts, and runs some of the modules in `steps` in order."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+STEPS = Path(__file__).with_name("steps")
+SCENARIOS = {
+    # An ASGI project that visitors reach through one DNS record per machine.
+    "dns": ["empty_machines", "prerequisites", "first_install", "https", "deploys", "dns_failures"],
+    # A WSGI project behind HAProxy.
+    "balancer": [
+        "empty_machines",
+        "first_install",
+        "deploys",
+        "balancer",
+        "machines",
+        "data_paths",
+        "databases",
+    ],
+    # The same project behind HAProxy, installed by an earlier release.
+    "upgrade": ["data_paths", "takeover", "databases"],
+}
+BRIEF = "not (prerequisites.py or stopped_raftnode or broken_code or dns_failures.py)"
+"""Selects the steps of the `dns` scenario that CI runs."""
+
+
+def files(scenario: str) -> list[str]:
+    return [str(STEPS / f"{name}.py") for name in SCENARIOS[scenario]]

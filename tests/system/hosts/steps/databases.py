@@ -1,0 +1,65 @@
+"""Add, remove and move databases."""
+
+from __future__ import annotations
+
+import re
+
+from tests import ROOT
+from tests.system.hosts.deployment import (
+    Site,
+)
+from tests.system.hosts.waiting import wait_until
+
+AUDIT_DATABASE = """
+DATABASES["audit"] = DATABASES["default"] | {"NAME": "/srv/mysite/data/audit.sqlite3"}
+RAFTDJANGO["DEPLOY"]["MIGRATE"] = ["default", "audit"]
+"""
+AUDIT_QUERY = 'Note.objects.using("audit").create(key=key)\n        '
+
+
+def test_databases_are_added_in_one_deploy_and_removed_in_another(site: Site) -> None:
+    # Uploads are not replicated yet, so a replaced machine has taken its files with it.
+    earlier_keys = set(site.clients.acknowledged)
+    uploaded = {name for host in site.hosts for name in site.get(host, "/uploads/")["names"]}
+    assert uploaded
+    checkout = site.checkout
+    checkout.replace("mysite/settings.py", "celery=True", "celery=True, cache=True, uploads=True")
+    checkout.append("mysite/production.py", AUDIT_DATABASE)
+    checkout.replace("notes/views.py", "cache.add", f"{AUDIT_QUERY}cache.add")
+    site.commit_new_version()
+
+    site.deploy()
+
+    new_keys = set(site.clients.acknowledged) - earlier_keys
+    uploaded |= {key for key in new_keys if key.startswith("0")}
+    site.clients.assert_no_failures()
+    wait_until(
+        lambda: uploaded <= set(site.get(site.hosts[0], "/uploads/")["names"]), "all uploads"
+    )
+    site.assert_tasks_run()
+
+    checkout.replace("mysite/settings.py", " cache=True,", "")
+    checkout.replace("mysite/production.py", AUDIT_DATABASE, "")
+    checkout.replace("notes/views.py", AUDIT_QUERY, "")
+    site.commit_new_version()
+
+    site.deploy()
+
+
+def test_data_directory_is_moved_as_the_manual_describes(site: Site) -> None:
+    manual = (ROOT / "docs/ref/deploy.md").read_text().partition("### Move data")[2]
+    commands = re.search(r"(?m)(^    .*\n)+", manual)[0]
+    for host in site.hosts:
+        host.run("mkdir /mnt/disk")
+        host.run(commands)
+        site.wait_until_healthy()
+    site.checkout.replace(
+        "mysite/production.py", "ssh_user=", 'data_dir="/mnt/disk/mysite", ssh_user='
+    )
+    site.commit_new_version()
+
+    site.deploy()
+
+
+def test_databases_are_identical(site: Site) -> None:
+    site.hosts[0].run("mysite-manage raftctl verify")

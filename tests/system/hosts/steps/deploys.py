@@ -1,0 +1,103 @@
+"""Everyday deploys and a reboot, with or without a load balancer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from tests.system.hosts.checkout import Checkout
+from tests.system.hosts.deployment import (
+    PROXY,
+    Site,
+    current_release,
+    invocations,
+    secrets,
+)
+
+
+@contextmanager
+def proxies_are_undisturbed(site: Site) -> Iterator[None]:
+    """Check that no proxy restarts, orders a certificate, or is dropped by the load balancer.
+
+    If no machine is ever dropped, it does not matter how long a balancer takes to readmit it.
+    """
+
+    def observe() -> dict:
+        script = f"systemctl show --property=InvocationID {PROXY}"
+        return {
+            "invocations": [host.run(script) for host in site.hosts],
+            "orders": site.lab.authority.orders(),
+            "removals": site.lab.load_balancer.removals(),
+        }
+
+    before = observe()
+    yield
+    assert observe() == before
+
+
+def test_repeated_deploy_restarts_nothing(site: Site) -> None:
+    before = [(current_release(host), invocations(host)) for host in site.hosts]
+    with proxies_are_undisturbed(site):
+        site.deploy()
+    assert [(current_release(host), invocations(host)) for host in site.hosts] == before
+
+
+def test_migration_and_stylesheet_are_deployed_from_a_second_laptop(site: Site) -> None:
+    secrets_before = secrets(site.hosts[0])
+    site.clients.wait_for_writes(1)
+    site.assert_no_write_is_lost()
+    path = f"/notes/{site.clients.acknowledged[0]}/"
+    old_stylesheet = site.get(site.hosts[0], path)["stylesheet"]
+    checkout = Checkout(site.lab.second_laptop, site.lab.logs)
+    checkout.laptop.run(f"git clone {site.checkout.directory} mysite")
+    with (checkout.directory / "notes/models.py").open("a") as models:
+        models.write('    color = models.TextField(db_default="yellow")\n')
+    checkout.run("python manage.py makemigrations notes")
+    checkout.replace("notes/static/notes/site.css", "navy", "teal")
+    site.commit_new_version(checkout)
+    site.checkout.run(f"git pull --ff-only {checkout.directory} main")
+
+    with proxies_are_undisturbed(site):
+        site.deploy(checkout=checkout)
+
+    for host in site.hosts:
+        note = site.get(host, path)
+        assert note["color"] == "yellow"
+        assert "teal" in site.request(host, note["stylesheet"]).text
+        assert "navy" in site.request(host, old_stylesheet).text
+        assert secrets(host) == secrets_before
+    site.assert_tasks_run()
+
+
+def test_broken_code_is_rolled_back_on_the_first_machine(site: Site) -> None:
+    releases = [current_release(host) for host in site.hosts]
+    invocations_before = {host: invocations(host) for host in site.hosts}
+    # Only the web server imports this module, so `check` passes.
+    site.checkout.replace(
+        site.application_file, "import os\n", "import os\nimport missing_module\n"
+    )
+    site.checkout.commit("Break the web server")
+
+    with proxies_are_undisturbed(site):
+        result = site.checkout.deploy()
+
+    assert result.status == 1, result.output
+    restarted = [host for host in site.hosts if invocations(host) != invocations_before[host]]
+    assert len(restarted) == 1, result.output
+    assert restarted[0].name in result.output
+    assert [current_release(host) for host in site.hosts] == releases
+    for host in site.hosts:
+        assert site.get(host, "/about/")["version"] == site.version
+        assert site.get(host, "/raft/health") == {"status": "ok"}
+    site.wait_until_healthy()
+    site.checkout.run("git revert --no-edit HEAD")
+
+
+def test_reboot_of_the_leader(site: Site) -> None:
+    orders = site.lab.authority.orders()
+    leader = site.leader()
+
+    site.reboot(leader)
+
+    assert leader.run("systemctl is-active caddy", check=False) == "inactive"
+    assert site.lab.authority.orders() == orders

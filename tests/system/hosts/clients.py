@@ -30,11 +30,16 @@ class RotatingAdapter(HTTPAdapter):
     def __init__(self, get_addresses: Callable[[], list[str]], start: int) -> None:
         super().__init__()
         self._get_addresses = get_addresses
+        self._addresses = get_addresses()
         self._counter = itertools.count(start)
 
     def build_connection_pool_key_attributes(self, request, verify, cert=None):
         target, options = super().build_connection_pool_key_attributes(request, verify, cert)
         addresses = self._get_addresses()
+        if addresses != self._addresses:
+            # A connection to a machine that has been powered off would still look usable.
+            self.poolmanager.clear()
+            self._addresses = addresses
         target["host"] = addresses[next(self._counter) % len(addresses)]
         return target, options | {"server_hostname": SITE_NAME}
 

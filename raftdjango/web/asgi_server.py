@@ -36,9 +36,10 @@ POLL_INTERVAL_S = 0.1
 class Supervisor:
     """Keeps a number of worker processes running until it receives a stop signal."""
 
-    def __init__(self, config: uvicorn.Config, listener: socket.socket) -> None:
+    def __init__(self, config: uvicorn.Config, listener: socket.socket, timeout_s: int) -> None:
         self._config = config
         self._listener = listener
+        self._timeout_s = timeout_s
         self._processes: list[BaseProcess] = []
         self._exit_status: int | None = None
 
@@ -69,7 +70,7 @@ class Supervisor:
 
     def _serve(self) -> None:
         sys.setswitchinterval(SWITCH_INTERVAL_S)
-        worker = Worker(self._config, self._listener)
+        worker = Worker(self._config, self._listener, self._timeout_s)
 
         def stop(*_: object) -> None:
             worker.should_exit = True
@@ -111,7 +112,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("application", help="the value of ASGI_APPLICATION")
     parser.add_argument("--workers", type=int, required=True)
-    parser.add_argument("--graceful-timeout", type=int, required=True, help="in seconds")
+    parser.add_argument(
+        "--timeout", type=int, required=True, help="seconds for which a worker may hang"
+    )
+    parser.add_argument(
+        "--graceful-timeout", type=int, required=True, help="seconds that a stop may take"
+    )
     parser.add_argument("--port", type=int, help="listen here instead of on systemd's socket")
     options = parser.parse_args()
 
@@ -128,7 +134,8 @@ def main() -> int:
         application, proxy_headers=options.port is not None, access_log=False, log_config=None
     )
     config.load()
-    return Supervisor(config, listener).run(options.workers, options.graceful_timeout)
+    supervisor = Supervisor(config, listener, options.timeout)
+    return supervisor.run(options.workers, options.graceful_timeout)
 
 
 if __name__ == "__main__":

@@ -44,7 +44,8 @@ def _uvicorn_command(
     # Without a WebSocket library, uvicorn would start but reject every WebSocket.
     if not find_spec("uvicorn") or not (find_spec("websockets") or find_spec("wsproto")):
         return None
-    options = ["--workers", str(workers), "--graceful-timeout", str(timeout_s)]
+    options = ["--workers", str(workers)]
+    options += ["--timeout", str(timeout_s), "--graceful-timeout", str(timeout_s)]
     if port is not None:
         options += ["--port", str(port)]
     return [sys.executable, "-m", "raftdjango.web.asgi_server", application, *options]

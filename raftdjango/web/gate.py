@@ -23,8 +23,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-SWITCH_INTERVAL_S = 0.0002
-"""How long a thread waits for the GIL when views do overlap. Python's default is 5 ms."""
+SWITCH_INTERVAL_S = 0.001
+"""How long a thread waits for the GIL when views do overlap. Python's default is 5 ms.
+
+Every waiting thread wakes up at this interval. At 0.2 ms, those wake-ups tripled the CPU time that
+a burst of 200 downloads needed.
+"""
 CHECK_INTERVAL_S = 0.1
 IDLE_CPU_S = 0.01
 """A process is idle if it uses less CPU time than this during `CHECK_INTERVAL_S`."""

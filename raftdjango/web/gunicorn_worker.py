@@ -5,8 +5,8 @@ idle, never notices a hung view, and in some releases drops accepted connections
 
 A thread cannot be killed, so only the exit of the process ends a hung view. However, gunicorn does
 not replace a worker until it has exited, and an exit interrupts the worker's downloads. A worker
-that needs a restart therefore keeps serving until it has no other long request, or until
-`MAX_RESTART_DELAY_S` has passed.
+that needs a restart therefore keeps serving until it has no other long request. It stops
+waiting for that after `MAX_RESTART_DELAY_S`, or when it cannot accept any more connections.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
                         self._accept(key.data)
 
     def _accept(self, listener: socket.socket) -> None:
-        if self._pool.job_count >= self.cfg.worker_connections:
+        if self._is_full():
             time.sleep(BUSY_DELAY_S)
             return
         self._gate.wait_until_free(BUSY_DELAY_S)
@@ -116,6 +116,9 @@ class Worker(SyncWorker):  # type: ignore[misc]
                 "machine's free memory and the service's TasksMax limit."
             )
 
+    def _is_full(self) -> bool:
+        return bool(self._pool.job_count >= self.cfg.worker_connections)
+
     def _find_hung_views(self) -> None:
         hung_threads = self._gate.running_longer_than(self.cfg.timeout or math.inf)
         for thread_id in hung_threads - self._hung_threads:
@@ -133,7 +136,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
             return False
         now = time.monotonic()
         self._restart_deadline = min(self._restart_deadline, now + MAX_RESTART_DELAY_S)
-        if now >= self._restart_deadline:
+        if now >= self._restart_deadline or self._is_full():
             self._grace_s = FORCED_RESTART_GRACE_S
             return True
         return self._pool.count_older_than(LONG_REQUEST_S) <= len(self._hung_threads)
@@ -142,7 +145,9 @@ class Worker(SyncWorker):  # type: ignore[misc]
         deadline = time.monotonic() + self._grace_s
         while time.monotonic() < deadline:
             self.notify()
+            # Count first, so that a hung view that ends meanwhile cannot hide another request.
+            unfinished = self._pool.job_count
             self._find_hung_views()
-            if self._pool.job_count <= len(self._hung_threads):
+            if unfinished <= len(self._hung_threads):
                 return
             time.sleep(BUSY_DELAY_S)

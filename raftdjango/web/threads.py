@@ -47,7 +47,7 @@ class ThreadPool:
             else:
                 inbox = Inbox()
                 # This is not a daemon thread, because threads that views start would inherit that.
-                threading.Thread(target=self._work, args=[inbox], name="request").start()
+                threading.Thread(target=self._work, args=[inbox], name="web request").start()
             self._started_at[inbox] = time.monotonic()
         inbox.put(job)
 

@@ -8,7 +8,9 @@ And when it stops, uvicorn closes the connections whose requests it has not read
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import os
+import signal
 import time
 from typing import TYPE_CHECKING
 
@@ -26,9 +28,10 @@ REQUEST_WAIT_S = 5.0
 class Worker(uvicorn.Server):
     """Serves an ASGI application in a child process of `asgi_server`."""
 
-    def __init__(self, config: uvicorn.Config, listener: socket.socket) -> None:
+    def __init__(self, config: uvicorn.Config, listener: socket.socket, timeout_s: int) -> None:
         super().__init__(config)
         self._listener = listener
+        self._timeout_s = timeout_s
         self._parent_pid = os.getppid()
         self._connecting: set[asyncio.Task[object]] = set()
 
@@ -36,14 +39,18 @@ class Worker(uvicorn.Server):
         """Start the application, and then accept connections."""
         await super().startup(sockets=[])
         if self.started:
+            faulthandler.register(signal.SIGALRM, chain=True)
             asyncio.get_running_loop().add_reader(self._listener.fileno(), self._accept)
 
     async def on_tick(self, counter: int) -> bool:
         """Return whether the server should stop."""
+        # If a view blocks the event loop, the alarm prints the stacks and ends the process.
+        signal.alarm(self._timeout_s)
         return await super().on_tick(counter) or os.getppid() != self._parent_pid
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Stop accepting connections, and respond on those that have been accepted."""
+        signal.alarm(0)
         asyncio.get_running_loop().remove_reader(self._listener.fileno())
         self._listener.close()
         deadline = time.monotonic() + REQUEST_WAIT_S

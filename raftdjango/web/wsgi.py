@@ -25,6 +25,7 @@ CHUNK_BYTES = 64 * 1024
 MEMORY_BYTES = 256 * 1024
 """A larger request body is stored in a temporary file."""
 HEALTH_PATHS = ("/raft/health", "/raft/health/writable")
+"""The paths of `HealthCheckMiddleware`. gunicorn imports this module before Django is set up."""
 
 
 class IncompleteRequest(Exception):

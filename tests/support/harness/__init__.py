@@ -9,6 +9,7 @@
 * `worker.py` drives a process that stands in for a web worker; `worker_main.py` runs inside it.
 * `databases.py` compares the nodes' databases row for row.
 * `servers.py` runs other programs beside a cluster, such as nginx, and `ports.py` reserves ports.
+* `web.py` runs a web server on a socket that stays open between restarts.
 * `encryption.py` sets up TLS and proxies with the blocks of the manual.
 * `prometheus.py` runs `promtool`, and reads the shipped alerts and dashboard.
 * `releases.py` unpacks earlier releases, for tests of upgrades.

@@ -1,0 +1,1 @@
+"""The benchmark of the proxy and the web server."""

@@ -1,0 +1,92 @@
+"""A project without a database. Its views and the tests signal each other by creating files."""
+
+import os
+from pathlib import Path
+
+from django.core.asgi import get_asgi_application
+from django.core.wsgi import get_wsgi_application
+from django.http import FileResponse, HttpResponse, JsonResponse, StreamingHttpResponse
+from django.urls import path
+
+from raftdjango.web import uvicorn_worker
+from tests.support.waiting import TIMEOUT_S, await_until, wait_until
+
+if Path("break_import").exists():
+    raise RuntimeError("The project is broken.")
+
+uvicorn_worker.REQUEST_WAIT_S = TIMEOUT_S  # The machine may be busy.
+
+LARGE_BODY = bytes(range(256)) * 4096
+wsgi = get_wsgi_application()
+django_asgi = get_asgi_application()
+
+
+async def asgi(scope, receive, send):
+    if scope["type"] == "websocket":
+        await receive()
+        await send({"type": "websocket.accept"})
+        await send({"type": "websocket.send", "text": f"{scope['client'][0]} {scope['scheme']}"})
+        await receive()
+    elif scope["type"] == "lifespan" and Path("break_startup").exists():
+        await receive()
+        await send({"type": "lifespan.startup.failed", "message": "The project is broken."})
+    elif scope.get("path") == "/record":
+        record(None)  # Django may or may not notice a disconnect before it calls the view.
+        await django_asgi(scope, receive, send)
+    else:
+        await django_asgi(scope, receive, send)
+
+
+def visitor(request):
+    meta = request.META
+    values = [meta["REMOTE_ADDR"], request.scheme, meta["SERVER_NAME"], meta["SERVER_PORT"]]
+    return JsonResponse(values, safe=False)
+
+
+def record(request):
+    Path("recorded").touch()
+    return HttpResponse()
+
+
+def echo(request):
+    Path("echoed").touch()
+    return HttpResponse(request.body)
+
+
+def hang(request):
+    Path("hanging").touch()
+    wait_until(Path("resume").exists, "the test", timeout_s=900)
+    return HttpResponse()
+
+
+async def block_event_loop(request):
+    return hang(request)
+
+
+def stream(request):
+    def lines():
+        yield b"first\n"
+        wait_until(Path("end_stream").exists, "the test", timeout_s=900)
+        yield b"last\n"
+
+    async def async_lines():
+        yield b"first\n"
+        await await_until(Path("end_stream").exists, "the test", timeout_s=900)
+        yield b"last\n"
+
+    return StreamingHttpResponse(async_lines() if hasattr(request, "scope") else lines())
+
+
+urlpatterns = [
+    path("visitor", visitor),
+    path("record", record),
+    path("echo", echo),
+    path("hang", hang),
+    path("block", block_event_loop),
+    path("stream", stream),
+    path("large", lambda request: HttpResponse(LARGE_BODY)),
+    path("file", lambda request: FileResponse(Path("file").open("rb"))),  # noqa: SIM115
+    path("pid", lambda request: HttpResponse(os.getpid())),
+    path("raft/health/writable", lambda request: HttpResponse("ok")),
+    path("raft/health", lambda request: HttpResponse("ok")),
+]

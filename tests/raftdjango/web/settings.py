@@ -1,0 +1,5 @@
+SECRET_KEY = "tests"
+ALLOWED_HOSTS = ["*"]
+ROOT_URLCONF = "tests.raftdjango.web.project"
+FILE_UPLOAD_TEMP_DIR = "."
+RAFTDJANGO = {"DEPLOY": {"BALANCER": ["10.0.0.0/24"]}}

@@ -1,0 +1,318 @@
+"""The generated commands run real servers, and the tests take the place of systemd and the proxy."""
+
+import http.client
+import json
+import os
+import select
+import signal
+import socket
+import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from django.test import override_settings
+from websockets.exceptions import ConnectionClosed
+from websockets.sync.client import unix_connect
+
+from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH
+from raftdjango.web.command import server_command
+from tests.support.harness import free_ports
+from tests.support.harness.web import WebServer
+from tests.support.waiting import TIMEOUT_S, wait_until
+
+pytestmark = pytest.mark.cluster
+both_servers = pytest.mark.parametrize("interface", ["wsgi", "asgi"])
+
+LARGE_BODY = bytes(range(256)) * 4096
+PROXY_HEADERS = {
+    "X-Raftdjango-Remote": "10.0.0.9",
+    "X-Forwarded-For": "192.0.2.66, 203.0.113.7",
+    "X-Forwarded-Proto": "https",
+}
+PARTIAL_UPLOAD = b"POST /echo HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\n\r\nab"
+PARTIAL_CHUNKS = b"POST /echo HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nab\r\n"
+
+
+class Site(WebServer):
+    def __init__(self, directory, cleanup):
+        environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.raftdjango.web.settings"}
+        super().__init__(directory / "web.sock", environment)
+        self._cleanup = cleanup
+
+    def serve(self, interface, *, port=None, workers=1, options=()):
+        setting = {f"{interface.upper()}_APPLICATION": f"tests.raftdjango.web.project.{interface}"}
+        with override_settings(**setting):
+            self.start([*server_command(port=port, workers=workers, timeout_s=900), *options])
+
+    def configure_gunicorn(self, *lines):
+        imports = "from raftdjango.web import gate, gunicorn_worker"
+        (self.directory / "gunicorn.conf.py").write_text("\n".join([imports, *lines]))
+
+    def send(self, data):
+        connection = self._cleanup.enter_context(self.connect().sock)
+        connection.sendall(data)
+        return connection
+
+    def send_get(self, path):
+        return self.send(f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+
+    def response(self, connection):
+        response = self._cleanup.enter_context(http.client.HTTPResponse(connection))
+        response.begin()
+        return response
+
+    def hang(self):
+        connection = self.send_get("/hang")
+        wait_until((self.directory / "hanging").exists, "the start of the view")
+        return connection
+
+    def open_stream(self):
+        with self.send_get("/stream") as connection:  # The response keeps it open.
+            stream = self.response(connection)
+        assert stream.readline() == b"first\n"
+        return stream
+
+    def finish_stream(self, stream):
+        (self.directory / "end_stream").touch()
+        assert stream.read() == b"last\n"
+
+    def await_empty_queue(self):
+        poll = select.poll()
+        poll.register(self.listener, select.POLLIN)
+        wait_until(lambda: not poll.poll(0), "the server to accept all connections")
+
+
+@pytest.fixture
+def site():
+    with ExitStack() as cleanup:
+        directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="web")))
+        yield cleanup.enter_context(closing(Site(directory, cleanup)))
+
+
+@both_servers
+def test_views_see_the_visitors_address_and_scheme(site, interface):
+    site.serve(interface)
+    headers = PROXY_HEADERS | {"Host": "shop.test", "X-Forwarded-Ssl": "off"}
+    proxied = json.loads(site.fetch("/visitor", headers=headers))
+    assert proxied == ["203.0.113.7", "https", "shop.test", "443"]
+    assert json.loads(site.fetch("/visitor")) == ["127.0.0.1", "http", "localhost", "80"]
+
+
+def test_the_proxys_header_is_ignored_on_a_port(site):
+    (port,) = free_ports(1)
+    site.serve("asgi", port=port)
+
+    def is_listening():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    wait_until(is_listening, "the server's port")
+    with closing(
+        http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S, ("127.0.0.2", 0))
+    ) as client:
+        client.request("GET", "/visitor", headers=PROXY_HEADERS)
+        assert json.load(client.getresponse())[:2] == ["127.0.0.2", "http"]
+
+
+def test_a_websocket_sees_the_visitor_and_is_closed_when_the_server_stops(site):
+    site.serve("asgi")
+    options = {"additional_headers": PROXY_HEADERS, "open_timeout": TIMEOUT_S}
+    with unix_connect(str(site.path), **options) as websocket:
+        assert websocket.recv(TIMEOUT_S) == "203.0.113.7 wss"
+        assert site.stop() == 0
+        with pytest.raises(ConnectionClosed, match="1012"):
+            websocket.recv(TIMEOUT_S)
+
+
+@both_servers
+def test_slow_visitors_and_hung_views_do_not_block_a_worker(site, interface):
+    site.serve(interface)
+    uploads = [site.send(PARTIAL_UPLOAD) for _ in range(200)]
+    downloads = [site.response(site.send_get("/large")) for _ in range(20)]
+    stream = site.open_stream()
+    site.hang()
+    assert site.fetch("/pid")
+    # A view that had already started could hold the write lock while it waits for its body.
+    assert not (site.directory / "echoed").exists()
+    for upload in uploads:
+        upload.sendall(b"cd")
+    assert {site.response(upload).read() for upload in uploads} == {b"abcd"}
+    assert all(download.read() == LARGE_BODY for download in downloads)
+    site.finish_stream(stream)
+
+
+def test_large_bodies_chunked_bodies_and_files_arrive_intact(site):
+    (site.directory / "file").write_bytes(LARGE_BODY)
+    site.serve("wsgi")
+    assert site.fetch("/echo", LARGE_BODY) == LARGE_BODY
+    assert site.fetch("/echo", iter([b"ab", LARGE_BODY])) == b"ab" + LARGE_BODY
+    assert site.fetch("/file") == LARGE_BODY
+
+
+@both_servers
+def test_abandoned_and_truncated_requests_never_reach_a_view(site, interface):
+    site.send(b"POST /record HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nab").close()
+    site.send(PARTIAL_UPLOAD).shutdown(socket.SHUT_WR)
+    site.send(PARTIAL_CHUNKS).shutdown(socket.SHUT_WR)
+    site.serve(interface)
+    site.fetch("/pid")
+    assert site.stop() == 0
+    assert not (site.directory / "recorded").exists()
+    assert not (site.directory / "echoed").exists()
+    assert "Traceback" not in site.log.read_text()
+
+
+def test_silent_visitors_are_disconnected(site):
+    site.configure_gunicorn("gunicorn_worker.SILENCE_S = 0.1")
+    (site.directory / "file").write_bytes(LARGE_BODY * 16)
+    upload = site.send(PARTIAL_UPLOAD)
+    # gunicorn would spend two more seconds waiting for the end of these requests.
+    site.send_get("/large").shutdown(socket.SHUT_WR)
+    site.send_get("/file").shutdown(socket.SHUT_WR)
+    site.serve("wsgi")
+    assert site.response(upload).status == 400
+    upload.shutdown(socket.SHUT_WR)
+    site.await_empty_queue()
+    assert site.stop() == 0  # This waits for the downloads.
+    assert "Traceback" not in site.log.read_text()
+
+
+def test_health_checks_are_answered_while_other_requests_wait(site):
+    site.configure_gunicorn("gate.CHECK_INTERVAL_S = 900")
+    site.serve("wsgi")
+    site.hang()
+    waiting = site.send_get("/record")
+    assert site.fetch(HEALTH_PATH) == site.fetch(WRITABLE_PATH) == b"ok"
+    assert not (site.directory / "recorded").exists()
+    (site.directory / "resume").touch()
+    assert site.response(waiting).status == 200
+
+
+def configure_immediate_hangs(site, *lines):
+    """Treat all running views as hung once a view has created the file `hanging`.
+
+    A short --timeout would make gunicorn kill healthy workers on a busy machine.
+    """
+    site.configure_gunicorn(
+        "import os",
+        "find = gate.Gate.running_longer_than",
+        "gate.Gate.running_longer_than = (",
+        "    lambda self, limit: find(self, 0 if os.path.exists('hanging') else limit))",
+        "gunicorn_worker.LONG_REQUEST_S = 0",
+        *lines,
+    )
+
+
+def test_a_worker_with_a_hung_view_restarts_after_its_downloads(site):
+    configure_immediate_hangs(site)
+    site.serve("wsgi")
+    first_pid = site.fetch("/pid")
+    stream = site.open_stream()
+    hung = site.hang()
+    wait_until(lambda: ", in hang\n" in site.log.read_text(), "the view's stack in the log")
+    assert site.fetch("/pid") == first_pid
+    site.finish_stream(stream)
+    assert hung.recv(1) == b""
+    (site.directory / "hanging").unlink()
+    assert site.fetch("/pid") != first_pid
+
+
+@pytest.mark.parametrize(
+    "limit", ["gunicorn_worker.MAX_RESTART_DELAY_S = 0", "worker_connections = 2"]
+)
+def test_an_endless_stream_does_not_prevent_a_restart(site, limit):
+    configure_immediate_hangs(site, "gunicorn_worker.FORCED_RESTART_GRACE_S = 0", limit)
+    site.serve("wsgi")
+    site.open_stream()
+    assert site.hang().recv(1) == b""
+
+
+def test_max_requests_restarts_a_worker_after_its_downloads(site):
+    site.configure_gunicorn("max_requests = 2", "gunicorn_worker.LONG_REQUEST_S = 0")
+    site.serve("wsgi")
+    stream = site.open_stream()
+    (first_pid,) = {site.fetch("/pid") for _ in range(3)}
+    site.finish_stream(stream)
+    wait_until(lambda: "Worker exiting" in site.log.read_text(), "the worker's exit")
+    assert site.fetch("/pid") != first_pid
+
+
+@both_servers
+def test_no_request_fails_during_restarts(site, interface):
+    is_done = threading.Event()
+
+    def post_until_done():
+        while not is_done.is_set():
+            assert site.fetch("/echo", b"order") == b"order"
+
+    site.serve(interface)
+    with ThreadPoolExecutor() as pool:
+        clients = [pool.submit(post_until_done) for _ in range(4)]
+        try:
+            for _ in range(2):
+                site.fetch("/pid")
+                assert site.stop() == 0
+                site.serve(interface)
+        finally:
+            is_done.set()
+    for client in clients:
+        client.result()
+
+
+@both_servers
+def test_a_stopping_server_waits_for_the_request_on_an_accepted_connection(site, interface):
+    site.serve(interface)
+    connection = site.send(b"")
+    site.await_empty_queue()
+    site.process.terminate()
+
+    def has_stopped_accepting():
+        probe = site.send_get("/pid")
+        probe.settimeout(0.2)
+        try:
+            with probe:
+                probe.recv(1)
+        except TimeoutError:
+            return True
+
+    wait_until(has_stopped_accepting, "the server to stop accepting connections")
+    connection.sendall(PARTIAL_UPLOAD + b"cd")
+    assert site.response(connection).read() == b"abcd"
+
+
+@both_servers
+def test_streams_and_hung_views_do_not_prevent_a_stop(site, interface):
+    site.serve(interface, options=["--graceful-timeout", "0"])
+    site.open_stream()
+    site.hang()
+    assert site.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("interface", "fault"),
+    [("wsgi", "break_import"), ("asgi", "break_import"), ("asgi", "break_startup")],
+)
+def test_the_server_exits_if_the_project_is_broken(site, interface, fault):
+    (site.directory / fault).touch()
+    site.serve(interface, workers=2)
+    assert site.wait() != 0
+    assert "The project is broken." in site.log.read_text()
+    assert site.path.is_socket()
+
+
+def test_an_asgi_worker_exits_if_its_event_loop_is_blocked(site):
+    site.serve("asgi", options=["--timeout", "1"])
+    site.send_get("/block")
+    wait_until(lambda: "exited with status -14" in site.log.read_text(), "the worker's exit")
+    assert "most recent call first" in site.log.read_text()
+
+
+def test_a_killed_asgi_worker_is_replaced(site):
+    site.serve("asgi")
+    first_pid = site.fetch("/pid")
+    os.kill(int(first_pid), signal.SIGKILL)
+    wait_until(lambda: "exited with status -9" in site.log.read_text(), "the worker's exit")
+    assert site.fetch("/pid") != first_pid

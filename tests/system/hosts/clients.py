@@ -69,6 +69,7 @@ class Clients:
         self.acknowledged: list[str] = []
         """The keys of the notes whose creation the site has confirmed."""
         self._failures: list[str] = []
+        self._tolerate_until = datetime.min.replace(tzinfo=UTC)
         self._rounds = [0] * CLIENT_COUNT
         self._stopping = threading.Event()
         self._threads = [
@@ -95,12 +96,12 @@ class Clients:
 
     @contextmanager
     def tolerating_failures(self) -> Iterator[None]:
-        """Ignore the failures of requests that overlap with this block."""
+        """Ignore the failures of requests that overlap with this block, but of no later request."""
         self.assert_no_failures()
+        self._tolerate_until = datetime.max.replace(tzinfo=UTC)
         yield
+        self._tolerate_until = datetime.now(UTC)
         self._wait_for_new_rounds()
-        self.tolerated_count += len(self._failures)
-        self._failures.clear()
 
     def close(self) -> None:
         self._stopping.set()
@@ -145,5 +146,9 @@ class Clients:
             if response.status_code == expected:
                 return response
             outcome = f"{response.status_code} {response.text[:200]!r}"
-        self._failures.append(f"{started_at:%H:%M:%S.%f} UTC {method} {path}: {outcome}")
+        if started_at < self._tolerate_until:
+            with self._lock:
+                self.tolerated_count += 1
+        else:
+            self._failures.append(f"{started_at:%H:%M:%S.%f} UTC {method} {path}: {outcome}")
         return None

@@ -101,12 +101,16 @@ def test_certificate_that_is_not_renewed_causes_an_alert(site: DnsSite) -> None:
         texts = [
             email.get_body(["plain"]).get_content() for email in mail_server.alerts()[earlier:]
         ]
-        return any("certificate" in text and host.name in text for text in texts)
+        return any(f"on {host.name} should have been renewed" in text for text in texts)
 
     site.lab.name_server.set_records([network.ADDRESS])
     aged = age_certificate(site, host, days_left=5)
 
     wait_until(was_reported, "the alert")
 
+    # Follow the alert's advice.
     site.publish_records()
+    site.route_to(site.others(host))
+    host.run(f"systemctl restart {PROXY}")
     wait_until(lambda: served_certificate(host) != aged, "the renewal", RENEWAL_TIMEOUT_S)
+    site.wait_until_healthy()

@@ -28,6 +28,9 @@ Description=Request queue for {name}
 # A socket must start some service when a request arrives. It starts this empty service, so that a
 # web server that you have stopped stays stopped.
 BindsTo={name}-web.socket
+# Stop after the web server. During a shutdown, systemd closes the new connections to the socket
+# as soon as this service has stopped, even if the web server is still draining.
+Before={name}-web.service
 
 [Service]
 Type=oneshot

@@ -59,6 +59,12 @@ def test_only_the_necessary_ports_are_opened(configure, write, out, deploy, opti
     assert "a.proxy.json /etc/mysite.proxy.json" in printed
 
 
+def test_queue_stops_after_the_web_server_has_drained(configure, write, out):
+    write("--proxy")
+    lines = (out / "mysite-web-queue.service").read_text().splitlines()
+    assert "Before=mysite-web.service" in lines
+
+
 def test_visitors_are_not_passed_on_without_tls(configure, write, out):
     configure({}, NODES={node: url.replace("https", "http") for node, url in NODES.items()})
     write("--proxy")

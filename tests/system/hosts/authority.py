@@ -71,6 +71,9 @@ class Authority:
     def orders(self) -> int:
         return self._log.read_text().count("Added order")
 
+    def completed_orders(self) -> int:
+        return self._log.read_text().count("Issued certificate")
+
     def failed_orders(self) -> int:
         lines = self._log.read_text().splitlines()
         return sum(" order " in line and "set INVALID" in line for line in lines)

@@ -95,12 +95,14 @@ def test_first_install_reveals_no_secret(site: Site) -> None:
 
 
 def test_first_install_logs_exceptions_to_the_journal_and_the_log_file(site: Site) -> None:
-    host = site.hosts[0]
-    with pytest.raises(AssertionError, match="answered 500"):
-        site.get(host, "/error/")
+    assert site.request(site.hosts[0], "/error/").status_code == 500
 
     line = "RuntimeError: This view always fails."
-    wait_until(lambda: line in host.run("journalctl -u mysite-web"), "the traceback")
+    # During an election, for example, the proxy may pass the request to another machine.
+    (host,) = wait_until(
+        lambda: [host for host in site.hosts if line in host.run("journalctl -u mysite-web")],
+        "the traceback",
+    )
     assert line in host.run("cat /srv/mysite/data/site.log")
     assert host.run("find /srv/mysite/data -ignore_readdir_race ! -user mysite") == ""
 

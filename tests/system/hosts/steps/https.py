@@ -49,8 +49,8 @@ def assert_websocket_works(host: Host) -> None:
 
 def test_each_machine_has_its_own_certificate(site: DnsSite) -> None:
     assert len({served_certificate(host) for host in site.hosts}) == 3
-    # Let's Encrypt limits failed validations as well as certificates.
-    assert site.lab.authority.orders() == 3
+    # Let's Encrypt issues only five certificates per week for the same names.
+    assert site.lab.authority.completed_orders() == 3
 
 
 def test_plain_http_is_redirected_despite_a_forged_scheme(site: DnsSite) -> None:

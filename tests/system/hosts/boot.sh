@@ -14,6 +14,12 @@ for path in proc/sys proc/sysrq-trigger; do
         mount --bind -o ro $path $path
     fi
 done
+# The proxy's unit changes this setting, which applies only to the host's own network namespace.
+path=proc/sys/net/ipv4/tcp_migrate_req
+if [ -e $path ]; then
+    mount --bind $path $path
+    mount -o remount,bind,rw $path
+fi
 mount -t sysfs -o ro sysfs sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
 

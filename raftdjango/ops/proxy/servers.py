@@ -38,7 +38,8 @@ def _servers(proxy: Proxy, node: str) -> JSON:
         )
     if proxy.balancer or not proxy.domains:
         servers["balancer"] = _server(
-            proxy.port, [*headers.from_balancer(proxy), *_site_routes(proxy, node)]
+            proxy.port,
+            [_no_keep_alive_route(), *headers.from_balancer(proxy), *_site_routes(proxy, node)],
         )
     if proxy.forwarding:
         policy = {"certificate_selection": {"any_tag": [NODE_CERTIFICATE_TAG]}}
@@ -62,6 +63,13 @@ def _server(port: int, routes: list[JSON], **options: Any) -> JSON:
         "routes": routes,
         **options,
     }
+
+
+def _no_keep_alive_route() -> JSON:
+    # A reload closes idle connections, and a request that is sent at that moment fails. A browser
+    # would send it again, but a load balancer may pass the failure on to the visitor.
+    close = {"handler": "headers", "response": {"set": {"Connection": ["close"]}}}
+    return route(close, unless={"header": {"Upgrade": ["*"]}})
 
 
 def _redirect_routes(proxy: Proxy, node: str) -> list[JSON]:

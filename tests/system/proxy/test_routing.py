@@ -129,6 +129,12 @@ def test_an_upload_over_the_limit_is_rejected_before_it_is_sent(start):
     assert len(n1.echo(body="x" * 1_000_000)["body"]) == 1_000_000
 
 
+def test_the_balancer_gets_no_idle_connection_that_a_reload_could_close(start):
+    (n1,) = start(1)
+    for path in ("/", "/raft/health"):
+        assert n1.request(path).headers["Connection"] == "close"
+
+
 def test_a_reload_lets_running_requests_finish(start):
     (n1,) = start(1)
     with closing(n1.connect()) as connection:

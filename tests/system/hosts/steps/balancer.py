@@ -9,9 +9,7 @@ from contextlib import ExitStack, contextmanager
 
 from tests.system.hosts import network
 from tests.system.hosts.clients import URL
-from tests.system.hosts.deployment import (
-    Site,
-)
+from tests.system.hosts.deployment import PROXY, Site
 from tests.system.hosts.host import Host
 from tests.system.hosts.waiting import wait_until
 
@@ -28,7 +26,7 @@ def partitioned(site: Site, host: Host) -> Iterator[None]:
 
 
 def test_forwarded_headers_are_trusted_only_from_the_balancer(site: Site) -> None:
-    visitor, host, _ = site.hosts
+    visitor, host = site.hosts[:2]
     visitor.run("apt-get install --yes --no-install-recommends ca-certificates curl")
     curl = "curl -sS -H 'X-Forwarded-For: 192.0.2.1' -H 'X-Forwarded-Proto: https'"
 
@@ -37,6 +35,13 @@ def test_forwarded_headers_are_trusted_only_from_the_balancer(site: Site) -> Non
 
     assert (seen["address"], seen["scheme"]) == (visitor.address, "https")
     assert direct.startswith("HTTP/1.1 301")
+
+
+def test_no_request_fails_while_the_proxies_reload(site: Site) -> None:
+    # Only a request at the very moment of a reload is at risk, so one reload would prove little.
+    for _ in range(50):
+        for host in site.hosts:
+            host.run(f"systemctl reload {PROXY}")
 
 
 def test_no_request_fails_once_a_partition_is_detected(site: Site, record_property) -> None:

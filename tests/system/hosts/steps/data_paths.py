@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.hosts.deployment import (
-    Site,
-    invocations,
-)
+from tests.system.hosts.deployment import Site, invocations
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,7 @@ from __future__ import annotations
 import re
 
 from tests import ROOT
-from tests.system.hosts.deployment import (
-    Site,
-)
+from tests.system.hosts.deployment import Site
 from tests.system.hosts.waiting import wait_until
 
 AUDIT_DATABASE = """

@@ -6,13 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.system.hosts.checkout import Checkout
-from tests.system.hosts.deployment import (
-    PROXY,
-    Site,
-    current_release,
-    invocations,
-    secrets,
-)
+from tests.system.hosts.deployment import PROXY, Site, current_release, invocations, secrets
 
 
 @contextmanager

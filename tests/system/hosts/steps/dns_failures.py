@@ -7,11 +7,7 @@ import asyncio
 from cryptography import x509
 
 from tests.system.hosts import browser, network
-from tests.system.hosts.deployment import (
-    PROXY,
-    DnsSite,
-    served_certificate,
-)
+from tests.system.hosts.deployment import PROXY, DnsSite, served_certificate
 from tests.system.hosts.host import Host
 from tests.system.hosts.waiting import wait_until
 

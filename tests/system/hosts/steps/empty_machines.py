@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from tests.system.hosts.deployment import (
-    Site,
-)
+from tests.system.hosts.deployment import Site
 from tests.system.hosts.host import NAS, Host
 
 

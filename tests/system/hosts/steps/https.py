@@ -11,10 +11,7 @@ from websockets.sync.client import connect
 from tests.system.hosts import network
 from tests.system.hosts.authority import ROOT_CERTIFICATE
 from tests.system.hosts.clients import TIMEOUT_S, URL, new_session
-from tests.system.hosts.deployment import (
-    DnsSite,
-    served_certificate,
-)
+from tests.system.hosts.deployment import DnsSite, served_certificate
 from tests.system.hosts.host import Host
 from tests.system.hosts.waiting import wait_until
 

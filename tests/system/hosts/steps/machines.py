@@ -8,13 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from email.message import EmailMessage
 
-from tests.system.hosts.deployment import (
-    SERVICES,
-    Site,
-    current_release,
-    is_switching,
-    secrets,
-)
+from tests.system.hosts.deployment import SERVICES, Site, current_release, is_switching, secrets
 from tests.system.hosts.host import NAS
 from tests.system.hosts.waiting import wait_until
 

@@ -6,9 +6,7 @@ import re
 
 from tests.system.hosts import network
 from tests.system.hosts.clients import new_session
-from tests.system.hosts.deployment import (
-    DnsSite,
-)
+from tests.system.hosts.deployment import DnsSite
 from tests.system.hosts.waiting import wait_until
 
 

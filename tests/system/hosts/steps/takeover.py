@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from tests.system.hosts.deployment import (
-    Site,
-)
+from tests.system.hosts.deployment import Site
 
 
 def assert_proxies_serve_the_site(site: Site) -> None:

@@ -13,9 +13,10 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ PROGRAMS = ("unshare", "nsenter", "ip", "bwrap", "curl")
 PATH = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
 HOME = "/srv/mysite"
 USER_ID = 1000
+UNUSED_MAC = "02:00:00:00:00:00"
 OUTSIDE = "10.0.0.9"
 """The address of the clients, the load balancer and the broker."""
 
@@ -101,6 +103,8 @@ class Machine:
             "backup",
             "tmp",
             "var/tmp",
+            "var/lib/mysite-proxy",
+            "run/mysite-proxy",
             "run/mysite-web",
         ):
             (self.disk / name).mkdir(parents=True)
@@ -165,6 +169,16 @@ class Network:
             address = f"address add {machine.address}/24 dev eth0"
             self._ip(machine, address, "link set eth0 up", "link set lo up")
 
+    @contextmanager
+    def partition(self, isolated: Machine) -> Iterator[None]:
+        """Silently drop all packets between one machine and the others, except for `outside`."""
+        pairs = [pair for pair in permutations(self.machines, 2) if isolated in pair]
+        for source, target in pairs:
+            self._ip(source, f"neighbor replace {target.address} dev eth0 lladdr {UNUSED_MAC}")
+        yield
+        for source, target in pairs:
+            self._ip(source, f"neighbor delete {target.address} dev eth0")
+
     def close(self) -> None:
         """Kill all processes, which ends the namespaces."""
         for service in self.services:
@@ -172,9 +186,10 @@ class Network:
         for holder in self._holders:
             holder.communicate()
 
-    def request(self, url: str, **form: str) -> tuple[int, Any]:
+    def request(self, url: str, *headers: str, **form: str) -> tuple[int, Any]:
         """Get a URL from `outside`, or post a form. Return the status, 0 if none, and the JSON."""
         command = ["curl", "-qsk", "--max-time", "60", "--write-out", "\n%{http_code}", url]
+        command += [f"-H{header}" for header in headers]
         command += [f"-d{name}={value}" for name, value in form.items()]
         done = subprocess.run(
             [*self.outside.enter, *command], capture_output=True, text=True, env={"PATH": PATH}

@@ -68,7 +68,10 @@ def orders(request):
     names = sorted(Order.objects.values_list("name", flat=True))
     return JsonResponse({"node": os.environ["RAFTDJANGO_NODE_ID"], "orders": names})
 
-urlpatterns = [path("", orders)]
+def visitor(request):
+    return JsonResponse({"address": request.META["REMOTE_ADDR"], "scheme": request.scheme})
+
+urlpatterns = [path("", orders), path("visitor", visitor)]
 """,
     "shop/__init__.py": "",
     "shop/models.py": """\

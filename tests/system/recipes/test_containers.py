@@ -18,6 +18,8 @@ from tests.system.recipes.machines import Machine, Network, Sandbox, Service
 from tests.system.recipes.page import Page
 from tests.system.recipes.project import await_archived, write_project
 
+VIA_HTTPS = "X-Forwarded-Proto: https"
+"""The header that a load balancer adds after it has terminated TLS."""
 SECRET = "what-the-nodes-of-the-tests-sign-with"
 
 
@@ -67,13 +69,19 @@ def test_manifests_have_the_settings_that_kubernetes_requires() -> None:
 
 def test_every_code_block_of_the_page_is_tested() -> None:
     page = Page("guides/containers.md")
-    for mark in ("# compose.yaml", "# mysite.env", "RAFTDJANGO |=", "# mysite.yaml"):
+    for mark in (
+        "# compose.yaml",
+        "# mysite.env",
+        "configure_production",
+        '"LISTEN"',
+        "# mysite.yaml",
+    ):
         page.take(mark)
     assert not page.untaken, "the page has a block that the tests below do not run"
 
 
 def orders(network: Network, machine: Machine) -> list[str] | None:
-    status, body = network.request(f"http://{machine.address}:8000/")
+    status, body = network.request(f"http://{machine.address}:8000/", VIA_HTTPS)
     return body["orders"] if status == 200 else None
 
 
@@ -87,11 +95,11 @@ def share_folders(network: Network) -> None:
 def back_up_and_restore(network: Network, sandbox: Sandbox) -> None:
     """Leave the order `kept` on all machines. `sandbox` is that of a container on the first."""
     first, second, _ = network.machines
-    assert network.request(f"http://{first.address}:8000/", name="kept")[0] == 200
+    assert network.request(f"http://{first.address}:8000/", VIA_HTTPS, name="kept")[0] == 200
     first.run(Page("guides/containers.md").command("python manage.py raftctl backup /"), sandbox)
     await_archived("kept", first, lambda line: first.run(line, sandbox))
     first.run("python manage.py raftctl backup - > /tmp/backup", sandbox)
-    assert network.request(f"http://{second.address}:8000/", name="undone")[0] == 200
+    assert network.request(f"http://{second.address}:8000/", VIA_HTTPS, name="undone")[0] == 200
     first.run("python manage.py raftctl restore --yes --timeout 60 /tmp/backup", sandbox)
     wait_until(lambda: all(orders(network, m) == ["kept"] for m in network.machines), "the backup")
 
@@ -126,7 +134,7 @@ class Compose:
 @pytest.mark.slow
 def test_compose_recipe_works(network: Network) -> None:
     page = Page("guides/containers.md")
-    write_project(network.project, Page("guides/manual-deployment.md").take("configure_production"))
+    write_project(network.project, page.take("configure_production"))
     share_folders(network)
     hosts = [Compose(page, each, f"n{n}") for n, each in enumerate(network.machines, 1)]
     first = hosts[0]
@@ -214,9 +222,7 @@ def await_ready(*pods: Pod) -> None:
 @pytest.mark.slow
 def test_kubernetes_recipe_works(network: Network) -> None:
     page = Page("guides/containers.md")
-    settings = Page("guides/manual-deployment.md").take("configure_production") + page.take(
-        "RAFTDJANGO |="
-    )
+    settings = page.take("configure_production") + page.take('"LISTEN"')
     write_project(network.project, settings)
     share_folders(network)
     nodes = manifests(page)["StatefulSet", "mysite"]
@@ -233,7 +239,10 @@ def test_kubernetes_recipe_works(network: Network) -> None:
     for pod in reversed(pods):  # A rolling update.
         pod.delete()
         other = second if pod is first else first
-        assert network.request(f"http://{other.machine.address}:8000/", name=pod.name)[0] == 200
+        assert (
+            network.request(f"http://{other.machine.address}:8000/", VIA_HTTPS, name=pod.name)[0]
+            == 200
+        )
         expected = sorted([*expected, pod.name])
         pod.create()
         await_ready(pod)
@@ -252,4 +261,6 @@ def test_kubernetes_recipe_works(network: Network) -> None:
     wait_until(lambda: first.passes("readinessProbe"), "the last pod to stay in the service")
     assert first.passes("livenessProbe")
     assert orders(network, first.machine) == expected
-    assert network.request(f"http://{first.machine.address}:8000/", name="late")[0] == 503
+    assert (
+        network.request(f"http://{first.machine.address}:8000/", VIA_HTTPS, name="late")[0] == 503
+    )

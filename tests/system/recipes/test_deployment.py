@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 import shlex
-import shutil
-from configparser import RawConfigParser
+from configparser import RawConfigParser, SectionProxy
 from functools import partial
 
 import pytest
 
 from tests.raftdjango.ops.databases import rows
+from tests.support.harness.cluster import STEADY
 from tests.support.waiting import wait_until
 from tests.system.recipes.machines import HOME, OUTSIDE, PATH, Machine, Network, Sandbox, Service
 from tests.system.recipes.page import Page
@@ -18,27 +18,68 @@ from tests.system.recipes.project import await_archived, write_project
 
 pytestmark = pytest.mark.cluster
 
-SITE = f"http://{OUTSIDE}/"
+SITE = f"https://{OUTSIDE}/"
+READ_ONLY = (200, {"status": "read_only"})
+NOT_READY = (503, {"status": "not_ready"})
 ANYWHERE = [HOME, f"{HOME}/data", "/archive", "/backup", "/tmp"]
+PASS_SOCKET = """
+import os, socket, sys
+
+listener = socket.create_server(sys.argv[1], family=socket.AF_UNIX, backlog=4096)
+os.set_inheritable(os.dup2(listener.fileno(), 3), True)
+os.environ.update(LISTEN_FDS="1", LISTEN_PID=str(os.getpid()))
+os.execv(sys.argv[2], sys.argv[2:])
+"""
+STEADY_SETTINGS = f"RAFTDJANGO |= {STEADY}\nRAFTDJANGO['COMMIT_TIMEOUT_S'] = 30\n"
+PROMPT_ALERTS = """
+RAFTDJANGO["ALERT_AFTER_S"] = 10
+CONSOLE = "django.core.mail.backends.console.EmailBackend"
+if "MAILERS" in globals():
+    MAILERS = {"default": {"BACKEND": CONSOLE}}
+else:
+    EMAIL_BACKEND = CONSOLE
+"""
 
 
 def start_unit(machine: Machine, service: str) -> Service:
     """Start a unit's command with its environment and its view of the files, as systemd would."""
-    unit = RawConfigParser()
-    unit.read_string(machine.path(f"/etc/systemd/system/mysite-{service}.service").read_text())
-    keys = unit["Service"]
+    keys = read_unit(machine, f"mysite-{service}.service")["Service"]
     assert keys["User"] == "mysite"
-    lines = shlex.split(machine.path(keys["EnvironmentFile"]).read_text(), comments=True)
+    lines = shlex.split(keys.get("Environment", "").replace("%S", "/var/lib"))
+    if "EnvironmentFile" in keys:
+        lines += shlex.split(machine.path(keys["EnvironmentFile"]).read_text(), comments=True)
     variables = dict(line.split("=", 1) for line in lines)
-    writable = ANYWHERE
-    if "RuntimeDirectory" in keys:
-        variables.update([keys["Environment"].split("=", 1)])
-        writable = [*ANYWHERE, f"/run/{keys['RuntimeDirectory']}"]
+    command = shlex.split(keys["ExecStart"])
+    if "Sockets" in keys:
+        path = read_unit(machine, keys["Sockets"])["Socket"]["ListenStream"]
+        command = ["python", "-c", PASS_SOCKET, path, *command]
+    directory = keys.get("WorkingDirectory", "/")
+    return machine.start(command, Sandbox(variables, writable_paths(keys), directory=directory))
+
+
+def read_unit(machine: Machine, name: str) -> RawConfigParser:
+    unit = RawConfigParser(strict=False)
+    unit.read_string(machine.path(f"/etc/systemd/system/{name}").read_text())
+    return unit
+
+
+def writable_paths(keys: SectionProxy) -> list[str]:
+    paths = list(ANYWHERE)
     if keys["ProtectSystem"] == "strict":
-        writable = [each.removeprefix("-") for each in shlex.split(keys["ReadWritePaths"])]
-        writable += ["/tmp"] * ("PrivateTmp" in keys)
-    sandbox = Sandbox(variables, writable, directory=keys["WorkingDirectory"])
-    return machine.start(shlex.split(keys["ExecStart"]), sandbox)
+        paths = [path.removeprefix("-") for path in shlex.split(keys.get("ReadWritePaths", ""))]
+    if "PrivateTmp" in keys:
+        paths.append("/tmp")
+    if "RuntimeDirectory" in keys:
+        paths.append("/run")  # The web server's socket is next to the runtime directories.
+    if "StateDirectory" in keys:
+        paths.append(f"/var/lib/{keys['StateDirectory']}")
+    return paths
+
+
+def start_site(page: Page, machine: Machine) -> list[Service]:
+    """Start the web server and the proxy."""
+    command = page.command("systemctl enable --now mysite-web")
+    return [start_unit(machine, service) for service in re.findall(r"mysite-(\w+)", command)]
 
 
 def shell(page: Page, machine: Machine, *lines: str) -> str:
@@ -52,7 +93,8 @@ def install_units(page: Page, network: Network) -> None:
     (network.project / ".venv/bin").mkdir(parents=True)
     (network.project / ".venv/bin/activate").write_text(f"PATH={PATH}\n")
     printed = network.machines[0].run(page.take("raftctl systemd"), Sandbox(writable=ANYWHERE))
-    script = "\n".join(re.findall(r"^    (?!systemctl)(.*)$", printed, re.MULTILINE))
+    script = page.take("node.key")
+    script += "\n".join(re.findall(r"^    (?!systemctl)(.*)$", printed, re.MULTILINE))
     for number, machine in enumerate(network.machines, 1):
         machine.path("/etc/systemd/system").mkdir(parents=True)
         machine.run(script.replace("n1", f"n{number}"), Sandbox(writable=[*ANYWHERE, "/etc"]))
@@ -60,6 +102,10 @@ def install_units(page: Page, network: Network) -> None:
 
 
 def start_load_balancer(network: Network, block: str) -> Service:
+    # Any certificate will do, because the clients don't verify it.
+    pem = "".join((network.project / "tls" / name).read_text() for name in ("n1.crt", "n1.key"))
+    network.outside.path("/etc/haproxy").mkdir()
+    network.outside.path("/etc/haproxy/mysite.pem").write_text(pem)
     network.outside.path("/etc/haproxy.cfg").write_text(block)
     # In a real machine HAProxy starts as root, which may bind port 80.
     allow = "echo 80 > /proc/sys/net/ipv4/ip_unprivileged_port_start"
@@ -67,6 +113,11 @@ def start_load_balancer(network: Network, block: str) -> Service:
     haproxy = network.outside.start(["haproxy", "-db", "-f", "/etc/haproxy.cfg"], Sandbox())
     haproxy.wait_for(lambda: network.request(SITE)[0], "the load balancer")
     return haproxy
+
+
+def has_writable_machine(haproxy: Service) -> bool:
+    counts = re.findall(r"Server writable/.* (\d) active and", haproxy.log.read_text())
+    return counts[-1] != "0"
 
 
 def await_site(network: Network, nodes: set[str], orders: list[str]) -> None:
@@ -84,32 +135,64 @@ def await_site(network: Network, nodes: set[str], orders: list[str]) -> None:
     wait_until(is_so, f"{nodes} to serve {orders}")
 
 
-def await_raftnodes(network: Network, raftnodes: list[Service], scheme: str = "http") -> None:
+def await_raftnodes(network: Network, raftnodes: list[Service]) -> None:
     for machine, raftnode in zip(network.machines, raftnodes, strict=True):
-        url = f"{scheme}://{machine.address}:7001/raft/v1/health/ready"
+        url = f"https://{machine.address}:7001/raft/v1/health/ready"
         raftnode.wait_for(lambda url=url: network.request(url)[0] == 200, "a ready raftnode")
 
 
-def health(network: Network, machine: Machine) -> tuple[int, object]:
-    return network.request(f"http://{machine.address}:8000/raft/health")
+def health(network: Network, machine: Machine, path: str = "health") -> tuple[int, object]:
+    return network.request(f"http://{machine.address}:8000/raft/{path}")
 
 
-@pytest.mark.needs("haproxy")
+def check_forwarded_headers(network: Network) -> None:
+    forged = ["X-Forwarded-For: 192.0.2.1", "X-Forwarded-Proto: http", "X-Forwarded-Ssl: off"]
+    visitor = {"address": OUTSIDE, "scheme": "https"}
+    assert network.request(f"{SITE}visitor", *forged) == (200, visitor)
+    assert network.request(f"http://{OUTSIDE}/")[0] == 308
+
+
+def leaders(network: Network) -> set[str | None]:
+    """Return the leaders of all databases, as n1 sees them."""
+    first = network.machines[0]
+    lines = shlex.split(first.path("/etc/mysite.env").read_text(), comments=True)
+    token = dict(line.split("=", 1) for line in lines)["MONITORING_TOKEN"]
+    groups = ("default", "cache", "files")
+    urls = [f"https://{first.address}:7001/raft/v1/{group}/status" for group in groups]
+    return {network.request(url, f"Authorization: Bearer {token}")[1]["leader"] for url in urls}
+
+
+def check_partitioned_machine_is_avoided(network: Network, orders: list[str]) -> list[str]:
+    """Partition n3 and write through the load balancer. Return all orders."""
+    third = network.machines[2]
+    new_orders = [f"partitioned {number}" for number in range(6)]
+    with network.partition(third):
+        wait_until(lambda: health(network, third) == READ_ONLY, "n3 to notice the partition")
+        assert health(network, third, "health/writable") == NOT_READY
+        wait_until(lambda: leaders(network) <= {"n1", "n2"}, "leaders in the majority")
+        await_site(network, {"n1", "n2"}, orders)
+        for name in new_orders:
+            assert network.request(SITE, name=name)[0] == 200
+    return sorted(orders + new_orders)
+
+
+@pytest.mark.needs("caddy", "haproxy")
 def test_deployment_checklist_works_as_written(network: Network) -> None:
     page, (first, second, _) = Page("guides/manual-deployment.md"), network.machines
-    write_project(network.project, page.take("configure_production"))
+    write_project(network.project, page.take("configure_production") + STEADY_SETTINGS)
     install_units(page, network)
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
-    start_load_balancer(network, page.take("listen mysite"))
+    haproxy = start_load_balancer(network, page.take("frontend mysite"))
     await_raftnodes(network, raftnodes)
     check, status = page.take("check --deploy").splitlines()
-    assert re.findall(r"\(raftdjango\.(\w+)\)", shell(page, first, check)) == ["W041"]
+    assert re.findall(r"\(raftdjango\.(\w+)\)", shell(page, first, check)) == []
     shell(page, first, f"until {status}; do :; done")
     shell(page, first, page.take("py migrate"))
     shell(page, first, page.command("python manage.py collectstatic"))
-    webs = [start_unit(machine, "web") for machine in network.machines]
+    webs = [start_site(page, machine)[0] for machine in network.machines]
     await_site(network, {"n1", "n2", "n3"}, [])
     assert network.request(f"{SITE}static/raftdjango/cluster.css")[0] == 200
+    check_forwarded_headers(network)
 
     upgrades = Page("guides/upgrades.md")
     second.run(upgrades.command("touch /run/"), Sandbox(writable=["/run/mysite-web"]))
@@ -146,40 +229,45 @@ def test_deployment_checklist_works_as_written(network: Network) -> None:
     loading = [backups.command(f"python manage.py {name} ") for name in ("dumpdata", "loaddata")]
     assert "Installed 1 object" in shell(page, second, delete, *loading)
 
+    orders = check_partitioned_machine_is_avoided(network, ["kept"])
+
     # The load balancer leaves out a machine without a raftnode, and keeps the last one.
     assert "Traceback" not in raftnodes[2].stop()
-    await_site(network, {"n1", "n2"}, ["kept"])
+    wait_until(lambda: health(network, network.machines[2]) == NOT_READY, "n3 to defer")
+    await_site(network, {"n1", "n2"}, orders)
     shell(page, first, f"while {status}; do :; done")
     assert "Traceback" not in webs[1].stop() + raftnodes[1].stop()
-    webs[0].wait_for(
-        lambda: health(network, first) == (200, {"status": "read_only"}), "the loss of the leader"
-    )
-    await_site(network, {"n1"}, ["kept"])
+    webs[0].wait_for(lambda: health(network, first) == READ_ONLY, "the loss of the leader")
+    haproxy.wait_for(lambda: not has_writable_machine(haproxy), "HAProxy to notice the outage")
+    await_site(network, {"n1"}, orders)
 
 
 @pytest.mark.slow
-@pytest.mark.needs("haproxy", "redis-server")
-def test_deployment_works_with_tls_and_celery(network: Network) -> None:
+@pytest.mark.needs("caddy", "haproxy", "redis-server")
+def test_deployment_works_with_celery_and_alerts(network: Network) -> None:
     page, first = Page("guides/manual-deployment.md"), network.machines[0]
-    settings = page.take("configure_production") + Page("guides/security.md").take("CA_FILE")
+    settings = page.take("configure_production") + STEADY_SETTINGS + PROMPT_ALERTS
     write_project(network.project, settings, celery=True)
     install_units(page, network)
-    shell(page, first, "python manage.py raftcerts tls")
-    for machine in network.machines:
-        shutil.copytree(network.project / "tls", machine.path("/etc/mysite/tls"))
-    start_load_balancer(network, page.take("listen mysite"))
+    start_load_balancer(network, page.take("frontend mysite"))
     network.outside.start(["redis-server", "--save", "", "--protected-mode", "no"], Sandbox())
 
     raftnodes = [start_unit(machine, "raftnode") for machine in network.machines]
-    await_raftnodes(network, raftnodes, "https")
+    await_raftnodes(network, raftnodes)
     shell(page, first, "python manage.py migrate")
     workers = [start_unit(first, service) for service in ("web", "celery", "beat")]
+    alerts = start_unit(first, "alerts")
+    alerts.wait_for(lambda: "not responding on n1" in alerts.log.read_text(), "the alert")
+    start_unit(first, "proxy")
+    alerts.wait_for(lambda: "has recovered on n1" in alerts.log.read_text(), "the recovery")
     # The load balancer leaves out the machines without a web server.
     await_site(network, {"n1"}, ["by a periodic task"])
-    # The web server verifies the other raftnodes' certificates, and defers to those machines.
-    assert "Traceback" not in raftnodes[0].stop()
-    wait_until(lambda: health(network, first) == (503, {"status": "not_ready"}), "n1 to defer")
-    raftnodes[0] = start_unit(first, "raftnode")
-    await_raftnodes(network, raftnodes, "https")
+
+    # Generating the files again keeps the secrets, on which the proxy's token depends too.
+    (generate,) = re.findall(r".*raftctl systemd.*", page.take("raftctl systemd"))
+    shell(page, first, generate.replace(" deploy ", " again "))
+    for suffix in ("env", "proxy.json"):
+        installed = first.path(f"/etc/mysite.{suffix}").read_text()
+        assert (network.project / f"again/n1.{suffix}").read_text() == installed
     for service in (*reversed(workers), *raftnodes):
         assert "Traceback" not in service.stop()

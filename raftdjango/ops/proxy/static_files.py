@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.ops.proxy.handlers import JSON, header_values, route, subroute
+from raftdjango.ops.proxy.handlers import JSON, header_values, respond, route, subroute
 
 if TYPE_CHECKING:
     from raftdjango.ops.proxy.options import Proxy
@@ -32,27 +32,40 @@ def static_routes(proxy: Proxy) -> list[JSON]:
         "method": ["GET", "HEAD"],
         "path_regexp": {"name": "static", "pattern": f"^{_escape(prefix)}(/.*[^/])$"},
     }
-    routes = [_serve_from(directory, prefix) for directory in proxy.static_directories]
-    return [route(subroute(*routes), when=matchers)]
+    return [route(subroute(_serve_from(proxy.static_directories, prefix)), when=matchers)]
 
 
-def _serve_from(directory: str, prefix: str) -> JSON:
+def _serve_from(directories: list[str], prefix: str) -> JSON:
     # Count the segments, because the prefix may be percent-encoded in several ways.
     prefix_pattern = "^" + "/+[^/]+" * prefix.count("/")
     is_hashed = {"path_regexp": {"pattern": HASHED_NAME_PATTERN}}
-    return route(
-        {"handler": "rewrite", "path_regexp": [{"find": prefix_pattern, "replace": ""}]},
-        _set_headers(HEADERS),
-        subroute(route(_set_headers(IMMUTABLE_HEADERS), when=is_hashed)),
-        {
-            "handler": "file_server",
-            "root": directory,
-            "canonical_uris": False,
-            "precompressed": {"br": {}, "gzip": {}},
-            "precompressed_order": ["br", "gzip"],
-        },
-        when={"file": {"root": directory, "try_files": ["{http.regexp.static.1}"]}},
-    )
+    return {
+        # A route applies if any of its sets of matchers accepts the request.
+        "match": [
+            {"file": {"root": directory, "try_files": ["{http.regexp.static.1}"]}}
+            for directory in directories
+        ],
+        "handle": [
+            {"handler": "rewrite", "path_regexp": [{"find": prefix_pattern, "replace": ""}]},
+            _set_headers(HEADERS),
+            subroute(route(_set_headers(IMMUTABLE_HEADERS), when=is_hashed)),
+            # Try every directory again, because a deploy may have changed a link since the match.
+            *map(_file_server, directories),
+            respond(404),
+        ],
+    }
+
+
+def _file_server(directory: str) -> JSON:
+    return {
+        "handler": "file_server",
+        "root": directory,
+        "pass_thru": True,
+        "index_names": [],
+        "canonical_uris": False,
+        "precompressed": {"br": {}, "gzip": {}},
+        "precompressed_order": ["br", "gzip"],
+    }
 
 
 def _set_headers(headers: dict[str, str]) -> JSON:

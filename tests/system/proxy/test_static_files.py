@@ -1,6 +1,7 @@
 """The proxy serves the static files of several releases, and nothing else from the disk."""
 
 import gzip
+from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
 import pytest
@@ -36,3 +37,19 @@ def test_the_first_directory_that_has_a_file_serves_it(start, directory, url):
     for name in ("", "css", "css/", "missing.css", "../secret", "%2e%2e/secret", "s%2A.css"):
         assert n1.echo(prefix + name)["path"] == prefix + name
     assert n1.echo(f"{prefix}site.css", body="")["method"] == "POST"
+
+
+def test_a_file_stays_available_while_a_deploy_changes_the_links(start, directory):
+    for release in ("old", "new"):
+        (directory / release).mkdir()
+    (directory / "old" / "old.css").write_text("old")
+    (n1,) = start(1, static_directories=[str(directory / "current"), str(directory / "old")])
+
+    with ThreadPoolExecutor(4) as pool:
+        responses = [pool.submit(n1.request, "/static/old.css") for _ in range(500)]
+        while not responses[-1].done():
+            for release in ("old", "new"):
+                (directory / "link").symlink_to(release)
+                (directory / "link").replace(directory / "current")
+
+    assert {response.result().body for response in responses} == {b"old"}

@@ -25,6 +25,7 @@ from raftdjango.ops.deploy.remote import static
 from raftdjango.ops.deploy.remote.probes import HTTP_PORT, HTTPS_PORT
 from raftdjango.ops.deploy.remote.site import Site
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.settings.proxy import DOMAIN_PATTERN
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
 BASE_PACKAGES = ("python3-venv", "tzdata")
 PROXY_PACKAGES = ("caddy", "ca-certificates")
 LETS_ENCRYPT_URL = "https://acme-v02.api.letsencrypt.org/directory"
-DOMAIN_PATTERN = r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)+[a-z][a-z0-9-]{0,61}[a-z0-9]"
 
 
 def _matches(pattern: str) -> Callable[[Any], bool]:

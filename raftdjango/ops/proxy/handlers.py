@@ -12,8 +12,13 @@ from typing import Any
 
 JSON = dict[str, Any]
 
-RERAISE = {"handler": "error", "status_code": "{http.error.status_code}", "error": "{http.error}"}
-"""A handler that fails with the error that is being handled."""
+RERAISE = {
+    "handler": "error",
+    "status_code": "{http.error.status_code}",
+    # Caddy 2.6 replaces no placeholders in this text, so it cannot include the original error.
+    "error": "The request got no response. For the reason, read the web servers' journals.",
+}
+"""A handler that fails with the status of the error that is being handled."""
 
 
 def route(*handlers: JSON, when: JSON | None = None, unless: JSON | None = None) -> JSON:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftdjango.middleware.health import HEALTH_PATH, MachineStatus
+from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH, MachineStatus
 from raftdjango.ops.proxy import headers
 from raftdjango.ops.proxy.handlers import (
     JSON,
@@ -33,7 +33,6 @@ from raftdjango.ops.proxy.handlers import (
 if TYPE_CHECKING:
     from raftdjango.ops.proxy.options import Forwarding, Proxy
 
-WRITABLE_PATH = f"{HEALTH_PATH}/writable"
 IDENTITY_PATH = "/raft/proxy"
 PEER_PATH = "/raft/proxy/peer"
 TOKEN_HEADER = "Proxy-Authorization"  # noqa: S105

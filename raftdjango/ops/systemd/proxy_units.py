@@ -83,6 +83,8 @@ After={name}-web.socket {name}-proxy.service"""
 WEB_DIRECTIVES = """
 Sockets={name}-web.socket
 LimitNOFILE=65536
+# Each connection has a thread, and the default limit is low on a machine with little memory.
+TasksMax=infinity
 """
 
 

@@ -90,7 +90,9 @@ def run_in_sandbox(options: argparse.Namespace, pytest_options: list[str]) -> in
     LOGS.mkdir(parents=True, exist_ok=True)
     logs = Path(tempfile.mkdtemp(prefix=f"hosts-{datetime.now():%H%M%S}-", dir=LOGS))
     logs.chmod(0o755)
-    with closing(Lab(logs)) as lab:
+    # The load balancer of an earlier release's site knows only the ordinary health URL.
+    lab = Lab(logs, "/raft/health") if options.upgrade else Lab(logs)
+    with closing(lab):
         print(lab.describe())
         if options.shell:
             return subprocess.run([lab.laptop.shell]).returncode

@@ -9,13 +9,13 @@ from tests.system.hosts.authority import Authority
 from tests.system.hosts.host import NAS, Host
 from tests.system.hosts.laptop import Laptop
 from tests.system.hosts.name_server import NameServer
-from tests.system.hosts.services import LoadBalancer, MailServer
+from tests.system.hosts.services import WRITABLE_PATH, LoadBalancer, MailServer
 
 
 class Lab:
     """Starts with three empty hosts. Closing the lab saves the logs; the sandbox does the rest."""
 
-    def __init__(self, logs: Path) -> None:
+    def __init__(self, logs: Path, health_path: str = WRITABLE_PATH) -> None:
         self.logs = logs
         network.create()
         NAS.mkdir()
@@ -27,7 +27,7 @@ class Lab:
         for _ in range(3):
             self.add_host()
         self.wheel = image.build_wheel(self.laptop.home)
-        self.load_balancer = LoadBalancer(logs, self.authority.issue_with_key())
+        self.load_balancer = LoadBalancer(logs, self.authority.issue_with_key(), health_path)
         self.mail_server = MailServer(logs)
         for host in self.hosts:
             host.wait_until_booted()

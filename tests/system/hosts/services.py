@@ -15,18 +15,44 @@ from aiosmtpd.controller import Controller
 from tests.support.needs import find
 from tests.system.hosts import network, sandbox
 from tests.system.hosts.waiting import wait_until
+from tests.system.recipes.page import Page
 
-HAPROXY_CONFIGURATION = Path(__file__).with_name("haproxy.cfg")
+WRITABLE_PATH = "/raft/health/writable"
+STATISTICS = """
+frontend statistics
+    bind 127.0.0.1:8404
+    stats enable
+    stats uri /
+"""
+
+
+def haproxy_configuration(certificate: Path, health_path: str) -> str:
+    """Return the manual's recipe, with a fourth machine and a page that shows the machines."""
+    recipe = Page("guides/manual-deployment.md").take("frontend mysite")
+    replacements = {
+        "/etc/haproxy/mysite.pem": str(certificate),
+        WRITABLE_PATH: health_path,
+        # Never retry, so that the clients see every request that a machine fails to answer.
+        "option redispatch": "retries 0",
+        "10.0.0.3:8000": "10.0.0.3:8000\n    server n4 10.0.0.4:8000",
+    }
+    for old, new in replacements.items():
+        assert old in recipe
+        recipe = recipe.replace(old, new)
+    return recipe + STATISTICS
 
 
 class LoadBalancer:
     """HAProxy, which terminates TLS."""
 
-    def __init__(self, logs: Path, certificate: bytes) -> None:
-        (sandbox.DIRECTORY / "haproxy.pem").write_bytes(certificate)
+    def __init__(self, logs: Path, certificate: bytes, health_path: str) -> None:
+        pem = sandbox.DIRECTORY / "haproxy.pem"
+        pem.write_bytes(certificate)
+        configuration = sandbox.DIRECTORY / "haproxy.cfg"
+        configuration.write_text(haproxy_configuration(pem, health_path))
         with (logs / "haproxy.log").open("w") as log:
             self._process = subprocess.Popen(
-                [find("haproxy"), "-db", "-f", HAPROXY_CONFIGURATION],
+                [find("haproxy"), "-db", "-f", configuration],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -77,7 +77,7 @@ test-lowest: $(LOWEST)/.lowest ### Run the Celery tests and a short suite with t
 	$(LOWEST)/bin/python -m pytest -n 3 --dist loadfile --durations=5 -m 'not slow' \
 		tests/raftdjango/celery tests/raftdjango/api/test_views.py \
 		tests/raftdjango/management/commands/test_raftcerts.py \
-		tests/raftdjango/ops/deploy/test_machine.py tests/raftdjango/ops/deploy/test_tls.py \
+		tests/raftdjango/ops/deploy/test_tls.py \
 		tests/raftdjango/node/link/http/test_server.py tests/raftdjango/node/link/http/test_tls.py \
 		tests/system/celery --ignore=tests/system/celery/test_changes_with_faults.py \
 		tests/system/cluster/green_threads.py $(EVERY_KIND_OF_WRITE) $(ARGS)

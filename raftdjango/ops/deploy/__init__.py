@@ -7,7 +7,7 @@ of an interrupted deploy are all the same command.
 deployment.py     the steps of a deploy, in order; start reading here
 config.py         reads and validates `RAFTDJANGO["DEPLOY"]`
 source.py         packs the files of the Git checkout
-ssh.py            opens the SSH connections, and verifies host keys
+ssh.py            runs commands on a machine through the system's `ssh`
 machine.py        calls the functions of `remote/` on a machine
 preflight.py      the checks that precede any change
 proxy_ports.py    checks that the proxy's ports are free, and open between the machines

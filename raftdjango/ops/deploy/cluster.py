@@ -12,7 +12,7 @@ from raftcore.quorum import majority
 from raftdjango.wire.status import Health, MemberState
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from raftdjango.wire.status import Status
 
@@ -58,6 +58,19 @@ def restart_problem(statuses: Statuses, node: str) -> str | None:
                 f"{others_in_sync} would be left during a restart. {status['health']['summary']}"
             )
     return None
+
+
+def needed_for_restart(statuses: Statuses, node: str, skipped: Collection[str]) -> list[str]:
+    """Return the skipped voters that are down, if a restart of the node would stop writes.
+
+    All other voters count as available, because the deploy starts their raftnodes first.
+    """
+    for status in databases_in_service(statuses).values():
+        voters = {member["id"]: member["state"] for member in status["members"] if member["voter"]}
+        down = sorted({other for other in skipped if voters.get(other) == MemberState.DOWN})
+        if down and len(voters.keys() - {node, *down}) < majority(len(voters)):
+            return down
+    return []
 
 
 def former_address(statuses: Statuses, node: str, url: str) -> str | None:

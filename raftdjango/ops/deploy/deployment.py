@@ -63,6 +63,7 @@ class DeployRequest:
     dry_run: bool = False
     raftnodes_only: bool = False
     allow_downtime: bool = False
+    trust_new_hosts: bool = False
 
 
 def deploy(request: DeployRequest, dialog: Dialog) -> dict[str, object]:
@@ -109,6 +110,7 @@ class _Deployment:
         shared = self._merge_environment(machines, states)
         release_id = self._release_id(code_digest, shared, states)
         release_by_node = {node: self._release(release_id, node, shared) for node in self._nodes}
+        self._check_skipped_machines(machines, states, release_by_node)
 
         if self._request.dry_run:
             return self._describe_changes(release_id, states, shared)
@@ -138,6 +140,18 @@ class _Deployment:
         if config.domains and not self._request.raftnodes_only:
             self._missing_certificates = domains.check(config, machines, self._console, self._nodes)
 
+    def _check_skipped_machines(
+        self,
+        machines: Sequence[Machine],
+        states: Mapping[str, MachineState],
+        release_by_node: Mapping[str, Release],
+    ) -> None:
+        request = self._request
+        if request.skipped_nodes and not (request.allow_downtime or request.raftnodes_only):
+            # Only an installed release can report the status before the new release is built.
+            deployed = [machine for machine in machines if states[machine.node]["release"]]
+            preflight.check_can_skip(deployed, release_by_node, request.skipped_nodes)
+
     def _stage(
         self, machines: Sequence[Machine], release_by_node: Mapping[str, Release]
     ) -> dict[str, DataChanges]:
@@ -159,7 +173,13 @@ class _Deployment:
 
     def _connect(self) -> list[Machine]:
         """Return the machines, each with Python. A dry run omits those that have none."""
-        machines = preflight.connect(self._config, self._nodes, self._console, self._cleanup)
+        machines = preflight.connect(
+            self._config,
+            self._nodes,
+            self._console,
+            self._cleanup,
+            trust_new_hosts=self._request.trust_new_hosts,
+        )
         has_python = on_each(machines, lambda machine: machine.check_system())
         if self._request.dry_run:
             return [machine for machine in machines if has_python[machine.node]]

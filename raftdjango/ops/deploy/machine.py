@@ -10,15 +10,12 @@ from __future__ import annotations
 import base64
 import io
 import json
-import shlex
 import threading
 import zipfile
 from contextlib import suppress
 from dataclasses import asdict
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
-
-import paramiko
 
 from raftdjango.ops.deploy import remote
 from raftdjango.ops.deploy.remote.server import HEARTBEAT_INTERVAL_S, SILENCE_TIMEOUT_S
@@ -28,9 +25,8 @@ from raftdjango.ops.errors import OperationAborted
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fabric import Connection
-
     from raftdjango.ops.deploy.remote.site import Site
+    from raftdjango.ops.deploy.ssh import Connection
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -65,8 +61,6 @@ class Machine:
         """Displays a line of progress for this machine."""
         self._connection = connection
         self._sudo: list[str] = []
-        self._channel: paramiko.Channel | None = None
-        self._output: paramiko.ChannelFile | None = None
         self._send_lock = threading.Lock()
         self._is_closed = threading.Event()
 
@@ -79,13 +73,14 @@ class Machine:
 
     def check_system(self) -> bool:
         """Check that the machine can run the site, and return whether it has Python already."""
-        if self._run(["sh", "-c", 'test "$(id -u)" = 0'])[0] != 0:
+        user = self._run(["id", "-un"])[1]
+        if user != "root":
             self._sudo = ["sudo", "-n"]
         status, output = self._run(["true"])
         if status != 0:
             raise OperationAborted(
-                f"The user {self._connection.user} cannot run sudo without a password:\n"
-                f"{quote_output(output)}\nAdd the line '{self._connection.user} ALL=(ALL) "
+                f"The user {user} cannot run sudo without a password:\n"
+                f"{quote_output(output)}\nAdd the line '{user} ALL=(ALL) "
                 "NOPASSWD: ALL' to a file in /etc/sudoers.d, or set DEPLOY['SSH_USER'] to 'root'."
             )
         if self._run(["test", "-d", "/run/systemd/system", "-a", "-x", "/usr/bin/apt-get"])[0]:
@@ -113,32 +108,19 @@ class Machine:
                 "This machine's Python is older than 3.11. Use Debian 12, Ubuntu 24.04 or a newer "
                 "release."
             )
-        self._channel = self._execute([PYTHON, "-I", "-c", BOOTSTRAP], SILENCE_TIMEOUT_S)
-        self._output = self._channel.makefile("rb")
-        with suppress(OSError):  # The first call reports a broken connection.
+        command = [*self._sudo, PYTHON, "-I", "-c", BOOTSTRAP]
+        try:
+            self._connection.replace_shell(command, SILENCE_TIMEOUT_S)
             self._send(base64.b64encode(_zip_remote_package()))
+        except OSError:
+            raise _connection_lost() from None
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
 
-    def _execute(self, command: list[str], timeout_s: float) -> paramiko.Channel:
-        try:
-            channel: paramiko.Channel = self._connection.transport.open_session()
-            channel.set_combine_stderr(True)
-            channel.settimeout(timeout_s)
-            channel.exec_command(shlex.join([*self._sudo, *command]))
-        except (paramiko.SSHException, OSError, EOFError):
-            raise _connection_lost() from None
-        return channel
-
     def _run(self, command: list[str]) -> tuple[int, str]:
-        with self._execute(command, COMMAND_TIMEOUT_S) as channel:
-            try:
-                output = channel.makefile("rb").read()
-            except OSError:
-                raise _connection_lost() from None
-            status = channel.recv_exit_status()
-        if status == -1:
-            raise _connection_lost()
-        return status, output.decode(errors="replace")
+        try:
+            return self._connection.run([*self._sudo, *command], COMMAND_TIMEOUT_S)
+        except OSError:
+            raise _connection_lost() from None
 
     # -- Calls -------------------------------------------------------------------------------------
 
@@ -156,29 +138,26 @@ class Machine:
         try:
             self._send(json.dumps(request).encode())
             result: R = self._receive()
-        except (OSError, EOFError):
+        except OSError:
             raise _connection_lost() from None
         return result
 
     def _send(self, line: bytes) -> None:
-        assert self._channel is not None
         with self._send_lock:
-            self._channel.sendall(line + b"\n")
+            self._connection.send(line + b"\n")
 
     def _send_heartbeats(self) -> None:
-        with suppress(OSError, EOFError):
+        with suppress(OSError):
             while not self._is_closed.wait(HEARTBEAT_INTERVAL_S):
                 self._send(b"")
 
     def _receive(self) -> Any:
-        assert self._output is not None
-        prefix = MESSAGE_PREFIX.encode()
         other_output = []
-        for line in self._output:
-            if not line.startswith(prefix) or not line.endswith(b"\n"):
-                other_output.append(line.decode(errors="replace"))
+        for line in self._connection.lines():
+            if not line.startswith(MESSAGE_PREFIX) or not line.endswith("\n"):
+                other_output.append(line)
                 continue
-            message = json.loads(line.removeprefix(prefix))
+            message = json.loads(line.removeprefix(MESSAGE_PREFIX))
             if "result" in message:
                 return message["result"]
             if "error" in message:

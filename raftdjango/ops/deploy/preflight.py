@@ -7,20 +7,22 @@ import zlib
 from functools import partial
 from typing import TYPE_CHECKING
 
+from raftcore.quorum import majority
 from raftdjango.conf import NODE_ID_VARIABLE
-from raftdjango.ops.deploy import ssh
+from raftdjango.ops.deploy import cluster, ssh
 from raftdjango.ops.deploy.console import errors_of, on_each
 from raftdjango.ops.deploy.environment import parse_env_file
 from raftdjango.ops.deploy.machine import Machine
-from raftdjango.ops.deploy.remote import server, survey
+from raftdjango.ops.deploy.remote import activation, releases, server, survey
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from contextlib import ExitStack
 
     from raftdjango.ops.deploy.config import Config
     from raftdjango.ops.deploy.console import Console
+    from raftdjango.ops.deploy.remote.releases import Release
     from raftdjango.ops.deploy.remote.survey import MachineState
 
 USER_IDS = range(500, 900)
@@ -28,7 +30,12 @@ USER_IDS = range(500, 900)
 
 
 def connect(
-    config: Config, nodes: Sequence[str], console: Console, cleanup: ExitStack
+    config: Config,
+    nodes: Sequence[str],
+    console: Console,
+    cleanup: ExitStack,
+    *,
+    trust_new_hosts: bool,
 ) -> list[Machine]:
     """Log in to the machines. This takes them in turn, because it may ask questions."""
 
@@ -36,19 +43,57 @@ def connect(
         console.say(f"{node}: {text}")
 
     machines = []
-    errors = []
+    errors = {}
     for node in nodes:
+        destination = config.ssh_destination(node)
         try:
-            connection = ssh.connect(config.ssh_destination(node), console.confirm)
+            connection = ssh.Connection(destination, trust_new_hosts=trust_new_hosts)
         except OperationAborted as error:
-            errors.append(f"{node}: {error}")
+            errors[node] = f"{node}: {error}"
             continue
         machine = Machine(config.site(node), connection, partial(say, node))
         cleanup.callback(machine.close)
         machines.append(machine)
     if errors:
-        raise OperationAborted("\n".join(errors))
+        advice = login_advice(list(errors), len(machines), len(config.nodes))
+        raise OperationAborted("\n".join([*errors.values(), advice]))
     return machines
+
+
+def login_advice(failed_nodes: Sequence[str], connected_count: int, node_count: int) -> str:
+    """Return what to do about failed logins, including all options that the next attempt needs."""
+    advice = (
+        "To log in at another address or as another user, set DEPLOY['SSH'] or DEPLOY['SSH_USER']. "
+        "To trust a new host's key in a script, pass --yes. If you have reinstalled a machine, "
+        "forget its old key with 'ssh-keygen -R ADDRESS'."
+    )
+    options = " ".join(f"--skip {node}" for node in failed_nodes)
+    if connected_count > majority(node_count):
+        return f"{advice}\nTo deploy to the other machines, add: {options}"
+    if connected_count == majority(node_count):
+        return (
+            f"{advice}\nIf only the other machines are running, writes will stop while each of "
+            f"them restarts. To accept that and deploy to them, add: {options} --allow-downtime"
+        )
+    return advice
+
+
+def check_can_skip(
+    machines: Sequence[Machine], release_by_node: Mapping[str, Release], skipped: Sequence[str]
+) -> None:
+    """Stop before the build if too many skipped machines are down to restart another one."""
+    for machine in machines:
+        release = release_by_node[machine.node]
+        with errors_of(machine.node):
+            if not machine.call(activation.must_restart_raftnode, release["id"]):
+                continue
+            statuses = machine.call(releases.get_statuses, release)
+        if down := cluster.needed_for_restart(statuses, machine.node, skipped):
+            raise OperationAborted(
+                f"Without {', '.join(down)}, writes would stop while {machine.node} restarts. "
+                "Nothing was changed. Repair or replace the skipped machines first or, to accept "
+                "a short outage, add: --allow-downtime"
+            )
 
 
 def lock_and_survey(config: Config, machines: Sequence[Machine]) -> dict[str, MachineState]:

@@ -1,105 +1,146 @@
-"""Open an SSH connection as `ssh` would: with the user's configuration, keys and known hosts."""
+"""Run commands on a machine through the system's `ssh`, which applies the user's configuration.
+
+A connection logs in only once, because a login may need a passphrase or a touch of a security key,
+and firewalls limit the rate of logins. It starts `sh` on the machine, and sends it the commands.
+"""
 
 from __future__ import annotations
 
-import logging
+import os
 import shlex
+import socket
+import subprocess
+import tempfile
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import paramiko
-from fabric import Connection
-from paramiko.hostkeys import HostKeyEntry, InvalidHostKey
-
-from raftdjango.fileio import durable, unsynced
+from raftdjango.fileio import unsynced
+from raftdjango.ops.deploy.remote.system import quote_output
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Iterator
 
-CONNECT_TIMEOUT_S = 20
-
-
-def connect(destination: str, confirm: Callable[[str], None]) -> Connection:
-    """Log in to `[user@]host[:port]`. `confirm` is asked before an unknown host is trusted."""
-    # paramiko logs a traceback for each failure, which this function reports in its own words.
-    logging.getLogger("paramiko").setLevel(logging.CRITICAL)
-    try:
-        connection = Connection(destination, connect_timeout=CONNECT_TIMEOUT_S)
-        _verify_host_keys(connection, confirm)
-        connection.open()
-    except paramiko.BadHostKeyException as error:
-        raise OperationAborted(
-            f"The SSH host key of {error.hostname} has changed. If you have replaced or "
-            "reinstalled this machine, forget its old key and deploy again. Otherwise, someone may "
-            "be intercepting the connection. To forget the key, run: ssh-keygen -R "
-            f"{shlex.quote(_known_hosts_name(error.hostname, connection))}"
-        ) from None
-    except paramiko.AuthenticationException:
-        raise OperationAborted(
-            f"SSH rejected the login as {connection.user}. Make sure that you can log in with a "
-            "key, without a password. If your key has a passphrase, load it with 'ssh-add'. To "
-            "log in as another user, set DEPLOY['SSH_USER']."
-        ) from None
-    except (paramiko.SSHException, OSError, EOFError, ValueError) as error:
-        raise OperationAborted(
-            f"The SSH connection to {destination} failed: {str(error).rstrip('.')}. Check that the "
-            "machine is running and that you can log in with 'ssh'. If you reach it at a "
-            "different address, set DEPLOY['SSH']. To leave it out, use --skip."
-        ) from None
-    return connection
+OPTIONS = (
+    "-oConnectTimeout=20",
+    "-oServerAliveInterval=15",
+    "-oServerAliveCountMax=6",
+    # Override the settings that are meant for interactive sessions.
+    "-oRequestTTY=no",
+    "-oRemoteCommand=none",
+    "-oClearAllForwardings=yes",
+    "-oForwardX11=no",
+)
+TRUSTING_CONFIG = b"""\
+StrictHostKeyChecking accept-new
+Include ~/.ssh/config
+Include /etc/ssh/ssh_config
+"""
+"""Unlike an option on the command line, a configuration file also applies to jump hosts."""
+STATUS_PREFIX = "raftdjango-status:"
+REPORT_STATUS = f"printf '\\n{STATUS_PREFIX}%d\\n' $?"
 
 
-def _known_hosts_name(host: str, connection: Connection) -> str:
-    return host if connection.port == 22 else f"[{host}]:{connection.port}"
+def destination_arguments(destination: str) -> list[str]:
+    """Return the arguments of `ssh` for `[user@]host[:port]`."""
+    user, at_sign, host = destination.rpartition("@")
+    options = []
+    if host.count(":") == 1 or "]:" in host:
+        host, _, port = host.rpartition(":")
+        options = ["-p", port] if port else []
+    return [*options, "--", f"{user}{at_sign}{host.strip('[]')}"]
 
 
-def _known_hosts_path() -> Path:
-    return Path.home() / ".ssh" / "known_hosts"
+class Connection:
+    """A shell on a machine. Its methods raise `OSError` if the connection is lost or times out."""
+
+    def __init__(self, destination: str, *, trust_new_hosts: bool) -> None:
+        """Log in, or raise `OperationAborted`. `ssh` asks its questions on the terminal."""
+        arguments = destination_arguments(destination)
+        with ExitStack() as cleanup:
+            directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+            log = directory / "log"
+            command = ["ssh", "-E", str(log), *OPTIONS]
+            if trust_new_hosts:
+                with unsynced.open_file(directory / "config", "wb") as config:
+                    config.write(TRUSTING_CONFIG)
+                command += ["-F", str(directory / "config")]
+            self._socket = _start([*command, *arguments, "sh"], log, cleanup)
+            self._output = cleanup.enter_context(self._socket.makefile("rb"))
+            cleanup.callback(self._wake_readers)
+            try:
+                self._send_script(f"exec 2>&1; {REPORT_STATUS}", None)
+            except OSError as error:
+                output = log.read_text(errors="replace")
+                if isinstance(error, _ShellExited):
+                    output += str(error)
+                raise _login_failed(arguments, output) from None
+            self._cleanup = cleanup.pop_all()
+
+    def run(self, command: list[str], timeout_s: float) -> tuple[int, str]:
+        """Run a program without any input, and return its exit status and its output."""
+        return self._send_script(f"{shlex.join(command)} </dev/null; {REPORT_STATUS}", timeout_s)
+
+    def replace_shell(self, command: list[str], timeout_s: float) -> None:
+        """Start the last program. It reads from `send()`, and may be silent for `timeout_s`."""
+        # The status shows that the shell has stopped reading, so it takes none of the input.
+        self._send_script(f"{REPORT_STATUS}; exec {shlex.join(command)}", timeout_s)
+
+    def send(self, data: bytes) -> None:
+        """Write to the standard input of the shell, or of the program that has replaced it."""
+        # With `sendall()`, the timeout would limit the whole transfer instead of each pause.
+        remaining = memoryview(data)
+        while remaining:
+            remaining = remaining[self._socket.send(remaining) :]
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines of output, until the connection is closed."""
+        # Reading raises `ValueError` if another thread has called `close()`.
+        with suppress(ValueError):
+            for line in self._output:
+                yield line.decode(errors="replace")
+
+    def close(self) -> None:
+        """Disconnect, even if another thread is waiting for output."""
+        self._cleanup.close()
+
+    def _wake_readers(self) -> None:
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def _send_script(self, script: str, timeout_s: float | None) -> tuple[int, str]:
+        self._socket.settimeout(timeout_s)
+        self.send(f"{script}\n".encode())
+        lines: list[str] = []
+        for line in self.lines():
+            if line.startswith(STATUS_PREFIX) and line.endswith("\n"):
+                return int(line.removeprefix(STATUS_PREFIX)), "".join(lines).strip()
+            lines.append(line)
+        raise _ShellExited("".join(lines))
 
 
-def _verify_host_keys(connection: object, confirm: Callable[[str], None]) -> None:
-    """Override Fabric's default, which is to trust any host. This includes `ProxyJump` hosts."""
-    while isinstance(connection, Connection):
-        _load_known_hosts(connection.client.get_host_keys())
-        connection.client.set_missing_host_key_policy(_AskAndRemember(confirm))
-        connection = connection.gateway
+class _ShellExited(ConnectionError):
+    """The connection has ended before the command did. The argument is the last output."""
 
 
-def _load_known_hosts(host_keys: paramiko.HostKeys) -> None:
-    # `HostKeys.load()` fails for the whole file if it has a line such as `@cert-authority`.
-    path = _known_hosts_path()
-    lines = path.read_text(errors="replace").splitlines() if path.exists() else []
-    for line in lines:
-        if line.startswith(("#", "@")):
-            continue
-        try:
-            entry = HostKeyEntry.from_line(line.strip())
-        except (InvalidHostKey, paramiko.SSHException, ValueError):
-            continue
-        if entry is not None:
-            for name in entry.hostnames:
-                host_keys.add(name, entry.key.get_name(), entry.key)
+def _start(command: list[str], log: Path, cleanup: ExitStack) -> socket.socket:
+    """Start `ssh`, and return a socket for its input and output, which supports timeouts."""
+    local_end, ssh_end = socket.socketpair()
+    cleanup.enter_context(local_end)
+    with ssh_end, unsynced.open_file(log, "ab") as log_file:
+        # A terminal must show requests such as "Confirm user presence". A pipe cannot be shared,
+        # because `ssh` would make it non-blocking for this process too.
+        errors = None if os.isatty(2) else log_file
+        descriptor = ssh_end.fileno()
+        process = subprocess.Popen(command, stdin=descriptor, stdout=descriptor, stderr=errors)  # noqa: S603
+    cleanup.callback(process.wait)
+    cleanup.callback(process.terminate)
+    return local_end
 
 
-class _AskAndRemember(paramiko.MissingHostKeyPolicy):
-    """Asks whether to trust an unknown host, and adds its key to `known_hosts`."""
-
-    def __init__(self, confirm: Callable[[str], None]) -> None:
-        self._confirm = confirm
-
-    def missing_host_key(
-        self, client: paramiko.SSHClient, hostname: str, key: paramiko.PKey
-    ) -> None:
-        self._confirm(
-            f"The host {hostname} is not known yet. The fingerprint of its SSH key is "
-            f"{key.fingerprint}. Trust it?"
-        )
-        path = _known_hosts_path()
-        durable.make_directory(path.parent)
-        ends_with_newline = not path.exists() or path.read_bytes()[-1:] in {b"", b"\n"}
-        with unsynced.open_file(path, "ab") as file:
-            file.write(b"" if ends_with_newline else b"\n")
-            file.write(f"{hostname} {key.get_name()} {key.get_base64()}\n".encode())
-            durable.sync_stream(file)
-        durable.sync_directory(path.parent)
+def _login_failed(arguments: list[str], output: str) -> OperationAborted:
+    return OperationAborted(
+        f"The SSH login failed:\n{quote_output(output)}\nMake sure that this command works: "
+        f"{shlex.join(['ssh', *arguments])}"
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from importlib.util import find_spec
 
 from raftdjango.fileio.unix import IS_UNIX
@@ -94,11 +95,13 @@ class Deploy(Operation):
     def run(self) -> None:
         if not IS_UNIX:
             raise OperationAborted("This command requires Linux or macOS. On Windows, use WSL.")
-        if find_spec("fabric") is None:
+        if find_spec("cryptography") is None:
             raise OperationAborted(
-                "This command requires Fabric. Install raftdjango with the extra 'deploy', or run: "
-                "pip install fabric"
+                "This command requires the package cryptography. Install raftdjango with the "
+                "extra 'deploy', or run: pip install cryptography"
             )
+        if shutil.which("ssh") is None:
+            raise OperationAborted("This command requires 'ssh'. Install the OpenSSH client.")
         from raftdjango.ops.deploy.deployment import DeployRequest, deploy
 
         options = self.options
@@ -110,5 +113,6 @@ class Deploy(Operation):
             dry_run=options.dry_run,
             raftnodes_only=options.raftnodes_only,
             allow_downtime=options.allow_downtime,
+            trust_new_hosts=options.yes,
         )
         self.dialog.report(deploy(request, self.dialog))

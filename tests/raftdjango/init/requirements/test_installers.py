@@ -88,7 +88,7 @@ def test_celery_is_installed_and_deployed_with_a_django_that_beat_excludes(
     set_up(root, "server[standard]")
     expected = {"django": "6.1", "django-celery-beat": "2.9.0+raftdjango", "server": "1"}
     assert expected.items() <= installed().items()
-    assert "fabric" in installed()
+    assert "cryptography" in installed()
     plan = set_up(root, "server[standard]")
     assert (plan.edits, plan.steps) == ({}, [])
 
@@ -99,7 +99,7 @@ def test_celery_is_installed_and_deployed_with_a_django_that_beat_excludes(
     deployed = {item["metadata"]["name"]: item["metadata"]["version"] for item in report["install"]}
     assert expected.items() <= deployed.items()
     assert {"raftdjango", "celery"} <= deployed.keys()
-    assert "fabric" not in deployed
+    assert "cryptography" not in deployed
 
 
 def test_package_that_would_downgrade_django_is_an_error(project, installed):

@@ -13,7 +13,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from types import SimpleNamespace
 
-from raftdjango.ops.deploy import console, deployment, preflight, rollout, source
+from raftdjango.ops.deploy import console, deployment, preflight, rollout, source, ssh
 from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.remote import (
     acme,
@@ -140,6 +140,9 @@ class Host:
         return True
 
     def start(self):
+        pass
+
+    def close(self):
         pass
 
     def call(self, function, *args, **kwargs):
@@ -535,11 +538,11 @@ class Fleet:
         self.now += max(seconds, 1)
         self.settle()
 
-    def _connect(self, config, nodes, console, cleanup):
-        for node in nodes:
-            if not self.hosts[node].is_up:
-                raise OperationAborted(f"{node}: The SSH connection failed.")
-        return [self.hosts[node] for node in nodes]
+    def _connect(self, destination, **options):
+        for node, host in self.hosts.items():
+            if self.config.ssh_destination(node) == destination and host.is_up:
+                return host
+        raise OperationAborted("The SSH login failed.")
 
     def _write_archive(self, checkout, paths, archive):
         archive.write_text(json.dumps(self.project))
@@ -633,7 +636,8 @@ class Fleet:
             installed: {"UNIT_DIRECTORY": None},
             releases: {"import_uploads": import_uploads},
             console: {"start_threads": _run_in_turn},
-            preflight: {"connect": self._connect},
+            ssh: {"Connection": self._connect},
+            preflight: {"Machine": lambda site, host, say: host},
             source: {
                 "find_checkout": lambda: checkout,
                 "list_files": lambda checkout, **options: [],

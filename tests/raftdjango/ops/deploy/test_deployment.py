@@ -122,11 +122,19 @@ def test_rollback_does_not_restart_a_raftnode_that_the_majority_needs(new_fleet)
     fleet.assert_runs(1)
 
 
-def test_does_not_restart_a_machine_while_another_of_three_is_down(fleet):
-    fleet.hosts["n3"].power_off()
-    fleet.require_availability()
+def test_does_not_restart_a_machine_if_another_of_three_fails_during_the_build(new_fleet):
+    fleet = new_fleet(3)
+    fleet.deploy(1)
+
+    def fail_during_the_build(kind):
+        if len(fleet.projects) > 1:
+            fleet.hosts["n3"].power_off()
+        fleet.assert_available()
+
+    fleet.on_step = fail_during_the_build
     with pytest.raises(OperationAborted, match="Writes require 2 of the 3 voters"):
         fleet.deploy(2, skipped_nodes=["n3"])
+    assert fleet.migrated == {("default", 1)}
 
 
 def test_skipped_machine_catches_up_in_the_next_deploy(new_fleet):

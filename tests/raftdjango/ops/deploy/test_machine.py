@@ -1,11 +1,11 @@
-"""SSH logins and remote calls, against a server in this process that runs commands locally."""
+"""Logins with the real `ssh`, and remote calls through it."""
 
+import os
 import shlex
-import socket
 import subprocess
 import sys
-import threading
-from contextlib import ExitStack, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import paramiko
 import pytest
@@ -16,138 +16,132 @@ from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.machine import Machine
 from raftdjango.ops.deploy.remote import provisioning
 from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.ops.deploy.ssh_server import Server
+from tests.support.needs import find
+from tests.support.waiting import TIMEOUT_S, wait_until
 
-
-class Server(paramiko.ServerInterface):
-    def __init__(self, user_key):
-        self.user_key = user_key
-        self.host_keys = [paramiko.ECDSAKey.generate()]
-        self.commands = []
-        self.processes = []
-        self.transports = []
-        self.threads = []
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.port = self.listener.getsockname()[1]
-        self.known_name = f"[127.0.0.1]:{self.port}"
-
-    def connect(self, confirm=lambda question: None):
-        self._spawn(self._accept)
-        return ssh.connect(f"admin@127.0.0.1:{self.port}", confirm)
-
-    def close(self):
-        for transport in self.transports:
-            transport.close()
-        for thread in self.threads:
-            thread.join()
-        self.listener.close()
-
-    def _spawn(self, function, *args):
-        thread = threading.Thread(target=function, args=args, daemon=True)
-        thread.start()
-        self.threads.append(thread)
-
-    def _accept(self):
-        transport = paramiko.Transport(self.listener.accept()[0])
-        self.transports.append(transport)
-        for key in self.host_keys:
-            transport.add_server_key(key)
-        transport.start_server(threading.Event(), self)
-
-    def get_allowed_auths(self, username):
-        return "publickey"
-
-    def check_auth_publickey(self, username, key):
-        return paramiko.AUTH_SUCCESSFUL if key == self.user_key else paramiko.AUTH_FAILED
-
-    def check_channel_request(self, kind, chanid):
-        return paramiko.OPEN_SUCCEEDED
-
-    def check_channel_exec_request(self, channel, command):
-        self.commands.append(command.decode())
-        self._spawn(self._execute, channel, shlex.split(command.decode()))
-        return True
-
-    def _execute(self, channel, command):
-        assert command[0] == sys.executable
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        with subprocess.Popen(command, bufsize=0, **pipes) as process:
-            self.processes.append(process)
-            self._spawn(self._forward_input, channel, process)
-            with suppress(OSError, EOFError):
-                channel.sendall(b"A login script prints this without a newline.")
-                while data := process.stdout.read(65536):
-                    channel.sendall(data)
-                channel.send_exit_status(process.wait())
-                channel.shutdown_write()
-
-    def _forward_input(self, channel, process):
-        with suppress(OSError, ValueError):
-            while data := channel.recv(4096):
-                process.stdin.write(data)
-            process.stdin.close()
+pytestmark = pytest.mark.needs("ssh")
 
 
 @pytest.fixture
-def known_hosts(tmp_path, monkeypatch):
+def ssh_directory(tmp_path, monkeypatch):
+    directory = tmp_path / ".ssh"
+    directory.mkdir()
+    (directory / "config").write_text(
+        f"BatchMode yes\nIdentityAgent none\nIdentityFile {directory}/key\n"
+        f"UserKnownHostsFile {directory}/known_hosts\nInclude {directory}/*.conf\n"
+    )
+    (directory / "config").chmod(0o600)
+    # ssh ignores HOME when it looks for its default configuration.
+    wrapper = directory / "ssh"
+    wrapper.write_text(f'#!/bin/sh\nexec {find("ssh")} -F {directory}/config "$@"\n')
+    wrapper.chmod(0o700)
+    monkeypatch.setenv("PATH", str(directory), prepend=os.pathsep)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
-    monkeypatch.setattr("fabric.Config.load_ssh_config", lambda config: None)
-    (tmp_path / ".ssh").mkdir()
-    return tmp_path / ".ssh/known_hosts"
+    return directory
 
 
 @pytest.fixture
-def server(known_hosts):
+def server(ssh_directory):
     user_key = paramiko.ECDSAKey.generate()
-    user_key.write_private_key_file(str(known_hosts.with_name("id_ecdsa")))
-    server = Server(user_key)
-    yield server
-    server.close()
+    user_key.write_private_key_file(str(ssh_directory / "key"))
+    with closing(Server(user_key)) as server:
+        yield server
+
+
+def connect(server, *, trust_new_hosts=True):
+    return ssh.Connection(f"admin@127.0.0.1:{server.port}", trust_new_hosts=trust_new_hosts)
 
 
 @pytest.fixture
 def machine(server, monkeypatch):
     monkeypatch.setattr(machine_module, "PYTHON", sys.executable)
     site = Config(name="shop", nodes={"n1": "http://127.0.0.1:1"}).site("n1")
-    with ExitStack() as cleanup:
-        machine = Machine(site, server.connect(), print)
-        cleanup.callback(machine.close)
+    with closing(Machine(site, connect(server), print)) as machine:
         machine.start()
         yield machine
 
 
-def test_unknown_host_is_confirmed_once(server, known_hosts):
-    known_hosts.write_text("@cert-authority * ssh-rsa AAAA\nbroken ssh-rsa !\n# No newline")
-    questions = []
-    server.connect(questions.append).close()
-    server.connect(questions.append).close()
-    assert len(questions) == 1
-    assert server.host_keys[0].fingerprint in questions[0]
+@pytest.mark.parametrize(
+    ("destination", "arguments"),
+    [
+        ("web1", "-- web1"),
+        ("a@example.com@web1:2222", "-p 2222 -- a@example.com@web1"),
+        ("admin@2001:db8::1", "-- admin@2001:db8::1"),
+        ("[2001:db8::1]:2222", "-p 2222 -- 2001:db8::1"),
+        ("-v", "-- -v"),
+    ],
+)
+def test_destinations(destination, arguments):
+    assert ssh.destination_arguments(destination) == arguments.split()
 
 
-@pytest.mark.parametrize("key_type", ["ecdsa", "rsa"])
-def test_host_is_recognized_by_any_hashed_key(server, known_hosts, key_type):
-    server.host_keys.append(paramiko.RSAKey.generate(2048))
-    key = server.host_keys[key_type == "rsa"]
-    name = paramiko.HostKeys.hash_host(server.known_name)
-    known_hosts.write_text(f"{name} {key.get_name()} {key.get_base64()}\n")
-    questions = []
-    server.connect(questions.append).close()
-    assert questions == []
+def test_unknown_host_must_be_trusted_once(server):
+    with pytest.raises(OperationAborted, match="Host key verification failed"):
+        connect(server, trust_new_hosts=False)
+    connect(server).close()
+    connect(server, trust_new_hosts=False).close()
 
 
-def test_changed_host_key_is_rejected(server):
-    server.connect().close()
-    server.host_keys = [paramiko.ECDSAKey.generate()]
-    with pytest.raises(OperationAborted) as error:
-        server.connect()
-    assert f"ssh-keygen -R '{server.known_name}'" in str(error.value)
+def test_changed_host_key_is_rejected_until_the_old_key_is_forgotten(server, ssh_directory):
+    connect(server).close()
+    server.host_key = paramiko.ECDSAKey.generate()
+    with pytest.raises(OperationAborted, match="IDENTIFICATION HAS CHANGED"):
+        connect(server)
+    address = f"[127.0.0.1]:{server.port}"
+    subprocess.run(["ssh-keygen", "-f", ssh_directory / "known_hosts", "-R", address], check=True)
+    connect(server).close()
 
 
-def test_rejected_login(server):
+def test_included_configuration_and_a_new_jump_host(server, ssh_directory):
+    included = ssh_directory / "work.conf"
+    included.write_text(
+        f"User admin\nHostName 127.0.0.1\nPort {server.port}\n"
+        "Host web1\nHostKeyAlias web1\nProxyJump bastion\nRemoteCommand tmux\nRequestTTY force\n"
+    )
+    included.chmod(0o600)
+    with closing(ssh.Connection("web1", trust_new_hosts=True)) as connection:
+        assert connection.run(["echo", "hello"], TIMEOUT_S) == (0, "hello")
+    assert len((ssh_directory / "known_hosts").read_text().splitlines()) == 2
+
+
+def test_rejected_login_names_a_command_that_reproduces_it(server):
     server.user_key = None
-    with pytest.raises(OperationAborted, match="SSH rejected the login as admin"):
-        server.connect()
+    with pytest.raises(OperationAborted, match="Permission denied") as error:
+        connect(server)
+    command = shlex.split(str(error.value).rpartition(": ")[2])
+    assert b"Permission denied" in subprocess.run(command, capture_output=True).stderr
+
+
+def test_message_of_a_forced_command_is_shown(server):
+    server.forced_command = "read line; echo Please log in as ubuntu."
+    with pytest.raises(OperationAborted, match="log in as ubuntu"):
+        connect(server)
+
+
+def test_commands_share_one_login(server):
+    text = "100% \"é\" '$(x)'\n~."
+    with closing(connect(server)) as connection:
+        assert connection.run(["cat"], TIMEOUT_S) == (0, "")
+        assert connection.run(["sh", "-c", "echo no >&2; exit 255"], TIMEOUT_S) == (255, "no")
+        assert connection.run(["printf", "%s", text], TIMEOUT_S) == (0, text)
+    assert server.commands == ["sh"]
+
+
+@pytest.mark.parametrize("side", ["laptop", "machine"])
+def test_closed_connection_interrupts_a_running_command(server, tmp_path, side):
+    marker = tmp_path / "running"
+    command = ["sh", "-c", 'touch "$0"; while test -e "$0"; do sleep 0.05; done', str(marker)]
+    with ThreadPoolExecutor() as pool, closing(connect(server)) as connection:
+        result = pool.submit(connection.run, command, TIMEOUT_S)
+        wait_until(marker.exists, "the command")
+        if side == "laptop":
+            connection.close()
+        else:
+            server.disconnect()
+        error = result.exception()
+        marker.unlink()
+    assert isinstance(error, ConnectionError)
 
 
 def test_calls_pass_text_and_errors_outside_the_command_line(machine, server, tmp_path):

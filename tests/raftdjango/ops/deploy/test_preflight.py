@@ -33,3 +33,24 @@ def test_group_left_by_an_interrupted_deploy_does_not_change_the_id(tmp_path, mo
     monkeypatch.setattr(survey, "grp", SimpleNamespace(getgrall=lambda: groups))
     monkeypatch.setattr(survey, "pwd", SimpleNamespace(getpwall=list))
     assert choose_user_id("shop", [host.call(survey.get_state, []), state(567, [567])]) == 567
+
+
+@pytest.mark.parametrize(("size", "options"), [(3, "--skip n3 --allow-downtime"), (5, "--skip n3")])
+def test_first_error_names_all_options_for_a_dead_machine(new_fleet, size, options):
+    fleet = new_fleet(size)
+    fleet.deploy(1)
+    fleet.hosts["n3"].power_off()
+    with pytest.raises(OperationAborted, match=f"add: {options}$"):
+        fleet.deploy(2)
+    fleet.deploy(2, skipped_nodes=["n3"], allow_downtime="downtime" in options)
+    assert set(fleet.hosts["n2"].versions().values()) == {2}
+
+
+def test_missing_majority_is_reported_before_the_build(new_fleet):
+    fleet = new_fleet(3)
+    fleet.deploy(1)
+    fleet.hosts["n3"].power_off()
+    fleet.deploy(1, skipped_nodes=["n3"])
+    with pytest.raises(OperationAborted, match=r"Without n3, .* --allow-downtime"):
+        fleet.deploy(2, skipped_nodes=["n3"])
+    assert len(fleet.projects) == 1

@@ -72,7 +72,7 @@ def test_replacement_by_an_empty_machine_and_a_backup_afterwards(site: Site) -> 
     result = site.checkout.deploy()
 
     assert result.status == 1, result.output
-    assert f"ssh-keygen -R {lost.address}" in result.output
+    assert "ssh-keygen -R ADDRESS" in result.output
     site.checkout.run(f"ssh-keygen -R {lost.address}")
 
     site.deploy()

@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 
 DEBIAN_PACKAGES = {
+    "apt-get": "apt",
     "bwrap": "bubblewrap",
     "caddy": "caddy",
     "chromium": "chromium",
@@ -22,6 +23,7 @@ DEBIAN_PACKAGES = {
     "debootstrap": "debootstrap",
     "dig": "bind9-dnsutils",
     "git": "git",
+    "git-lfs": "git-lfs",
     "haproxy": "haproxy",
     "initdb": "postgresql",
     "ip": "iproute2",

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import stat
 import subprocess
 import sys
 import tarfile
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 NAMES_SHOWN_MAX = 10
+LFS_POINTER_PREFIX = b"version https://git-lfs.github.com/spec/v1\n"
 
 
 @dataclass(frozen=True)
@@ -136,25 +138,55 @@ def _included_files(checkout: Checkout, name: str) -> Iterator[Path]:
 def write_archive(checkout: Checkout, paths: Sequence[Path], archive_path: Path) -> str:
     """Write the files to a compressed tar archive, and return the digest of their contents."""
     digest = hashlib.sha256()
+    tracked = _tracked_files(checkout)
     with tarfile.open(archive_path, "w:gz", compresslevel=6) as archive:
         for path in paths:
             entry = tarfile.TarInfo(path.relative_to(checkout.root).as_posix())
-            content_digest = _add_file(archive, entry, path)
+            content_digest = ""
+            if path.is_symlink():
+                _check_link(path, checkout.root)
+                entry.type = tarfile.SYMTYPE
+                entry.linkname = str(path.readlink())
+                archive.addfile(entry)
+            else:
+                entry.mode = _mode(path, is_tracked=path in tracked)
+                content_digest = _add_file(archive, entry, path)
             digest.update(ascii((entry.name, entry.mode, entry.linkname, content_digest)).encode())
     return digest.hexdigest()
 
 
+def _check_link(path: Path, root: Path) -> None:
+    name = path.relative_to(root)
+    target = path.readlink()
+    # A link that leaves the repository and returns to it depends on the directory's name.
+    leaves_root = target.is_absolute() or _normalize(name.parent / target).is_relative_to("..")
+    if leaves_root or not Path(os.path.realpath(path)).is_relative_to(root):
+        raise OperationAborted(
+            f"{name} is a symbolic link to {target}, which would lead outside the release on the "
+            "machines. Replace it with a copy, or with a relative link inside the repository. If "
+            "the path exists on the machines, name it in your settings and remove the link."
+        )
+
+
+def _mode(path: Path, *, is_tracked: bool) -> int:
+    # Use the two modes that Git knows, so that the umask of a clone makes no difference. Other
+    # files may hold secrets, and are readable by everyone only if they are so on this computer.
+    local_mode = path.stat().st_mode
+    mode = 0o755 if local_mode & stat.S_IXUSR else 0o644
+    return mode if is_tracked or local_mode & stat.S_IROTH else mode & ~stat.S_IRWXO
+
+
 def _add_file(archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path) -> str:
-    if path.is_symlink():
-        entry.type = tarfile.SYMTYPE
-        entry.linkname = str(path.readlink())
-        archive.addfile(entry)
-        return ""
     with path.open("rb") as file:
+        if file.read(len(LFS_POINTER_PREFIX)) == LFS_POINTER_PREFIX:
+            raise OperationAborted(
+                f"{entry.name} is a Git LFS pointer, and its contents have not been downloaded. "
+                "Install Git LFS, and run this in the file's repository: git lfs install --local "
+                "&& git lfs pull"
+            )
+        file.seek(0)
         content_digest = hashlib.file_digest(file, "sha256").hexdigest()
         entry.size = file.tell()
-        # Use the two modes that Git knows, so that the developer's umask makes no difference.
-        entry.mode = 0o755 if path.stat().st_mode & 0o100 else 0o644
         file.seek(0)
         archive.addfile(entry, file)
     return content_digest

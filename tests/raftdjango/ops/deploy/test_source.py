@@ -105,3 +105,47 @@ def test_submodule_must_be_checked_out(checkout, tmp_path):
         names(checkout)
     checkout.git("submodule", "update", "--init", "--recursive")
     assert "theme.css" in names(checkout)
+
+
+def unpack(checkout, tmp_path, include=()):
+    """Pack the checkout, and return a directory with the archive's contents."""
+    source.write_archive(checkout, list_files(checkout, include), tmp_path / "code.tar.gz")
+    release = tmp_path / "release"
+    release.mkdir()
+    subprocess.run(["tar", "-xzpf", "../code.tar.gz"], cwd=release, check=True)
+    return release
+
+
+@pytest.mark.parametrize(("local", "deployed"), [(0o600, 0o640), (0o700, 0o750), (0o664, 0o644)])
+def test_included_file_stays_private(checkout, tmp_path, local, deployed):
+    (checkout.project_directory / ".env").touch()
+    (checkout.project_directory / ".env").chmod(local)
+    assert (unpack(checkout, tmp_path, [".env"]) / "site/.env").stat().st_mode & 0o777 == deployed
+
+
+@pytest.mark.parametrize("target", ["../../x", "{root}/site", "../../my répo/site", "up/../x"])
+def test_link_must_stay_inside_the_repository(checkout, tmp_path, target):
+    (checkout.project_directory / "up").symlink_to("..")
+    link = checkout.project_directory / "theme"
+    link.symlink_to(target.format(root=checkout.root))
+    checkout.git("add", ".")
+    with pytest.raises(OperationAborted, match="site/theme is a symbolic link"):
+        unpack(checkout, tmp_path)
+    link.unlink()
+    link.symlink_to("../site")
+    assert (unpack(checkout, tmp_path) / "site/theme/manage.py").exists()
+
+
+@pytest.mark.needs("git-lfs")
+def test_lfs_file_must_be_downloaded(checkout, tmp_path):
+    checkout.git("lfs", "install", "--local")
+    checkout.git("lfs", "track", "*.png")
+    (checkout.root / "logo.png").write_text("pixels")
+    checkout.git("add", ".")
+    commit(checkout)
+    clone = source.Checkout(tmp_path / "clone", tmp_path / "clone/site")
+    checkout.git("clone", checkout.root.as_uri(), str(clone.root))
+    with pytest.raises(OperationAborted, match=r"logo\.png is a Git LFS pointer") as error:
+        unpack(clone, tmp_path)
+    subprocess.run(["sh", "-c", str(error.value).rpartition(": ")[2]], cwd=clone.root, check=True)
+    assert (unpack(clone, tmp_path) / "logo.png").read_text() == "pixels"

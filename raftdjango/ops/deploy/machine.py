@@ -1,8 +1,7 @@
 """Run the functions of the `remote` package on a machine, over one SSH session.
 
-The only command lines that reach the machine's shell are the constants in this module. Everything
-else travels as JSON on standard input, so secrets appear in no process list or sudo log, and names
-and paths need no quoting.
+Only fixed command lines reach the machine's shell. Everything else travels as JSON on standard
+input, so secrets appear in no process list or sudo log, and names and paths need no quoting.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from raftdjango.ops.deploy import remote
+from raftdjango.ops.deploy.remote import apt
 from raftdjango.ops.deploy.remote.server import HEARTBEAT_INTERVAL_S, SILENCE_TIMEOUT_S
 from raftdjango.ops.deploy.remote.system import MESSAGE_PREFIX, quote_output
 from raftdjango.ops.errors import OperationAborted
@@ -41,14 +41,7 @@ BOOTSTRAP = (
     "serve()"
 )
 """Imports the `remote` package from a zip archive that arrives on the first line of input."""
-INSTALL_PYTHON = (
-    "export DEBIAN_FRONTEND=noninteractive; "
-    "apt-get -q update >/dev/null 2>&1; "
-    "output=$(apt-get -qy -o DPkg::Lock::Timeout=300 install --no-install-recommends python3 2>&1)"
-    ' || { echo "$output"; exit 1; }'
-)
-"""Collects the output, so that a broken connection cannot interrupt the package manager."""
-COMMAND_TIMEOUT_S = 900
+COMMAND_TIMEOUT_S = apt.LOCK_TIMEOUT_S + 900
 
 
 class Machine:
@@ -94,12 +87,9 @@ class Machine:
     def install_python(self) -> None:
         """Install the distribution's Python."""
         self.say("Installing python3.")
-        status, output = self._run(["sh", "-c", INSTALL_PYTHON])
+        status, output = self._run(apt.install_command(["python3"]))
         if status != 0:
-            raise OperationAborted(
-                f"Python could not be installed:\n{quote_output(output)}\n"
-                "Check the machine's package sources, and deploy again."
-            )
+            raise OperationAborted(apt.describe_failure(["python3"], status, output))
 
     def start(self) -> None:
         """Start the process that executes calls."""

@@ -7,7 +7,7 @@ import secrets
 from typing import TYPE_CHECKING
 
 from raftdjango.ops.deploy.console import on_each
-from raftdjango.ops.deploy.remote import caddy_package, provisioning, releases
+from raftdjango.ops.deploy.remote import apt, caddy_package, provisioning, releases
 from raftdjango.ops.deploy.tls import install_certificates
 from raftdjango.ops.errors import OperationAborted
 
@@ -29,7 +29,7 @@ def provision(machine: Machine, state: MachineState, user_id: int, config: Confi
     if config.has_proxy and caddy_package.PACKAGE in state["missing_packages"]:
         machine.call(caddy_package.mask_service)
     if state["missing_packages"]:
-        machine.call(provisioning.install_packages, state["missing_packages"])
+        machine.call(apt.install_packages, state["missing_packages"])
     if state["user_id"] is None:
         machine.call(provisioning.create_user, user_id)
 

@@ -1,4 +1,4 @@
-"""Set up what all releases share: packages, the user, data directories and certificates."""
+"""Set up what all releases share: the user, data directories and certificates."""
 
 from __future__ import annotations
 
@@ -11,25 +11,6 @@ from .system import StepFailed, progress, read_text, run, try_run
 
 if TYPE_CHECKING:
     from .site import Site
-
-APT_GET = ("apt-get", "-q", "-y", "-o", "DPkg::Lock::Timeout=300")
-"""The timeout lets a new machine finish its automatic updates first."""
-
-
-def install_packages(site: Site, packages: list[str]) -> None:
-    """Install Debian packages."""
-    progress(f"Installing {', '.join(packages)}.")
-    environment = {"DEBIAN_FRONTEND": "noninteractive"}
-    # apt-get refuses to work after an installation that a power failure has interrupted.
-    try_run(["dpkg", "--configure", "--pending"], environment=environment)
-    # One unreachable source makes the update fail, although the others may have the packages.
-    try_run([*APT_GET, "update"], environment=environment)
-    run(
-        [*APT_GET, "install", "--no-install-recommends", "--no-remove", *packages],
-        environment=environment,
-        advice="Check DEPLOY['PACKAGES'] and the machine's package sources.",
-    )
-    durable.sync_file_systems("/etc", "/usr", "/var")
 
 
 def create_user(site: Site, user_id: int) -> None:

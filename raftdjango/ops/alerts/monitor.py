@@ -79,7 +79,14 @@ class Monitor:
         observation = _observe(site, overdue_backups, can_publish=overviews[0].is_local)
         self._history = self._history.after_observing(observation, now)
         reported = self._read_reported(overviews[0])
-        decision = decide(self._history, reported, self.schedule, now=now, wall_time=wall_time())
+        decision = decide(
+            self._history,
+            reported,
+            self.schedule,
+            now=now,
+            wall_time=wall_time(),
+            reported_at=self._last_alert["time"],
+        )
         if decision is None:
             return
         if decision.action is Action.RECORD_ONLY:

@@ -2,7 +2,8 @@
 
 Every machine runs the same policy, and none has a special role. The machines share one value: the
 set of conditions that the administrators have been told about. A machine sends an email if its own
-observations have differed from that set for long enough, and then updates the set.
+observations have differed from that set for long enough, and then updates the set. An alert may go
+unread, so it is repeated if the set has not been updated for a day.
 
 Two rules prevent duplicates:
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 TURN_MIN_S = 8.0
 TURN_MAX_S = 20.0
 RECOVERY_DELAY_MAX_S = 60.0
+REMINDER_AFTER_S = 24 * 3600
 
 
 class Condition(StrEnum):
@@ -86,7 +88,7 @@ class History:
     already_sent: frozenset[Condition] = frozenset()
     """The conditions that this machine has reported and has observed ever since.
 
-    If two machines disagree permanently, this prevents an endless series of alerts and recoveries.
+    If two machines disagree permanently, this limits them to one alert and recovery per day.
     """
 
     def after_observing(self, observation: Observation, now: float) -> History:
@@ -127,23 +129,33 @@ def decide(
     *,
     now: float,
     wall_time: float,
+    reported_at: float,
 ) -> Decision | None:
     """Return what this machine must do now, given the conditions that were already reported."""
     if not schedule.may_act(wall_time):
         return None
-    if not history.can_publish:
-        # Act only on what was already due a full round ago, when the others had yet to take a turn.
-        now -= schedule.round_s + schedule.turn_s
+    # A machine that cannot publish acts only on what was already due a full round ago, when the
+    # others had yet to take a turn.
+    delay_s = 0 if history.can_publish else schedule.round_s + schedule.turn_s
+    now -= delay_s
 
     present = frozenset(history.present_since)
-    unreported = present - reported - history.already_sent
-    if any(_is_due(condition, history, schedule, now) for condition in unreported):
+    if wall_time - delay_s - reported_at >= REMINDER_AFTER_S:
+        to_report = present
+    else:
+        to_report = present - reported - history.already_sent
+    if any(_is_due(condition, history, schedule, now) for condition in to_report):
         return Decision(Action.ALERT, reported | present)
+    return _decide_on_recovery(history, reported, schedule, now)
 
+
+def _decide_on_recovery(
+    history: History, reported: frozenset[Condition], schedule: Schedule, now: float
+) -> Decision | None:
     recovery_delay_s = min(schedule.alert_after_s, RECOVERY_DELAY_MAX_S)
     resolved = {
         condition
-        for condition in reported - present
+        for condition in reported.difference(history.present_since)
         if now - history.absent_since[condition] >= recovery_delay_s
     }
     if not resolved:

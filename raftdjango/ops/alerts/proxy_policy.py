@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.ops.alerts.policy import REMINDER_AFTER_S
 from raftdjango.ops.alerts.proxy_probes import State
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-REMINDER_AFTER_S = 24 * 3600
 ABANDONED_AFTER_S = 2 * REMINDER_AFTER_S
 
 

@@ -69,6 +69,8 @@ def test_alert_is_retried_until_it_is_sent_and_is_then_remembered(site):
     assert site.run_new_service() == ["The cluster is down"]
     assert "The disk is on fire." in site.emails[0][1]
     assert site.run_new_service() == []
+    site.now += DAY_S
+    assert site.run_new_service() == ["The cluster is down"]
     site.status["health"] = HEALTHY
     site.now -= DAY_S  # The alert was recorded by a fast clock.
     assert site.run_new_service() == ["The cluster has recovered"]

@@ -85,7 +85,12 @@ class Simulation:
         machine.history = machine.history.after_observing(self.observe(name), self.now)
         wall_time = self.now + machine.clock_offset
         decision = decide(
-            machine.history, machine.record[1], machine.schedule, now=self.now, wall_time=wall_time
+            machine.history,
+            machine.record[1],
+            machine.schedule,
+            now=self.now,
+            wall_time=wall_time,
+            reported_at=machine.record[0],
         )
         if decision is None:
             return
@@ -122,6 +127,17 @@ def test_each_change_is_reported_once_although_the_sender_is_replaced(simulation
         site.raftnodes_down = set()
         site.services_down = set()
         assert site.run(LONG_S) == [RECOVERED]
+
+
+def test_one_machine_repeats_an_alert_each_day(simulations):
+    for site in simulations:
+        site.raftnodes_down = {site.random.choice(NAMES)}
+        assert site.run(LONG_S) == [DEGRADED]
+        for _ in range(2):
+            sent_at = max(machine.record[0] for machine in site.machines.values())
+            site.now = round(sent_at) + 24 * 3600 - LONG_S
+            assert site.run(LONG_S - 10) == []
+            assert site.run(LONG_S) == [DEGRADED]
 
 
 def test_restart_of_an_alert_service_causes_no_duplicate(simulations):

@@ -31,6 +31,8 @@ OPTIONS = (
     "-oRemoteCommand=none",
     "-oClearAllForwardings=yes",
     "-oForwardX11=no",
+    # Use an existing master, but don't become one: closing it would end the user's other logins.
+    "-oControlMaster=no",
 )
 TRUSTING_CONFIG = b"""\
 StrictHostKeyChecking accept-new

@@ -105,6 +105,14 @@ def test_included_configuration_and_a_new_jump_host(server, ssh_directory):
     assert len((ssh_directory / "known_hosts").read_text().splitlines()) == 2
 
 
+def test_other_logins_cannot_come_to_depend_on_the_connection(server, ssh_directory, monkeypatch):
+    monkeypatch.chdir(ssh_directory)  # An absolute path may be too long for a socket.
+    with (ssh_directory / "config").open("a") as config:
+        config.write("ControlMaster auto\nControlPath master\n")
+    with closing(connect(server)):
+        assert not (ssh_directory / "master").exists()
+
+
 def test_rejected_login_names_a_command_that_reproduces_it(server):
     server.user_key = None
     with pytest.raises(OperationAborted, match="Permission denied") as error:

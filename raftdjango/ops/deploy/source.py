@@ -149,7 +149,7 @@ def write_archive(checkout: Checkout, paths: Sequence[Path], archive_path: Path)
                 entry.linkname = str(path.readlink())
                 archive.addfile(entry)
             else:
-                entry.mode = _mode(path, is_tracked=path in tracked)
+                entry.mode = _mode(path, checkout.root, is_tracked=path in tracked)
                 content_digest = _add_file(archive, entry, path)
             digest.update(ascii((entry.name, entry.mode, entry.linkname, content_digest)).encode())
     return digest.hexdigest()
@@ -168,12 +168,18 @@ def _check_link(path: Path, root: Path) -> None:
         )
 
 
-def _mode(path: Path, *, is_tracked: bool) -> int:
+def _mode(path: Path, root: Path, *, is_tracked: bool) -> int:
     # Use the two modes that Git knows, so that the umask of a clone makes no difference. Other
     # files may hold secrets, and are readable by everyone only if they are so on this computer.
-    local_mode = path.stat().st_mode
-    mode = 0o755 if local_mode & stat.S_IXUSR else 0o644
-    return mode if is_tracked or local_mode & stat.S_IROTH else mode & ~stat.S_IRWXO
+    mode = 0o755 if path.stat().st_mode & stat.S_IXUSR else 0o644
+    return mode if is_tracked or _is_public(path, root) else mode & ~stat.S_IRWXO
+
+
+def _is_public(path: Path, root: Path) -> bool:
+    """Return whether every user who can enter the repository can read the file."""
+    directories = [root / parent for parent in path.relative_to(root).parents[:-1]]
+    is_reachable = all(directory.stat().st_mode & stat.S_IXOTH for directory in directories)
+    return is_reachable and bool(path.stat().st_mode & stat.S_IROTH)
 
 
 def _add_file(archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path) -> str:

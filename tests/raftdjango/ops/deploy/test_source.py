@@ -120,7 +120,18 @@ def unpack(checkout, tmp_path, include=()):
 def test_included_file_stays_private(checkout, tmp_path, local, deployed):
     (checkout.project_directory / ".env").touch()
     (checkout.project_directory / ".env").chmod(local)
+    checkout.project_directory.chmod(0o755)
     assert (unpack(checkout, tmp_path, [".env"]) / "site/.env").stat().st_mode & 0o777 == deployed
+
+
+def test_included_file_in_a_private_directory_stays_private(checkout, tmp_path):
+    key = checkout.project_directory / "built/keys/key.pem"
+    key.parent.mkdir(parents=True)
+    key.touch()
+    key.chmod(0o644)
+    key.parents[1].chmod(0o700)
+    release = unpack(checkout, tmp_path, ["built"])
+    assert (release / "site/built/keys/key.pem").stat().st_mode & 0o777 == 0o640
 
 
 @pytest.mark.parametrize("target", ["../../x", "{root}/site", "../../my répo/site", "up/../x"])

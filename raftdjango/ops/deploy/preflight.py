@@ -82,6 +82,9 @@ def check_can_skip(
     machines: Sequence[Machine], release_by_node: Mapping[str, Release], skipped: Sequence[str]
 ) -> None:
     """Stop before the build if too many skipped machines are down to restart another one."""
+    if len(machines) < len(release_by_node):
+        # New machines join before any restart and may provide the majority. The rollout checks it.
+        return
     for machine in machines:
         release = release_by_node[machine.node]
         with errors_of(machine.node):

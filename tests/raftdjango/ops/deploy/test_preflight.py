@@ -54,3 +54,14 @@ def test_missing_majority_is_reported_before_the_build(new_fleet):
     with pytest.raises(OperationAborted, match=r"Without n3, .* --allow-downtime"):
         fleet.deploy(2, skipped_nodes=["n3"])
     assert len(fleet.projects) == 1
+
+
+def test_new_machines_can_make_up_for_a_dead_machine(new_fleet):
+    fleet = new_fleet(3)
+    fleet.deploy(1)
+    fleet.hosts["n3"].power_off()
+    fleet.add_host("n4")
+    fleet.add_host("n5")
+    fleet.require_availability()
+    fleet.deploy(2, skipped_nodes=["n3"])
+    assert set(fleet.hosts["n2"].versions().values()) == {2}

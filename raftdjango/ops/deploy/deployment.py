@@ -147,10 +147,16 @@ class _Deployment:
         release_by_node: Mapping[str, Release],
     ) -> None:
         request = self._request
-        if request.skipped_nodes and not (request.allow_downtime or request.raftnodes_only):
-            # Only an installed release can report the status before the new release is built.
-            deployed = [machine for machine in machines if states[machine.node]["release"]]
-            preflight.check_can_skip(deployed, release_by_node, request.skipped_nodes)
+        if not request.skipped_nodes or request.allow_downtime or request.raftnodes_only:
+            return
+        # New machines join before any restart, and may provide the majority. Also, only a machine
+        # that has a release can report the status before the build.
+        if sum(bool(state["release"]) for state in states.values()) < len(self._nodes):
+            return
+        if problem := preflight.skip_problem(machines, release_by_node, request.skipped_nodes):
+            if not request.dry_run:
+                raise OperationAborted(problem)
+            self._console.warn(problem)
 
     def _stage(
         self, machines: Sequence[Machine], release_by_node: Mapping[str, Release]

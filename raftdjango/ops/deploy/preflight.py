@@ -78,13 +78,10 @@ def login_advice(failed_nodes: Sequence[str], connected_count: int, node_count: 
     return advice
 
 
-def check_can_skip(
+def skip_problem(
     machines: Sequence[Machine], release_by_node: Mapping[str, Release], skipped: Sequence[str]
-) -> None:
-    """Stop before the build if too many skipped machines are down to restart another one."""
-    if len(machines) < len(release_by_node):
-        # New machines join before any restart and may provide the majority. The rollout checks it.
-        return
+) -> str | None:
+    """Return an error message if too many skipped machines are down to restart another one."""
     for machine in machines:
         release = release_by_node[machine.node]
         with errors_of(machine.node):
@@ -92,11 +89,12 @@ def check_can_skip(
                 continue
             statuses = machine.call(releases.get_statuses, release)
         if down := cluster.needed_for_restart(statuses, machine.node, skipped):
-            raise OperationAborted(
+            return (
                 f"Without {', '.join(down)}, writes would stop while {machine.node} restarts. "
                 "Nothing was changed. Repair or replace the skipped machines first or, to accept "
                 "a short outage, add: --allow-downtime"
             )
+    return None
 
 
 def lock_and_survey(config: Config, machines: Sequence[Machine]) -> dict[str, MachineState]:

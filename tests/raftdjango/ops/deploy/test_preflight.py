@@ -51,6 +51,8 @@ def test_missing_majority_is_reported_before_the_build(new_fleet):
     fleet.deploy(1)
     fleet.hosts["n3"].power_off()
     fleet.deploy(1, skipped_nodes=["n3"])
+    fleet.deploy(2, skipped_nodes=["n3"], dry_run=True)
+    assert any("Without n3" in message for message in fleet.dialog.messages)
     with pytest.raises(OperationAborted, match=r"Without n3, .* --allow-downtime"):
         fleet.deploy(2, skipped_nodes=["n3"])
     assert len(fleet.projects) == 1

@@ -25,6 +25,7 @@ from gunicorn.workers.sync import SyncWorker
 
 from raftdjango.web.gate import SWITCH_INTERVAL_S, Gate
 from raftdjango.web.threads import ThreadPool
+from raftdjango.web.visitors import has_left
 from raftdjango.web.wsgi import ProxiedApplication
 
 if TYPE_CHECKING:
@@ -104,6 +105,10 @@ class Worker(SyncWorker):  # type: ignore[misc]
         try:
             connection, address = listener.accept()
         except (BlockingIOError, ConnectionAbortedError):
+            return
+        # Thousands of abandoned health checks collect in the socket while no server is running.
+        if has_left(connection):
+            connection.close()
             return
         connection.settimeout(SILENCE_S)
         self._gate.expect_request()

@@ -88,10 +88,14 @@ class _ChunkedResponse:
         self.close = cleanup.close
 
     def __iter__(self) -> Iterator[bytes]:
-        for data in self._response:
-            # An empty chunk is passed on too, because it makes gunicorn send the headers.
-            for start in range(0, len(data) or 1, CHUNK_BYTES):
-                yield data[start : start + CHUNK_BYTES]
+        try:
+            for data in self._response:
+                # An empty chunk is passed on too, because it makes gunicorn send the headers.
+                for start in range(0, len(data) or 1, CHUNK_BYTES):
+                    yield data[start : start + CHUNK_BYTES]
+        except OSError as error:
+            # The worker would blame the visitor's connection for this error, and not log it.
+            raise RuntimeError("The application failed to generate its response.") from error
 
 
 def _temporary_file() -> IO[bytes]:

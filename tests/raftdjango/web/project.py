@@ -77,6 +77,14 @@ def stream(request):
     return StreamingHttpResponse(async_lines() if hasattr(request, "scope") else lines())
 
 
+def failing_stream(request):
+    def lines():
+        yield b"first\n"
+        raise TimeoutError("The bucket did not respond.")
+
+    return StreamingHttpResponse(lines())
+
+
 urlpatterns = [
     path("visitor", visitor),
     path("record", record),
@@ -84,6 +92,7 @@ urlpatterns = [
     path("hang", hang),
     path("block", block_event_loop),
     path("stream", stream),
+    path("failing-stream", failing_stream),
     path("large", lambda request: HttpResponse(LARGE_BODY)),
     path("file", lambda request: FileResponse(Path("file").open("rb"))),  # noqa: SIM115
     path("pid", lambda request: HttpResponse(os.getpid())),

@@ -165,6 +165,23 @@ def test_abandoned_and_truncated_requests_never_reach_a_view(site, interface):
     assert "Traceback" not in site.log.read_text()
 
 
+def test_abandoned_health_checks_are_discarded_without_being_parsed(site):
+    site.configure_gunicorn("def pre_request(worker, request): worker.log.info(request.path)")
+    site.send_get(HEALTH_PATH).close()
+    site.serve("wsgi")
+    site.fetch("/pid")
+    assert site.stop() == 0
+    assert "/pid" in site.log.read_text()
+    assert HEALTH_PATH not in site.log.read_text()
+
+
+def test_a_network_error_in_a_streams_generator_is_logged(site):
+    site.serve("wsgi")
+    with pytest.raises(http.client.IncompleteRead):
+        site.fetch("/failing-stream")
+    assert "The bucket did not respond." in site.log.read_text()
+
+
 def test_silent_visitors_are_disconnected(site):
     site.configure_gunicorn("gunicorn_worker.SILENCE_S = 0.1")
     (site.directory / "file").write_bytes(LARGE_BODY * 16)

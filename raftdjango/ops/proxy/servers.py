@@ -39,7 +39,7 @@ def _servers(proxy: Proxy, node: str) -> JSON:
     if proxy.balancer or not proxy.domains:
         servers["balancer"] = _server(
             proxy.port,
-            [_no_keep_alive_route(), *headers.from_balancer(proxy), *_site_routes(proxy, node)],
+            [*_connection_routes(), *headers.from_balancer(proxy), *_site_routes(proxy, node)],
         )
     if proxy.forwarding:
         policy = {"certificate_selection": {"any_tag": [NODE_CERTIFICATE_TAG]}}
@@ -65,11 +65,17 @@ def _server(port: int, routes: list[JSON], **options: Any) -> JSON:
     }
 
 
-def _no_keep_alive_route() -> JSON:
+def _connection_routes() -> list[JSON]:
+    # Some clients offer to upgrade every unencrypted request to HTTP/2. uvicorn would then pass
+    # the request to the application without its body.
+    ignore_upgrade = {"handler": "headers", "request": {"delete": ["Upgrade"]}}
     # A reload closes idle connections, and a request that is sent at that moment fails. A browser
     # would send it again, but a load balancer may pass the failure on to the visitor.
     close = {"handler": "headers", "response": {"set": {"Connection": ["close"]}}}
-    return route(close, unless={"header": {"Upgrade": ["*"]}})
+    return [
+        route(ignore_upgrade, when={"header": {"Upgrade": ["h2c"]}}),
+        route(close, unless={"header": {"Upgrade": ["*"]}}),
+    ]
 
 
 def _redirect_routes(proxy: Proxy, node: str) -> list[JSON]:

@@ -39,6 +39,14 @@ def test_headers_are_the_same_on_this_machine_and_on_a_peer(start, balancer, exp
         n1.switching.touch()
 
 
+def test_an_offer_to_upgrade_to_http2_does_not_reach_the_web_server(start):
+    (n1,) = start(1)
+    headers = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AA"}
+    seen = n1.echo(body="order", headers=headers)
+    assert seen["body"] == "order"
+    assert "Upgrade" not in seen
+
+
 def test_the_scheme_does_not_contradict_the_balancer(start):
     (n1,) = start(1)
     assert received(n1, {"X-Forwarded-Ssl": "on"})["X-Forwarded-Proto"] == "https"

@@ -350,10 +350,24 @@ def _add_proxy(
         request_timeout_s=project.request_timeout_s,
         static_directories=static_directories,
     )
+    if project.proxy.static_directories:
+        # A deploy passes links that don't point to this release's STATIC_ROOT yet.
+        for directory in (settings.STATIC_ROOT, *static_directories):
+            _check_can_publish(project, Path(str(directory)))
     project.notes.append(
         f"{project.name}-proxy needs your distribution's Caddy, version 2.6.2 or newer. The "
         "package's own service must not use the same ports."
     )
+
+
+def _check_can_publish(project: Project, static_directory: Path) -> None:
+    for private in (project.directory, *project.data_directories):
+        if private.resolve().is_relative_to(static_directory.resolve()):
+            raise OperationAborted(
+                f"The proxy would publish {private}, because it serves every file in "
+                f"{static_directory}. Use a directory that contains only static files, as in "
+                'STATIC_ROOT = BASE_DIR / "staticfiles".'
+            )
 
 
 def _add_web_server(project: Project, web_command: str, workers: int) -> None:

@@ -112,6 +112,16 @@ def test_a_directory_is_never_read_as_a_pattern(configure, write, out, settings)
     assert '"/srv/static"' in (out / "a.proxy.json").read_text()
 
 
+@pytest.mark.parametrize("root", ["/srv/mysite", "/srv/mysite/static/..", "/srv/mysite/data"])
+@pytest.mark.parametrize("option", ["--proxy", "--static-dir=/srv/mysite/static-links/current"])
+def test_the_code_and_the_data_are_never_static_files(configure, write, settings, root, option):
+    settings.STATIC_ROOT = root
+    with pytest.raises(CommandError, match="The proxy would publish /srv/mysite"):
+        write(option)
+    settings.STATIC_ROOT = "/srv/mysite/staticfiles"
+    write(option)
+
+
 @pytest.mark.needs("caddy", "systemd-analyze")
 def test_systemd_and_caddy_accept_the_files(configure, write, out, settings):
     configure({"BALANCER": ["10.0.0.9/24", "2001:db8::1"]})

@@ -8,8 +8,10 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from raftdjango.ops.certificates import issue_disposable
+from raftdjango.ops.proxy import routing
 from raftdjango.ops.proxy.options import Forwarding, Proxy
 from tests.support.needs import find
+from tests.support.waiting import TIMEOUT_S
 from tests.system.proxy.machines import Machine
 
 _numbers = count()
@@ -29,8 +31,10 @@ def directory():
 
 
 @pytest.fixture
-def create(directory):
+def create(directory, monkeypatch):
     """A function that creates machines with the given options of `Proxy`, without starting Caddy."""
+    # On a busy machine, a healthy server could otherwise be mistaken for a silent server.
+    monkeypatch.setattr(routing, "HEALTH_TIMEOUT", f"{TIMEOUT_S}s")
 
     def create(size=3, *, authority="", **options):
         hosts = {f"n{number + 1}": new_address() for number in range(size)}

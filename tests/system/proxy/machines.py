@@ -2,10 +2,13 @@
 
 import http.client
 import json
+import os
+import signal
 import socket
 import socketserver
 import ssl
 import subprocess
+import sys
 import threading
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -14,6 +17,8 @@ from pathlib import Path
 
 from raftdjango.ops.proxy.servers import caddy_config
 from tests.support.waiting import TIMEOUT_S, wait_until
+
+TCP_LISTEN = "0A"
 
 
 class Caddy:
@@ -30,6 +35,7 @@ class Caddy:
             policy["issuers"][0]["challenges"]["bind_host"] = proxy.hosts[node]
         self.config = config
         self.log = directory / "caddy.log"
+        self._host = proxy.hosts[node]
         self._program = program
         self._config_file = directory / "caddy.json"
         self._environment = {"HOME": str(directory), "SSL_CERT_FILE": str(authority)}
@@ -48,9 +54,23 @@ class Caddy:
 
     def reload(self):
         self._config_file.write_text(json.dumps(self.config))
+        old_listeners = self._listeners()
         command = [self._program, "reload", "--force", "--config", self._config_file]
         result = subprocess.run(command, env=self._environment, capture_output=True, text=True)
         assert result.returncode == 0, result.stderr
+        # Caddy closes its old sockets in the background, which resets their waiting connections.
+        wait_until(lambda: not old_listeners & self._listeners(), "the old sockets to be closed")
+
+    def _listeners(self):
+        """Return the inodes of the TCP sockets that listen on the node's address."""
+        address = f"{int.from_bytes(socket.inet_aton(self._host), sys.byteorder):08X}:"
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        return {row[9] for row in rows if row[1].startswith(address) and row[3] == TCP_LISTEN}
+
+    def freeze(self):
+        """Suspend the process, and wait until none of its threads can respond any more."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitpid(self.process.pid, os.WUNTRACED)
 
     def kill(self):
         if self.process:

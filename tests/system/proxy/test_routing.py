@@ -1,11 +1,12 @@
 """Each request reaches exactly one web server, and preferably one that can write."""
 
 import json
-import signal
 from contextlib import closing
 
 import pytest
 
+from raftdjango.ops.proxy import routing
+from raftdjango.ops.proxy.routing import HEALTH_TIMEOUT
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("caddy")
@@ -80,14 +81,18 @@ def test_a_request_is_not_sent_again_if_the_peer_dies_while_it_runs(start, metho
 
 
 @pytest.mark.parametrize("fault", ["killed", "frozen", "switching"])
-def test_a_peer_is_avoided_before_its_health_check_fails(start, fault):
+def test_a_peer_is_avoided_before_its_health_check_fails(start, monkeypatch, fault):
+    # Only the first health check runs, and a failed probe excludes its peer for the whole test.
+    monkeypatch.setattr(routing, "HEALTH_INTERVAL", "1h")
+    if fault == "frozen":
+        monkeypatch.setattr(routing, "HEALTH_TIMEOUT", HEALTH_TIMEOUT)
     n1, n2, _ = start()
     n1.switching.touch()
     wait_until(lambda: n1.echo()["node"] == "n2", "a request to n2")
     if fault == "killed":
         n2.caddy.kill()
     elif fault == "frozen":
-        n2.caddy.process.send_signal(signal.SIGSTOP)
+        n2.caddy.freeze()
     else:
         n2.switching.touch()
     for _ in range(20):
@@ -95,7 +100,8 @@ def test_a_peer_is_avoided_before_its_health_check_fails(start, fault):
         assert (seen["node"], seen["body"]) == ("n3", "order")
 
 
-def test_requests_wait_for_a_stopped_web_server_but_health_checks_do_not(start):
+def test_requests_wait_for_a_stopped_web_server_but_health_checks_do_not(start, monkeypatch):
+    monkeypatch.setattr(routing, "HEALTH_TIMEOUT", HEALTH_TIMEOUT)
     (n1,) = start(1)
     n1.stop_web_server()
     with closing(n1.connect()) as connection:

@@ -37,6 +37,8 @@ HOST = r"[A-Za-z0-9][\w.-]*|\[[0-9A-Fa-f:.]+\]"
 ADDRESS = re.compile(rf"(?:(?P<scheme>https?)://)?(?P<host>{HOST})(?::(?P<port>[0-9]+))?/?")
 RAFT_PORT = 7001
 TLS_FILES = {"CA_FILE": "ca.crt", "CERT_FILE": "node.crt", "KEY_FILE": "node.key"}
+WAGTAIL_PLACEHOLDER_URL = "http://example.com"
+"""The value that `wagtail start` gives to `WAGTAILADMIN_BASE_URL`."""
 
 
 @settings_helper
@@ -67,6 +69,7 @@ def configure_production(
     _read_secrets(settings)
     hosts = _host_names(domain)
     _use_hosts(settings, hosts)
+    _use_wagtail_url(settings, hosts[0], https=https)
     if proxy:
         use_proxy(settings, hosts, balancer, https=https)
     elif balancer is not None:
@@ -163,6 +166,14 @@ def _use_hosts(settings: Namespace, hosts: list[str]) -> None:
     mail_domain = hosts[0].removeprefix(".").removeprefix("www.")
     sender = settings.setdefault("DEFAULT_FROM_EMAIL", f"webmaster@{mail_domain}")
     settings.setdefault("SERVER_EMAIL", sender)
+
+
+def _use_wagtail_url(settings: Namespace, host: str, *, https: bool) -> None:
+    # Wagtail builds the links in its emails from this setting. With the placeholder, a password
+    # reset link would send the user and the reset token to another site.
+    if settings.get("WAGTAILADMIN_BASE_URL") == WAGTAIL_PLACEHOLDER_URL:
+        scheme = "https" if https else "http"
+        settings["WAGTAILADMIN_BASE_URL"] = f"{scheme}://{host.removeprefix('.')}"
 
 
 def _data_directory(name: str, data_dir: object) -> Path:

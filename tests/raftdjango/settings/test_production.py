@@ -58,6 +58,7 @@ def test_the_projects_own_choices_stay():
         "SERVER_EMAIL": "robot@example.com",
         "STATIC_ROOT": "/code/public",
         "MEDIA_ROOT": "/mnt/media",
+        "WAGTAILADMIN_BASE_URL": "https://cms.example.com",
         "EMAIL_BACKEND": "anymail.backends.mailgun.EmailBackend",
     }
     options = {"SECRET": "own", "CERT_FILE": "/own.pem", "ARCHIVE": "/own"}
@@ -65,6 +66,19 @@ def test_the_projects_own_choices_stay():
     assert own.items() <= settings.items()
     assert options.items() <= settings["RAFTDJANGO"].items()
     assert "KEY_FILE" not in settings["RAFTDJANGO"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "url"),
+    [
+        ({"domain": ["www.shop.test", "shop.test"]}, "https://www.shop.test"),
+        ({"domain": ".shop.test", "balancer": "10.0.0.9"}, "https://shop.test"),
+        ({"domain": "shop.test", "https": False}, "http://shop.test"),
+    ],
+)
+def test_the_domain_replaces_wagtails_placeholder_url(arguments, url):
+    settings = in_production(project(WAGTAILADMIN_BASE_URL="http://example.com"), **arguments)
+    assert settings["WAGTAILADMIN_BASE_URL"] == url
 
 
 def test_the_paths_are_the_ones_that_release_0_5_documented():

@@ -2,6 +2,7 @@
 
 * `command`: chooses the server and builds its command line.
 * `visitors`: determines a visitor's address and scheme, and whether the visitor has left.
+* `downloads`: measures a streamed download, so that its visitor notices an interruption.
 * `gunicorn_worker`: accepts connections for a WSGI project, and replaces a process that hangs.
 * `threads`: gives each of those connections a thread.
 * `wsgi`: receives a request completely before it calls the project's WSGI application.

@@ -1,11 +1,13 @@
-"""Pass the visitor's address and scheme to the project's ASGI application."""
+"""Call the project's ASGI application with a request that has passed through the proxy."""
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from asgiref.compatibility import guarantee_single_callable
 
+from raftdjango.web.downloads import ASGIDownload
 from raftdjango.web.visitors import Balancers, is_https, server_address
 
 if TYPE_CHECKING:
@@ -36,7 +38,11 @@ class ProxiedApplication:
                 "scheme": schemes[scope["type"]],
                 "server": server_address(_header(scope, b"host"), is_secure=is_secure),
             }
-        await self._application(scope, receive, send)
+        if scope["type"] == "http":
+            with closing(ASGIDownload(scope["method"], scope["path"], send)) as download:
+                await self._application(scope, receive, download.send)
+        else:
+            await self._application(scope, receive, send)
 
 
 def _header(scope: dict[str, Any], name: bytes) -> str:

@@ -8,11 +8,9 @@ inside a transaction would hold the write lock for as long as the upload takes.
 from __future__ import annotations
 
 from contextlib import ExitStack, nullcontext
-from tempfile import SpooledTemporaryFile
 from typing import IO, TYPE_CHECKING
 
-from django.conf import settings
-
+from raftdjango.web.downloads import CHUNK_BYTES, WSGIDownload, temporary_file
 from raftdjango.web.visitors import Balancers, has_left, is_https, server_address
 
 if TYPE_CHECKING:
@@ -21,9 +19,6 @@ if TYPE_CHECKING:
 
     from raftdjango.web.gate import Gate
 
-CHUNK_BYTES = 64 * 1024
-MEMORY_BYTES = 256 * 1024
-"""A larger request body is stored in a temporary file."""
 HEALTH_PATHS = ("/raft/health", "/raft/health/writable")
 """The paths of `HealthCheckMiddleware`. gunicorn imports this module before Django is set up."""
 
@@ -44,19 +39,21 @@ class ProxiedApplication:
         """Receive the request, and call the application when the gate admits the request."""
         self._identify_visitor(environ)
         environ["wsgi.multithread"] = True
+        download = WSGIDownload(environ["REQUEST_METHOD"], environ["PATH_INFO"], start_response)
         with ExitStack() as cleanup:
+            cleanup.callback(download.close)
             try:
                 if "CONTENT_LENGTH" in environ or "HTTP_TRANSFER_ENCODING" in environ:
-                    _receive_body(environ, cleanup.enter_context(_temporary_file()))
-                response = self._call_application(environ, start_response)
+                    _receive_body(environ, cleanup.enter_context(temporary_file()))
+                response = self._call_application(environ, download.start_response)
             except IncompleteRequest:
                 start_response("400 Bad Request", [("Content-Type", "text/plain")])
                 return [b"The request was not received completely. Send it again.\n"]
             if hasattr(response, "close"):
                 cleanup.callback(response.close)
             # gunicorn uses sendfile() only if it recognizes its own file wrapper.
-            if not isinstance(response, environ["wsgi.file_wrapper"]):
-                return _ChunkedResponse(response, cleanup.pop_all())
+            if download.is_buffering or not isinstance(response, environ["wsgi.file_wrapper"]):
+                return _ChunkedResponse(download.body(response), cleanup.pop_all())
             response.close = cleanup.pop_all().close
             return response  # type: ignore[no-any-return]
 
@@ -96,10 +93,6 @@ class _ChunkedResponse:
         except OSError as error:
             # The worker would blame the visitor's connection for this error, and not log it.
             raise RuntimeError("The application failed to generate its response.") from error
-
-
-def _temporary_file() -> IO[bytes]:
-    return SpooledTemporaryFile(MEMORY_BYTES, dir=settings.FILE_UPLOAD_TEMP_DIR)
 
 
 def _receive_body(environ: WSGIEnvironment, file: IO[bytes]) -> None:

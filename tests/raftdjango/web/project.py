@@ -8,13 +8,14 @@ from django.core.wsgi import get_wsgi_application
 from django.http import FileResponse, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.urls import path
 
-from raftdjango.web import uvicorn_worker
+from raftdjango.web import downloads, uvicorn_worker
 from tests.support.waiting import TIMEOUT_S, await_until, wait_until
 
 if Path("break_import").exists():
     raise RuntimeError("The project is broken.")
 
 uvicorn_worker.REQUEST_WAIT_S = TIMEOUT_S  # The machine may be busy.
+downloads.BUFFER_MAX_S = TIMEOUT_S
 
 LARGE_BODY = bytes(range(256)) * 4096
 wsgi = get_wsgi_application()
@@ -85,7 +86,27 @@ def failing_stream(request):
     return StreamingHttpResponse(lines())
 
 
+def export(request):
+    def chunks():
+        yield from [LARGE_BODY] * int(request.GET["chunks"])
+        if "fail" in request.GET:
+            raise ValueError("The export has failed.")
+
+    async def async_chunks():
+        for chunk in chunks():
+            yield chunk
+
+    if limit := request.GET.get("zero"):
+        setattr(downloads, limit, 0)
+    response = StreamingHttpResponse(async_chunks() if hasattr(request, "scope") else chunks())
+    response["Content-Disposition"] = 'attachment; filename="é.csv"'
+    if length := request.GET.get("length"):
+        response["Content-Length"] = length
+    return response
+
+
 urlpatterns = [
+    path("export", export),
     path("visitor", visitor),
     path("record", record),
     path("echo", echo),

@@ -1,0 +1,170 @@
+"""Give a streamed download a `Content-Length` header, so that a truncated file is noticed.
+
+Caddy 2.6, which Debian ships, ends an interrupted response of unknown length as if it were
+complete. A visitor would save half of an export without any error. The web server therefore
+collects an attachment in a temporary file before it responds. If the generator fails, the visitor
+gets status 500. If the transfer fails, the visitor's client sees that bytes are missing.
+
+A download that exceeds the limits below is sent without a length, because waiting any longer could
+fill the disk or exceed a load balancer's timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from tempfile import SpooledTemporaryFile
+from typing import IO, TYPE_CHECKING, Any
+
+from django.conf import settings
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
+    from wsgiref.types import StartResponse
+
+    Headers = list[tuple[str, str]]
+    Message = dict[str, Any]
+
+logger = logging.getLogger(__name__)
+
+BUFFER_MAX_BYTES = 100_000_000
+BUFFER_MAX_S = 30.0
+CHUNK_BYTES = 64 * 1024
+MEMORY_BYTES = 256 * 1024
+
+
+def temporary_file() -> IO[bytes]:
+    """Return a file for the body of a request or response. A small body stays in memory."""
+    return SpooledTemporaryFile(MEMORY_BYTES, dir=settings.FILE_UPLOAD_TEMP_DIR)
+
+
+def _needs_length(method: str, status: str, headers: Headers) -> bool:
+    values = {name.lower(): value for name, value in headers}
+    return (
+        values.get("content-disposition", "").lower().startswith("attachment")
+        and values.keys().isdisjoint({"content-length", "transfer-encoding"})
+        and status.startswith("200")
+        and method != "HEAD"
+    )
+
+
+class _Buffer:
+    """Holds the headers and the beginning of the body, until the length is known."""
+
+    def __init__(self, path: str, headers: Headers) -> None:
+        self.file = temporary_file()
+        self._path = path
+        self._headers = headers
+        self._deadline = time.monotonic() + BUFFER_MAX_S
+
+    def is_full(self) -> bool:
+        return self.file.tell() > BUFFER_MAX_BYTES or time.monotonic() > self._deadline
+
+    def final_headers(self, *, is_complete: bool) -> Headers:
+        if is_complete:
+            return [*self._headers, ("content-length", str(self.file.tell()))]
+        logger.warning(
+            "The download at %r is too large or too slow to be measured before it is sent, so the "
+            "visitor may not notice an interruption. Set Content-Length on the response.",
+            self._path,
+        )
+        return self._headers
+
+    def drain(self) -> Iterator[bytes]:
+        self.file.seek(0)
+        while chunk := self.file.read(CHUNK_BYTES):
+            yield chunk
+
+
+class _Download:
+    def __init__(self, method: str, path: str) -> None:
+        self._method = method
+        self._path = path
+        self._buffer: _Buffer | None = None
+
+    def close(self) -> None:
+        """Discard anything that has not been sent."""
+        if self._buffer:
+            self._buffer.file.close()
+            self._buffer = None
+
+
+class WSGIDownload(_Download):
+    """Passes a WSGI response on, and buffers it if it is a download of unknown length."""
+
+    def __init__(self, method: str, path: str, start_response: StartResponse) -> None:
+        super().__init__(method, path)
+        self._start_response = start_response
+
+    @property
+    def is_buffering(self) -> bool:
+        """Whether the response must pass through `body()`."""
+        return self._buffer is not None
+
+    def start_response(
+        self, status: str, headers: Headers, exc_info: Any = None
+    ) -> Callable[[bytes], object]:
+        """Take the place of the server's `start_response()`."""
+        self.close()  # A second call replaces the response with an error page.
+        if exc_info or not _needs_length(self._method, status, headers):
+            return self._start_response(status, headers, exc_info)
+        self._buffer = _Buffer(self._path, headers)
+        return self._buffer.file.write
+
+    def body(self, response: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield the body that the server should send."""
+        for data in response:
+            if self._buffer is None:
+                yield data
+                continue
+            self._buffer.file.write(data)
+            if self._buffer.is_full():
+                yield from self._flush(self._buffer, is_complete=False)
+        if self._buffer:
+            yield from self._flush(self._buffer, is_complete=True)
+
+    def _flush(self, buffer: _Buffer, *, is_complete: bool) -> Iterator[bytes]:
+        self._start_response("200 OK", buffer.final_headers(is_complete=is_complete))
+        yield from buffer.drain()
+        self.close()
+
+
+class ASGIDownload(_Download):
+    """Passes an ASGI response on, and buffers it if it is a download of unknown length."""
+
+    def __init__(self, method: str, path: str, send: Callable[[Message], Awaitable[None]]) -> None:
+        super().__init__(method, path)
+        self._send = send
+
+    async def send(self, message: Message) -> None:
+        """Take the place of the server's `send()`."""
+        if message["type"] == "http.response.start":
+            await self._start(message)
+        elif self._buffer is None:
+            await self._send(message)
+        else:
+            self._buffer.file.write(message.get("body", b""))
+            is_complete = not message.get("more_body")
+            if is_complete or self._buffer.is_full():
+                await self._flush(self._buffer, is_complete=is_complete)
+            else:
+                await asyncio.sleep(0)  # A generator that never waits must not block the others.
+
+    async def _start(self, message: Message) -> None:
+        encoded = list(message.get("headers", ()))
+        headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in encoded]
+        if _needs_length(self._method, str(message["status"]), headers):
+            self._buffer = _Buffer(self._path, headers)
+        else:
+            await self._send({**message, "headers": encoded})
+
+    async def _flush(self, buffer: _Buffer, *, is_complete: bool) -> None:
+        headers = buffer.final_headers(is_complete=is_complete)
+        encoded = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
+        await self._send({"type": "http.response.start", "status": 200, "headers": encoded})
+        for chunk in buffer.drain():
+            await self._send({"type": "http.response.body", "body": chunk, "more_body": True})
+        self.close()
+        if is_complete:
+            await self._send({"type": "http.response.body"})

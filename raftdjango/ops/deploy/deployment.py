@@ -135,6 +135,7 @@ class _Deployment:
     ) -> None:
         config = self._config
         proxy_ports.check_keeps_balancer(config, states)
+        proxy_ports.check_keeps_https(config, states)
         preflight.check_network(config, machines)
         proxy_ports.check(config, machines, self._console)
         if config.domains and not self._request.raftnodes_only:

@@ -22,13 +22,27 @@ def check_keeps_balancer(config: Config, states: Mapping[str, MachineState]) -> 
     """Raise `OperationAborted` if new `DOMAINS` would close the port that visitors use now."""
     if not config.domains or config.balancer is not None:
         return
-    if any(state["is_serving"] and not state["has_domains"] for state in states.values()):
+    if any(state["is_serving"] and "http" not in state["proxy_ports"] for state in states.values()):
         raise OperationAborted(
             f"The site gets its visitors on port {config.port}, which DEPLOY['DOMAINS'] would "
             "close. The site was not changed. Name your load balancer's addresses in "
             "DEPLOY['BALANCER'] (balancer= in configure_production()), so that the port stays "
             "open. If nothing uses that port, set BALANCER to []."
         )
+
+
+def check_keeps_https(config: Config, states: Mapping[str, MachineState]) -> None:
+    """Raise `OperationAborted` if port 443 would close before a load balancer could take over."""
+    if config.domains:
+        return
+    for state in states.values():
+        if "https" in state["proxy_ports"] and "balancer" not in state["proxy_ports"]:
+            raise OperationAborted(
+                "The site gets its visitors on port 443, which these settings would close. The "
+                "site was not changed. First deploy with both a load balancer and "
+                "RAFTDJANGO['DEPLOY']['DOMAINS'], which you can set after configure_production(). "
+                "Remove DOMAINS when your DNS records lead to the load balancer."
+            )
 
 
 def check(config: Config, machines: Sequence[Machine], console: Console) -> None:

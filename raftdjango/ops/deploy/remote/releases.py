@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
+import platform
 import re
 import shlex
 import shutil
@@ -189,7 +190,8 @@ def _install_requirements(site: Site, release: Release, packages: str) -> str:
         site,
         release,
         [*pip, "install", "--quiet", "-r", release["requirements"], "-c", str(constraints)],
-        advice="If a package needs a compiler or a library, add its Debian package to "
+        advice=f"The requirements must support this machine's Python {platform.python_version()}. "
+        "If a package needs a compiler or a library, add its Debian package to "
         f"DEPLOY['PACKAGES']. {RETRY_ADVICE}",
     )
     # pip and setuptools come with the machine's Python, so their versions may differ.

@@ -35,7 +35,8 @@ class MachineState(TypedDict):
     """Whether the raftnode's unit is installed. If it is not, the machine is new."""
     has_web_server: bool
     has_proxy: bool
-    has_domains: bool
+    proxy_ports: dict[str, int]
+    """The port of each server in the proxy's installed configuration."""
     is_raftnode_running: bool
     is_serving: bool
     release: str | None
@@ -57,7 +58,7 @@ def get_state(site: Site, packages: list[str]) -> MachineState:
         "has_raftnode": (UNIT_DIRECTORY / site.raftnode_unit).exists(),
         "has_web_server": (UNIT_DIRECTORY / site.web_unit).exists(),
         "has_proxy": probes.uses_proxy(site),
-        "has_domains": "http" in probes.proxy_ports(site),
+        "proxy_ports": probes.proxy_ports(site),
         "is_raftnode_running": is_raftnode_running(site),
         "is_serving": probes.is_serving(site),
         "release": activation.active_release(site),

@@ -138,3 +138,16 @@ def test_move_from_a_balancer_to_dns_records(fleet, warnings):
     fleet.use_domains(DOMAIN, balancer=None)
     fleet.deploy(3)
     fleet.assert_deployed(3)
+
+
+def test_move_from_dns_records_to_a_balancer(fleet):
+    fleet.deploy(1)
+    fleet.configure(domains=[], balancer=["10.0.0.10"])
+    with pytest.raises(OperationAborted, match="First deploy with both"):
+        fleet.deploy(2)
+    fleet.assert_runs(1)
+    fleet.configure(domains=[DOMAIN])
+    fleet.deploy(2)
+    fleet.configure(domains=[])
+    fleet.deploy(3)
+    fleet.assert_deployed(3)

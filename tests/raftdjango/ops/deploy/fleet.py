@@ -267,6 +267,7 @@ class Host:
                 self.caddy.load()
                 self.fleet.step("change")
             case ["systemctl", "mask", unit]:
+                self.unit_directory.mkdir(parents=True, exist_ok=True)
                 self.masked.add(unit)
             case ["systemctl", "enable", "--now", *units]:
                 self._enable(units)

@@ -21,9 +21,7 @@ from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.middleware import HealthCheckMiddleware
-from raftdjango.ops.deploy.remote import static
-from raftdjango.ops.deploy.remote.probes import HTTP_PORT, HTTPS_PORT
-from raftdjango.ops.deploy.remote.site import Site
+from raftdjango.ops.deploy.remote.site import HTTP_PORT, HTTPS_PORT, STATIC_LINKS, Site
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.proxy import DOMAIN_PATTERN
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -170,7 +168,7 @@ class Config:
         arguments = [f"--{name}={value}" for name, value in options.items()]
         if self.has_proxy:
             links = self.site(next(iter(self.nodes))).static_links
-            arguments += ["--proxy", *(f"--static-dir={links / name}" for name in static.LINKS)]
+            arguments += ["--proxy", *(f"--static-dir={links / name}" for name in STATIC_LINKS)]
         return arguments
 
     def host(self, node: str) -> str:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from raftdjango.ops.deploy import proxy_ports
 from raftdjango.ops.deploy.console import errors_of, on_each
 from raftdjango.ops.deploy.remote import acme, network
-from raftdjango.ops.deploy.remote.probes import HTTP_PORT, HTTPS_PORT
+from raftdjango.ops.deploy.remote.site import HTTP_PORT, HTTPS_PORT
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 
 from . import proxy_config, services
+from .site import HTTP_PORT, HTTPS_PORT
 from .system import read_text
 
 if TYPE_CHECKING:
@@ -26,8 +27,6 @@ BODY_BYTES_MAX = 65536
 WEB_HEALTH_PATH = "/raft/health"
 NO_RESPONSE = "no response"
 PROXY_PATH = "/raft/proxy"
-HTTP_PORT = 80
-HTTPS_PORT = 443
 PORT_COMMENT = "# raftctl deploy expects this server on port "
 
 

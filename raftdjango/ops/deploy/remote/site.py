@@ -6,6 +6,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
+HTTP_PORT = 80
+HTTPS_PORT = 443
+NUMBERED_LINKS = ("1", "2", "3", "4", "5", "6")
+"""Enough for the retained releases, the new release, and two that reached only other machines."""
+STATIC_LINKS = ("current", "next", *NUMBERED_LINKS)
+"""The links through which the proxy finds static files (see `static.py`)."""
 
 
 @dataclass(frozen=True)

@@ -11,13 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from . import durable, installed, releases
+from .site import NUMBERED_LINKS
 
 if TYPE_CHECKING:
     from .site import Site
-
-NUMBERED_LINKS = ("1", "2", "3", "4", "5", "6")
-"""Enough for the retained releases, the new release, and two that reached only other machines."""
-LINKS = ("current", "next", *NUMBERED_LINKS)
 
 
 def link_releases(site: Site, new_release_id: str) -> None:

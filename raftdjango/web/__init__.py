@@ -9,5 +9,5 @@
 * `gate`: limits how many views compete for Python's global interpreter lock (GIL).
 * `asgi_server`: starts and supervises the processes of an ASGI project.
 * `uvicorn_worker`: accepts connections in one of those processes.
-* `asgi`: passes the visitor's address and scheme to the project's ASGI application.
+* `asgi`: applies `visitors` and `downloads` to the project's ASGI application.
 """

@@ -34,7 +34,9 @@ def _servers(proxy: Proxy, node: str) -> JSON:
         servers["https"] = _server(
             proxy.https_port,
             [*headers.from_visitor(proxy), *_site_routes(proxy, node)],
-            tls_connection_policies=[{"match": {"sni": proxy.domains}}],
+            tls_connection_policies=[{"match": {"sni": proxy.domains}, "alpn": ["http/1.1"]}],
+            # A browser hangs if it reuses a connection to a machine that has since lost power.
+            idle_timeout="5s",
         )
     if proxy.balancer or not proxy.domains:
         servers["balancer"] = _server(
@@ -54,8 +56,9 @@ def _servers(proxy: Proxy, node: str) -> JSON:
 def _server(port: int, routes: list[JSON], **options: Any) -> JSON:
     return {
         "listen": [f":{port}"],
-        # HTTP/3 would need a UDP port in the firewall.
-        "protocols": ["h1", "h2"],
+        # Over HTTP/2, Caddy 2.6 ends an interrupted download normally, and Chromium saves the
+        # truncated file although it is shorter than its Content-Length.
+        "protocols": ["h1"],
         "automatic_https": {"disable": True},
         "read_header_timeout": "60s",
         # A load balancer must close an idle connection first. Some keep it for ten minutes.

@@ -1,7 +1,7 @@
 """Measure how long visitors with Chromium wait after their machine has been powered off.
 
-Chromium checks an HTTP/2 connection with a ping only if it sends a request after ten seconds of
-silence. The wait therefore depends on whether the visitor has a connection, and on its last use.
+Chromium does not notice that an open connection is dead, and the proxy closes idle connections
+after five seconds. The wait therefore depends on when the visitor last used the machine.
 """
 
 from __future__ import annotations

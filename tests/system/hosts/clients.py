@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,6 +21,8 @@ URL = f"https://{SITE_NAME}"
 CLIENT_COUNT = 3
 PAUSE_S = 0.4
 """The pause between a client's rounds, which leaves processor time for the hosts."""
+REUSE_MAX_S = 2.5
+"""Half of the proxy's idle timeout, so that no request is sent while a connection is closing."""
 TIMEOUT_S = 80
 """Longer than the load balancer's timeout, so that the load balancer's error is reported."""
 
@@ -32,6 +35,7 @@ class RotatingAdapter(HTTPAdapter):
         self._get_addresses = get_addresses
         self._addresses = get_addresses()
         self._counter = itertools.count(start)
+        self._used_at: dict[str, float] = {}
 
     def build_connection_pool_key_attributes(self, request, verify, cert=None):
         target, options = super().build_connection_pool_key_attributes(request, verify, cert)
@@ -41,6 +45,10 @@ class RotatingAdapter(HTTPAdapter):
             self.poolmanager.clear()
             self._addresses = addresses
         target["host"] = addresses[next(self._counter) % len(addresses)]
+        now = time.monotonic()
+        if now - self._used_at.get(target["host"], now) > REUSE_MAX_S:
+            self.poolmanager.clear()
+        self._used_at[target["host"]] = now
         return target, options | {"server_hostname": SITE_NAME}
 
 

@@ -171,6 +171,7 @@ class Machine:
         connection.sock = socket.create_connection(address, TIMEOUT_S, (source, 0))
         if authority:
             context = ssl.create_default_context(cafile=authority)
+            context.set_alpn_protocols(["h2", "http/1.1"])  # Browsers offer both.
             connection.sock = context.wrap_socket(connection.sock, server_hostname=connection.host)
         return connection
 

@@ -84,6 +84,8 @@ def test_challenges_reach_their_machine_although_a_peer_is_dead(create, pebble):
 
     def certificate(machine):
         with suppress(ssl.SSLError), closing(machine.connect(**https)) as connection:
+            # Over HTTP/2, Chromium would save an interrupted download as if it were complete.
+            assert connection.sock.selected_alpn_protocol() == "http/1.1"
             return connection.sock.getpeercert(binary_form=True)
 
     def start(machine):

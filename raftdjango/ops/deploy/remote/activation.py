@@ -17,7 +17,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from . import acme, durable, probes, proxy, releases, services, static
+from . import acme, durable, probes, proxy, releases, services, static, workers
 from .services import StartedUnit
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, progress, read_text, try_run
@@ -189,10 +189,9 @@ def _stop_applications(site: Site, diversion: Diversion) -> None:
     progress("Restarting the services.")
     units = _application_units(site)
     # Celery may take minutes to finish a task, so the web server keeps serving until it has.
-    services.stop(unit for unit in units if unit not in {site.web_unit, site.proxy_unit})
+    workers.stop(site)
     diversion.begin()
-    if site.web_unit in units:
-        services.stop([site.web_unit])
+    services.stop(unit for unit in (site.web_unit, site.alerts_unit) if unit in units)
 
 
 def _install(site: Site, files: Files) -> None:
@@ -214,8 +213,10 @@ def _start(site: Site, files: Files, diversion: Diversion, *, keep_raftnode: boo
         # A web server that listened on the proxy's port has released it by now.
         started.append(proxy.start(site))
     # Celery starts last, so that code which cannot even serve a page never takes a task.
+    started_workers = workers.start(site)
     started += [StartedUnit(unit) for unit in services.permanent_units(site, files)]
     _return_to_service(site, started, diversion)
+    workers.wait_until_working(site, started_workers)
 
 
 def _return_to_service(site: Site, units: list[StartedUnit], diversion: Diversion) -> None:

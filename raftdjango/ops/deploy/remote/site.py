@@ -80,6 +80,16 @@ class Site:
         return Path("/run", f"{self.name}.switching")
 
     @property
+    def holding_file(self) -> Path:
+        """The proxy holds new requests while this file exists."""
+        return Path("/run", f"{self.name}.holding")
+
+    @property
+    def maintenance_file(self) -> Path:
+        """The proxy sends no visitors to the web server while this file exists."""
+        return Path("/var/lib", f"{self.name}.maintenance")
+
+    @property
     def return_time_file(self) -> Path:
         """The time at which a deploy last made the machine pass its health checks again."""
         return Path("/run", f"{self.name}.returned")
@@ -118,6 +128,14 @@ class Site:
     @property
     def proxy_unit(self) -> str:
         return f"{self.name}-proxy.service"
+
+    @property
+    def alerts_unit(self) -> str:
+        return f"{self.name}-alerts.service"
+
+    @property
+    def cutover_unit(self) -> str:
+        return f"{self.name}-cutover.service"
 
     @property
     def socket_unit(self) -> str:

@@ -221,7 +221,11 @@ class _Deployment:
                 f"The machines run different versions of Python ({', '.join(python_versions)}). "
                 "Upgrade all of them to the same release of the operating system."
             )
-        inputs = [code_digest, python_versions, self._release("", "", shared)]
+        inputs = [
+            code_digest,
+            python_versions,
+            {**self._release("", "", shared), "description": ""},
+        ]
         return hashlib.sha256(json.dumps(inputs).encode()).hexdigest()[:12]
 
     def _release(self, release_id: str, node: str, shared: Environment) -> Release:
@@ -229,6 +233,7 @@ class _Deployment:
         checkout = self._checkout
         return {
             "id": release_id,
+            "description": checkout.describe(),
             "version": __version__,
             "project_directory": checkout.project_directory.relative_to(checkout.root).as_posix(),
             "requirements": self._config.requirements,

@@ -19,7 +19,7 @@ import shutil
 import tempfile
 from importlib.resources import files as package_files
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypedDict, cast
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
 
 from . import durable, probes, proxy
 from .provisioning import create_directory
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from .site import Site
 
 RELEASES_KEPT = 3
+HISTORY_LENGTH = 200
+RELEASE_VARIABLE = "RAFTDJANGO_RELEASE"
 RELEASE_ID_PATTERN = re.compile(r"[0-9a-f]{12}")
 RETRY_ADVICE = "Fix the cause, and deploy again."
 STATUS_ARGUMENTS = ["raftctl", "status", "--all", "--json", "--skip-checks", "--timeout", "10"]
@@ -43,6 +45,7 @@ MANAGE_SCRIPT = """\
 [ "$(id -un)" = {user} ] || exec /usr/sbin/runuser -u {user} -- "$0" "$@"
 set -ae
 . {env_file}
+export {release_assignment}
 cd {directory}
 exec {python} manage.py "$@"
 """
@@ -52,6 +55,8 @@ class Release(TypedDict):
     """The input from which a release is built on one machine."""
 
     id: str
+    description: str
+    """The commit, for display. It does not affect the id."""
     version: str
     """The version of raftdjango that runs the deploy."""
     project_directory: str
@@ -79,6 +84,8 @@ class Build(Installation):
     files: Files
     paths: dict[str, Any]
     """The paths that the settings name on this machine, from `raftctl systemd --json`."""
+    release: NotRequired[Release]
+    """The input of the build. This key is missing from the records of release 0.5."""
 
 
 def find_build(site: Site, release_id: str) -> Build | None:
@@ -155,7 +162,7 @@ def build(site: Site, release: Release, installation: Installation) -> Build:
     _create_directories(site, [Path(path) for path in paths["writable"]])
     if release["has_static_files"] and paths["static_root"]:
         create_directory(site, Path(paths["static_root"]))
-    return {**installation, "files": files, "paths": paths}
+    return {**installation, "files": files, "paths": paths, "release": release}
 
 
 def log_directories(layout: Layout) -> list[Path]:
@@ -214,9 +221,9 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
         arguments = ["raftctl", "systemd", output, "--json", *release["systemd_options"]]
         result = _run_python(site, release, ["manage.py", *arguments])
         report = parse_json(result.stdout)
-        units = {unit: read_text(Path(output, unit)) for unit in site.units}
+        units = read_units(site, release["id"], Path(output))
         proxy_text = read_text(Path(output, f"{site.node}.proxy.json"))
-    if units[site.web_unit] is None:
+    if site.web_unit not in units:
         raise StepFailed(
             f"The release has no web server. Add gunicorn to {release['requirements']}, or "
             "uvicorn[standard] if your settings have ASGI_APPLICATION. To run another server "
@@ -228,7 +235,7 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
             "the project's Celery app was not found. Set RAFTDJANGO['DEPLOY']['CELERY'] to the "
             "value that you pass to 'celery -A'."
         )
-    files = {str(UNIT_DIRECTORY / unit): text for unit, text in units.items() if text}
+    files = {str(UNIT_DIRECTORY / unit): text for unit, text in units.items()}
     if proxy_text:
         files[str(site.proxy_file)] = proxy_text
     else:
@@ -237,10 +244,26 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
     files[str(site.manage_script)] = MANAGE_SCRIPT.format(
         user=shlex.quote(site.name),
         env_file=shlex.quote(str(site.env_file)),
+        release_assignment=f"{RELEASE_VARIABLE}={release['id']}",
         directory=shlex.quote(str(_project_directory(site, release))),
         python=shlex.quote(str(_python(site, release))),
     )
     return files, report["paths"]
+
+
+def read_units(site: Site, release_id: str, directory: Path) -> dict[str, str]:
+    """Return the units that `raftctl systemd` has written, in the order of their installation."""
+    # Only the services that run the project's code read the environment file.
+    env_file_line = f"\nEnvironmentFile={site.env_file}\n"
+    release_line = f"Environment={RELEASE_VARIABLE}={release_id}\n"
+    units = {}
+    for path in sorted(directory.iterdir()):
+        if path.suffix in {".service", ".socket", ".timer"}:
+            units[path.name] = read_text(path) or ""
+    for unit in units.keys() - {site.raftnode_unit}:
+        units[unit] = units[unit].replace(env_file_line, env_file_line + release_line)
+    # The proxy and the socket are installed before the web server that needs them.
+    return dict(sorted(units.items(), key=lambda item: env_file_line in item[1]))
 
 
 def parse_json(output: str) -> dict[str, Any]:
@@ -341,15 +364,15 @@ def get_release_statuses(site: Site, release: Release) -> dict[str, Any]:
 
 def set_current(site: Site, release_id: str) -> None:
     """Record that a release has started successfully."""
-    history = list(dict.fromkeys([release_id, *_history(site)]))[:RELEASES_KEPT]
-    durable.write_text(site.records / "history", "\n".join(history), mode=0o600)
+    release_ids = list(dict.fromkeys([release_id, *history(site)]))[:HISTORY_LENGTH]
+    durable.write_text(site.records / "history", "\n".join(release_ids), mode=0o600)
     durable.set_link(site.current_link, site.releases / release_id)
 
 
-def _history(site: Site) -> list[str]:
+def history(site: Site) -> list[str]:
     """Return the releases that have been in service, latest first. Release 0.5 kept no list."""
     current = [site.current_link.readlink().name] if site.current_link.is_symlink() else []
-    return current + (read_text(site.records / "history") or "").split()
+    return list(dict.fromkeys(current + (read_text(site.records / "history") or "").split()))
 
 
 def by_importance(site: Site) -> list[str]:
@@ -361,7 +384,7 @@ def by_importance(site: Site) -> list[str]:
     names = [
         path.name for path in site.releases.iterdir() if RELEASE_ID_PATTERN.fullmatch(path.name)
     ]
-    served = [name for name in _history(site) if name in names]
+    served = [name for name in history(site) if name in names]
     return list(dict.fromkeys([*served, *sorted(names, key=rank, reverse=True)]))
 
 

@@ -199,7 +199,7 @@ class Host:
         static_root = self.site.releases / release["id"]
         (static_root / f"{project['version']}.css").touch()
         paths = {"tls": tls, "static_root": str(static_root)}
-        return {**installation, "files": files, "paths": paths}
+        return {**installation, "files": files, "paths": paths, "release": release}
 
     def finish(self, release, build):
         self.write(self.site.records / f"{release['id']}.json", json.dumps(build))

@@ -57,6 +57,7 @@ class DeployRequest:
     """The options of `raftctl deploy`."""
 
     copied_variables: Sequence[str] = ()
+    env_file: str | None = None
     removed_variables: Sequence[str] = ()
     skipped_nodes: Sequence[str] = ()
     left_behind: Sequence[str] = ()
@@ -85,7 +86,8 @@ class _Deployment:
         self._cleanup = cleanup
         self._config = read_config()
         self._nodes = _select_nodes(self._config.nodes, request.skipped_nodes)
-        self._copied = _copy_variables(request.copied_variables)
+        self._copied = environment.read_saved(request.env_file, request.removed_variables)
+        self._copied |= _copy_variables(request.copied_variables)
         self._copied[SERVICE_VARIABLE] = f"{self._config.name}-raftnode"
         self._has_static_files = has_static_files()
         self._missing_certificates: dict[str, list[str]] = {}
@@ -249,12 +251,12 @@ class _Deployment:
         if shared.generated:
             self._console.say(
                 f"Generated {', '.join(shared.generated)}. These secrets exist only in "
-                f"/etc/{name}.env on the machines, so keep a copy of that file in a safe place."
+                f"/etc/{name}.env on the machines, so save a copy with 'raftsite secrets FILE'."
             )
         if self._request.raftnodes_only:
             self._console.say(
-                f"The raftnodes are running. You can now use '{name}-manage' on any machine, for "
-                "example to adopt or restore a database. Then deploy again to start the site."
+                "The raftnodes are running, and are ready for a restore. The next deploy starts "
+                "the site."
             )
             return
         rollout.check_can_switch()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import secrets
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.conf import ENVIRONMENT_VARIABLE
@@ -67,6 +68,19 @@ def parse_env_file(text: str, path: str) -> dict[str, str]:
             variables[match["name"]] = match["quoted"] or match["plain"] or ""
         position = match.end()
     return variables
+
+
+def read_saved(path: str | None, removed: Collection[str]) -> dict[str, str]:
+    """Return the variables for `--env-file`, which may also be a copy of a machine's own file."""
+    if path is None:
+        return {}
+    try:
+        text = Path(path).read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeError) as error:
+        raise OperationAborted(f"{path} cannot be read ({error}). Correct --env-file.") from None
+    ignored = {*PUBLIC_VARIABLES, *removed}
+    variables = parse_env_file(text, path)
+    return {name: value for name, value in variables.items() if name not in ignored}
 
 
 def format_env_file(variables: Mapping[str, str]) -> str:

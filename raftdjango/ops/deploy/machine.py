@@ -161,7 +161,7 @@ def _connection_lost(output: str = "") -> OperationAborted:
     details = f" Its last output was:\n{quote_output(output)}\n" if output.strip() else " "
     return OperationAborted(
         f"The connection to this machine was lost.{details}Check that the machine is running, and "
-        "deploy again."
+        "run the command again."
     )
 
 

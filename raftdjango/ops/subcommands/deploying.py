@@ -40,6 +40,12 @@ class Deploy(Operation):
             "keep it. Can be used multiple times.",
         ),
         Argument(
+            "--env-file",
+            metavar="FILE",
+            help="Copy the variables in a file that 'raftsite secrets' has written to the "
+            "machines. Later deploys keep them.",
+        ),
+        Argument(
             "--unset-env",
             action="append",
             default=[],
@@ -93,20 +99,13 @@ class Deploy(Operation):
     )
 
     def run(self) -> None:
-        if not IS_UNIX:
-            raise OperationAborted("This command requires Linux or macOS. On Windows, use WSL.")
-        if find_spec("cryptography") is None:
-            raise OperationAborted(
-                "This command requires the package cryptography. Install raftdjango with the "
-                "extra 'deploy', or run: pip install cryptography"
-            )
-        if shutil.which("ssh") is None:
-            raise OperationAborted("This command requires 'ssh'. Install the OpenSSH client.")
+        check_can_deploy()
         from raftdjango.ops.deploy.deployment import DeployRequest, deploy
 
         options = self.options
         request = DeployRequest(
             copied_variables=options.copied,
+            env_file=options.env_file,
             removed_variables=options.removed,
             skipped_nodes=options.skipped,
             left_behind=options.left_behind,
@@ -116,3 +115,16 @@ class Deploy(Operation):
             trust_new_hosts=options.yes,
         )
         self.dialog.report(deploy(request, self.dialog))
+
+
+def check_can_deploy() -> None:
+    """Raise `OperationAborted` unless this computer has what a deploy requires."""
+    if not IS_UNIX:
+        raise OperationAborted("This command requires Linux or macOS. On Windows, use WSL.")
+    if find_spec("cryptography") is None:
+        raise OperationAborted(
+            "This command requires the package cryptography. Install raftdjango with the "
+            "extra 'deploy', or run: pip install cryptography"
+        )
+    if shutil.which("ssh") is None:
+        raise OperationAborted("This command requires 'ssh'. Install the OpenSSH client.")

@@ -12,6 +12,7 @@ implement the operations and are grouped by subject:
     history/         history
     missing_rows/    restore --missing-rows
     proxy/           the configuration of Caddy, which `raftctl systemd` writes
+    raftsite/        raftsite
     repair/          verify, resync, reject, vacuum and recover
     restore/         restore, and the choice of a timeline for --as-of
     systemd/         systemd

@@ -8,7 +8,7 @@ invalid or the raftnode is unreachable. Error messages should tell the operator 
 
 from __future__ import annotations
 
-from argparse import SUPPRESS, ArgumentTypeError
+from argparse import ArgumentTypeError
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
@@ -18,7 +18,7 @@ from raftdjango.archive import ArchiveError
 from raftdjango.conf import ENGINE, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.isolation import isolation
-from raftdjango.management.operator_command import OperatorCommand
+from raftdjango.management.operator_command import CommandWithSubcommands
 from raftdjango.management.terminal import Terminal
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.status import Unreachable
@@ -31,22 +31,8 @@ DEFAULT_TIMEOUT_S = 3.0
 TIMEOUT_MAX_S = 3600
 
 
-class Command(OperatorCommand):
+class Command(CommandWithSubcommands):
     help = "Shows the state of the cluster, manages its members, and creates or restores backups."
-
-    _base_arguments: list[tuple[tuple[str, ...], dict[str, Any]]]
-
-    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
-        """Create a parser that accepts Django's standard options before or after the subcommand."""
-        skip_checks = {"action": "store_true", "help": "Skip system checks."}
-        self._base_arguments = [(("--skip-checks",), skip_checks)]
-        return super().create_parser(prog_name, subcommand, **kwargs)
-
-    def add_base_argument(self, parser: CommandParser, *args: str, **kwargs: Any) -> None:
-        """Add one of Django's standard options, and record it for the subcommand parsers."""
-        super().add_base_argument(parser, *args, **kwargs)
-        if "--version" not in args:
-            self._base_arguments.append((args, kwargs))
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add a subparser for each operation."""
@@ -79,9 +65,7 @@ class Command(OperatorCommand):
             metavar="SECONDS",
             help=f"Number of seconds to wait for the raftnode. Defaults to {DEFAULT_TIMEOUT_S:g}.",
         )
-        for names, options in self._base_arguments:
-            # SUPPRESS prevents the default from overwriting a value given before the subcommand.
-            parser.add_argument(*names, **{**options, "default": SUPPRESS})
+        self.repeat_base_arguments(parser)
         return parser
 
     def execute(self, *args: Any, **options: Any) -> str | None:

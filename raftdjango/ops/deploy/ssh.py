@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftdjango.fileio import unsynced
+from raftdjango.fileio.output import command_output
 from raftdjango.ops.deploy.remote.system import quote_output
 from raftdjango.ops.errors import OperationAborted
 
@@ -40,6 +41,8 @@ Include ~/.ssh/config
 Include /etc/ssh/ssh_config
 """
 """Unlike an option on the command line, a configuration file also applies to jump hosts."""
+FAILURE_STATUS = 255
+"""The exit status with which `ssh` reports an error of its own."""
 STATUS_PREFIX = "raftdjango-status:"
 REPORT_STATUS = f"printf '\\n{STATUS_PREFIX}%d\\n' $?"
 
@@ -52,6 +55,20 @@ def destination_arguments(destination: str) -> list[str]:
         host, _, port = host.rpartition(":")
         options = ["-p", port] if port else []
     return [*options, "--", f"{user}{at_sign}{host.strip('[]')}"]
+
+
+def run_attached(destination: str, command: list[str]) -> int:
+    """Log in, run a program with this process's input and output, and return its exit status."""
+    output = command_output()
+    output.flush()
+    # A remote terminal merges the two output streams and alters binary data.
+    is_interactive = os.isatty(0) and output.isatty() and os.isatty(2)
+    terminal_options = ["-oRequestTTY=yes", "-oLogLevel=ERROR"] if is_interactive else []
+    # `ssh` uses the first value that it gets for an option.
+    options = [*terminal_options, "-oEscapeChar=none", *OPTIONS]
+    arguments = ["ssh", *options, *destination_arguments(destination), shlex.join(command)]
+    status = subprocess.call(arguments, stdout=output)  # noqa: S603
+    return FAILURE_STATUS if status < 0 else status
 
 
 class Connection:

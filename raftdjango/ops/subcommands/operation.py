@@ -40,12 +40,12 @@ class Argument:
     """A subcommand's argument. Accepts the same parameters as `ArgumentParser.add_argument()`."""
 
     def __init__(self, name: str, **options: Any) -> None:
-        self._name = name
+        self.name = name
         self._options = options
 
     def add_to(self, parser: ArgumentParser) -> Action:
         """Add this argument to a parser."""
-        return parser.add_argument(self._name, **self._options)
+        return parser.add_argument(self.name, **self._options)
 
 
 YES = Argument("--yes", action="store_true", help="Do not prompt for confirmation.")

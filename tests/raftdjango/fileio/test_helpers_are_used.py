@@ -30,6 +30,7 @@ EXCEPTIONS = {
     "raftdjango/ops/deploy/remote/server.py:lock": "Creates a lock file in /run.",
     "raftdjango/ops/deploy/remote/releases.py:upload": "Each build uploads the archive again.",
     "raftdjango/ops/deploy/remote/releases.py:_delete": "A release without a record is ignored.",
+    "raftdjango/ops/deploy/remote/transfers.py:append": "Writes to a temporary directory.",
     "raftcore/storage/disk_snapshots.py:begin": "`Disk` syncs the file when it is committed.",
     "raftcore/storage/disk_snapshots.py:adopt": "`Disk` syncs the file when it is committed.",
     "raftcore/storage/segment_folder.py:take": "Creates a lock file.",

@@ -6,12 +6,17 @@ import json
 import re
 import shlex
 import shutil
+import sys
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from django.core.management import CommandError
 
 from raftdjango.archive import open_archive
+from raftdjango.ops.raftsite import importing
+from tests.raftdjango.ops.raftsite import machines
 from tests.support.harness import ROOT, Cluster
 from tests.support.waiting import wait_until
 
@@ -124,7 +129,7 @@ def test_a_site_is_moved_to_three_nodes_and_then_recovered(tmp_path: Path) -> No
     with new_site(tmp_path / "production", 3) as site:
         site.start()
         site.settle()
-        site.raftctl("n1", *command("deploy", "restore /", backup))
+        site.raftctl("n1", *command("backups", "restore /", backup))
         run(site, CHECK, "n3")
         verified = site.raftctl("n1", *command("healing", "verify -"), "--json")
         assert json.loads(verified).keys() == site.databases.keys()
@@ -180,4 +185,26 @@ def test_restore_points_before_and_after_the_extra_databases_were_added(tmp_path
     with new_site(tmp_path / "restored", ARCHIVE=str(archive)) as site:
         site.raftctl("n1", *command("disaster-recovery", "restore --all"), "--yes")
         site.start()
+        run(site, CHECK)
+
+
+@pytest.mark.needs("ssh")
+def test_a_downloaded_backup_is_imported_over_ssh(tmp_path: Path, monkeypatch, capfd) -> None:
+    for name in ("backed_up_aliases", "replicated_aliases"):
+        monkeypatch.setattr(importing, name, lambda: ["default", "files"])
+    backup = tmp_path / "backup"
+    with new_site(tmp_path / "site") as site, ExitStack() as cleanup:
+        site.start_and_migrate()
+        run(site, f"{ADD_USER}; {UPLOAD}")
+        (host,) = machines.start_hosts(tmp_path, monkeypatch, cleanup, count=1)
+        host.server.environment |= site.environment("n1") | {
+            "PATH": host.server.environment["PATH"]
+        }
+        host.on_manage(f'cd "{ROOT}"; exec "{sys.executable}" -m django "$@"')
+        machines.run("backup", backup)
+        run(site, DELETE)
+        with pytest.raises(CommandError, match="did not complete"):
+            machines.run("import", backup, "--replace")
+        assert "Pass --yes" in capfd.readouterr().out
+        machines.run("import", backup, "--replace", "--yes")
         run(site, CHECK)

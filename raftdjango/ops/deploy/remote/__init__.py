@@ -10,6 +10,9 @@ site.py           the site's settings, and where its files are on a machine
 system.py         running programs, reading files and reporting progress
 durable.py        writing and deleting files so that the change survives a power failure
 survey.py         the state of the machine and its network; changes nothing
+inspection.py     the services, releases and logs, for `raftsite`
+commands.py       runs the installed release's management commands, for `raftsite`
+transfers.py      temporary directories for the backups that `raftsite` uploads and downloads
 ports.py          whether the ports for visitors are free, and temporary listeners on them
 network.py        where a domain or an address leads
 installed.py      the code that the installed units run, and whether a path has data

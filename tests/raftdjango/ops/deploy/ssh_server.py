@@ -1,5 +1,6 @@
 """An SSH server in this process, which runs commands locally and can be its own jump host."""
 
+import os
 import socket
 import subprocess
 import threading
@@ -7,17 +8,40 @@ from contextlib import suppress
 
 import paramiko
 
+from tests.support.needs import find
+
+
+def configure_client(tmp_path, monkeypatch):
+    """Give `ssh` a configuration of its own, and return its directory, which is on `PATH`."""
+    directory = tmp_path / ".ssh"
+    directory.mkdir()
+    (directory / "config").write_text(
+        f"BatchMode yes\nIdentityAgent none\nIdentityFile {directory}/key\n"
+        f"UserKnownHostsFile {directory}/known_hosts\nInclude {directory}/*.conf\n"
+    )
+    (directory / "config").chmod(0o600)
+    # ssh ignores HOME when it looks for its default configuration.
+    wrapper = directory / "ssh"
+    wrapper.write_text(f'#!/bin/sh\nexec {find("ssh")} -F {directory}/config "$@"\n')
+    wrapper.chmod(0o700)
+    monkeypatch.setenv("PATH", str(directory), prepend=os.pathsep)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    return directory
+
 
 class Server:
     def __init__(self, user_key):
         self.user_key = user_key
         self.host_key = paramiko.ECDSAKey.generate()
         self.forced_command = None
+        self.greeting = b"A login script prints this without a newline."
+        self.environment = None
         self.commands = []
         self.processes = []
         self._transports = []
         self._threads = []
         self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.port = self._listener.getsockname()[1]
         self._acceptor = self.spawn(self._accept)
 
@@ -60,11 +84,11 @@ class Server:
         self.commands.append(command)
         command = ["sh", "-c", self.forced_command or command]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        with subprocess.Popen(command, bufsize=0, **pipes) as process:
+        with subprocess.Popen(command, bufsize=0, env=self.environment, **pipes) as process:
             self.processes.append(process)
             self.spawn(self._forward_input, channel, process)
             with suppress(OSError, EOFError):
-                channel.sendall(b"A login script prints this without a newline.")
+                channel.sendall(self.greeting)
                 while data := process.stdout.read(65536):
                     channel.sendall(data)
                 channel.send_exit_status(process.wait())

@@ -58,3 +58,13 @@ def test_conflict_is_resolved_by_copying_the_variable():
     with pytest.raises(OperationAborted, match=r"on n1 and n2.*--env A"):
         merge(installed, copied={}, removed=())
     assert merge(installed, copied={"A": "3"}, removed=()).variables["A"] == "3"
+
+
+def test_new_machines_get_the_variables_of_a_saved_file(new_fleet, tmp_path):
+    file = tmp_path / "saved.env"
+    file.write_text("RAFTDJANGO_NODE_ID=n9\r\nSECRET_KEY=saved-key\r\nUNUSED=1\r\n")
+    fleet = new_fleet(1)
+    fleet.deploy(1, env_file=str(file), removed_variables=["UNUSED"])
+    lines = fleet.hosts["n1"].site.env_file.read_text().splitlines()
+    assert {"RAFTDJANGO_NODE_ID=n1", "SECRET_KEY=saved-key"} <= set(lines)
+    assert "UNUSED=1" not in lines

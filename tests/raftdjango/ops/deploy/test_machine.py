@@ -1,6 +1,5 @@
 """Logins with the real `ssh`, and remote calls through it."""
 
-import os
 import shlex
 import subprocess
 import sys
@@ -16,8 +15,7 @@ from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.machine import Machine
 from raftdjango.ops.deploy.remote import provisioning
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.ops.deploy.ssh_server import Server
-from tests.support.needs import find
+from tests.raftdjango.ops.deploy.ssh_server import Server, configure_client
 from tests.support.waiting import TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.needs("ssh")
@@ -25,20 +23,7 @@ pytestmark = pytest.mark.needs("ssh")
 
 @pytest.fixture
 def ssh_directory(tmp_path, monkeypatch):
-    directory = tmp_path / ".ssh"
-    directory.mkdir()
-    (directory / "config").write_text(
-        f"BatchMode yes\nIdentityAgent none\nIdentityFile {directory}/key\n"
-        f"UserKnownHostsFile {directory}/known_hosts\nInclude {directory}/*.conf\n"
-    )
-    (directory / "config").chmod(0o600)
-    # ssh ignores HOME when it looks for its default configuration.
-    wrapper = directory / "ssh"
-    wrapper.write_text(f'#!/bin/sh\nexec {find("ssh")} -F {directory}/config "$@"\n')
-    wrapper.chmod(0o700)
-    monkeypatch.setenv("PATH", str(directory), prepend=os.pathsep)
-    monkeypatch.setenv("HOME", str(tmp_path))
-    return directory
+    return configure_client(tmp_path, monkeypatch)
 
 
 @pytest.fixture

@@ -1,0 +1,212 @@
+"""`manage.py raftsite`: operate a deployed site from the developer's computer.
+
+This module parses the arguments. The subcommands are implemented in `raftdjango.ops.raftsite`.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from argparse import REMAINDER, ArgumentTypeError, Namespace
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from django.core.management.base import CommandError, CommandParser
+
+from raftdjango.fileio.output import command_output
+from raftdjango.management.commands import raftctl
+from raftdjango.management.operator_command import CommandWithSubcommands
+from raftdjango.management.terminal import Terminal
+from raftdjango.ops.deploy.config import read_config
+from raftdjango.ops.deploy.console import Console
+from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.ops.subcommands.backups import EXCLUDE, TIME_EXAMPLES
+from raftdjango.ops.subcommands.deploying import Deploy, check_can_deploy
+from raftdjango.ops.subcommands.operation import Argument
+from raftdjango.ops.subcommands.restoring import HOLD_TASKS
+
+if TYPE_CHECKING:
+    from raftdjango.ops.raftsite.session import Session
+
+EXIT_INTERRUPTED = 130
+LOCAL_OPTIONS = ("--settings", "--pythonpath")
+
+
+def _line_count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise ArgumentTypeError(f"The value must be a whole number of at least 1, not {text}.")
+    return int(text)
+
+
+def _deploy_arguments(*names: str) -> list[Argument]:
+    by_name = {argument.name: argument for argument in Deploy.arguments}
+    return [by_name[name] for name in names]
+
+
+NODE = Argument("--node", help="Use only this machine.")
+SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
+    "status": ("Show the cluster's health, and each machine's release and problems.", [NODE]),
+    "logs": (
+        "Show the logs of all machines, merged by time.",
+        [
+            Argument("--follow", action="store_true", help="Keep showing new entries."),
+            Argument("--since", metavar="TIME", help=f"Start at a time such as {TIME_EXAMPLES}."),
+            Argument(
+                "--lines",
+                type=_line_count,
+                help="Show only this many of the latest entries. Defaults to 100 without --since.",
+            ),
+            Argument(
+                "--service",
+                action="append",
+                default=[],
+                help="Show only this service, such as web or celery. Can be used multiple times.",
+            ),
+            NODE,
+        ],
+    ),
+    "manage": (
+        "Run a management command on one machine.",
+        [NODE, Argument("command", nargs=REMAINDER, help="The command and its arguments.")],
+    ),
+    "releases": ("List the releases that the machines have retained.", [NODE]),
+    "import": (
+        "Import a backup with its uploads, and deploy the site if it is new.",
+        [
+            Argument("directory", type=Path, help="Directory that contains the backup."),
+            Argument(
+                "--replace",
+                action="store_true",
+                help="Replace the data of a site that has already been started.",
+            ),
+            EXCLUDE,
+            HOLD_TASKS,
+            *_deploy_arguments("--env", "--env-file", "--skip", "--allow-downtime", "--yes"),
+        ],
+    ),
+    "backup": (
+        "Download a backup of all databases, including the uploads in them.",
+        [Argument("directory", type=Path, help="Directory to create."), NODE],
+    ),
+    "secrets": (
+        "Save the site's secrets and other variables in a private file.",
+        [Argument("file", type=Path, help="File to create."), NODE],
+    ),
+}
+
+
+class Command(CommandWithSubcommands):
+    help = "Operates a site that was installed with 'raftctl deploy', over SSH."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Add a parser for each subcommand."""
+        # The options of a remote command must not be mistaken for abbreviations of ours.
+        parser.allow_abbrev = False
+        subparsers = parser.add_subparsers(dest="subcommand", required=True, metavar="subcommand")
+        for name, (text, arguments) in SUBCOMMANDS.items():
+            subparser = subparsers.add_parser(name, help=text, description=text, allow_abbrev=False)
+            for argument in arguments:
+                argument.add_to(subparser)
+            self.repeat_base_arguments(subparser)
+
+    def check(self, *args: Any, **kwargs: Any) -> None:
+        """Skip the system checks, which need the machines' secrets and files."""
+
+    def handle(self, **options: Any) -> None:
+        """Run the subcommand, and map its exceptions to exit statuses."""
+        output = command_output()
+        if isinstance(output, io.TextIOWrapper):
+            output.reconfigure(line_buffering=True)  # For `logs --follow | grep`.
+        terminal = Terminal(self, wants_json=False, assume_yes=bool(options.get("yes")))
+        console = Console(terminal)
+        try:
+            check_can_deploy()
+            from raftdjango.ops.raftsite.session import Session
+
+            with ExitStack() as cleanup:
+                session = Session(read_config(), console, cleanup, options.get("node"))
+                _run(session, terminal, Namespace(**options))
+        except UsageError as error:
+            message = console.redact(str(error))
+            raise CommandError(message, returncode=raftctl.EXIT_NOT_ATTEMPTED) from None
+        except OperationAborted as error:
+            raise CommandError(console.redact(str(error))) from None
+        except BrokenPipeError:
+            # A reader such as `head` has exited. Python would fail again when it flushes the rest.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), output.fileno())
+            sys.exit(raftctl.EXIT_FAILED)
+        except OSError as error:
+            raise CommandError(f"The command failed on your computer: {error}.") from None
+        except KeyboardInterrupt:
+            if options["subcommand"] in {"manage", "import"}:
+                console.warn("Interrupted. The command may still be running on the machine.")
+            sys.exit(EXIT_INTERRUPTED)
+
+
+def _run(session: Session, terminal: Terminal, options: Namespace) -> None:
+    # These modules cannot be imported on Windows.
+    from raftdjango.ops.raftsite import downloads, logs, manage, status
+
+    match options.subcommand:
+        case "status":
+            status.show_status(session)
+        case "releases":
+            status.show_releases(session)
+        case "logs":
+            logs.show_logs(
+                session,
+                services=options.service,
+                since=options.since,
+                lines=options.lines,
+                follow=options.follow,
+            )
+        case "manage":
+            arguments = _remote_arguments(options.command)
+            machine = session.choose(session.machines())
+            if exit_status := manage.run_on(session, machine, arguments):
+                sys.exit(exit_status)
+        case "backup":
+            downloads.download_backup(session, options.directory)
+        case "secrets":
+            downloads.export_secrets(session, options.file)
+        case "import":
+            _import(session, terminal, options)
+
+
+def _remote_arguments(words: list[str]) -> list[str]:
+    """Remove the options that Django has applied on this computer, which end at `--`."""
+    arguments: list[str] = []
+    remaining = iter(words)
+    for word in remaining:
+        if word == "--":
+            arguments += [word, *remaining] if arguments else remaining
+        elif word in LOCAL_OPTIONS:
+            next(remaining, None)
+        elif word.partition("=")[0] not in LOCAL_OPTIONS:
+            arguments.append(word)
+    if not arguments:
+        raise UsageError("Specify the command to run, as in: raftsite manage createsuperuser")
+    return arguments
+
+
+def _import(session: Session, terminal: Terminal, options: Namespace) -> None:
+    from raftdjango.ops.deploy.deployment import DeployRequest
+    from raftdjango.ops.raftsite.importing import ImportRequest, import_backup
+
+    request = ImportRequest(
+        directory=options.directory,
+        deploy=DeployRequest(
+            copied_variables=options.copied,
+            env_file=options.env_file,
+            skipped_nodes=options.skipped,
+            allow_downtime=options.allow_downtime,
+            trust_new_hosts=options.yes,
+        ),
+        excluded_aliases=options.exclude,
+        may_replace=options.replace,
+        hold_tasks=options.hold_tasks,
+        assume_yes=options.yes,
+    )
+    import_backup(session, request, terminal)

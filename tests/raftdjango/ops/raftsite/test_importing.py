@@ -1,0 +1,95 @@
+import json
+import sqlite3
+from contextlib import closing
+
+import pytest
+from django.core.management import CommandError
+
+from raftdjango.ops.raftsite import importing
+from tests.raftdjango.ops.raftsite.machines import run
+
+pytestmark = pytest.mark.needs("ssh")
+
+MIGRATIONS = [["shop", "0001"], ["shop", "0002"]]
+
+
+@pytest.fixture
+def backup(tmp_path, monkeypatch):
+    monkeypatch.setattr(importing, "backed_up_aliases", lambda: ["default"])
+    directory = tmp_path / "backup"
+    directory.mkdir()
+    execute(directory, "CREATE TABLE django_migrations (app, name)")
+    for migration in [*MIGRATIONS, ["debug_toolbar", "0001"]]:
+        execute(directory, "INSERT INTO django_migrations VALUES (?, ?)", migration)
+    return directory
+
+
+def execute(backup, *statement):
+    with closing(sqlite3.connect(backup / "default.sqlite3")) as database, database:
+        database.execute(*statement)
+
+
+@pytest.fixture(autouse=True)
+def site(hosts, monkeypatch):
+    migrations = json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
+    hosts[0].on_manage(f"[ $1 = shell ] && echo '{migrations}' || echo $2 $(ls $3) $6")
+
+    def deploy(request, dialog):
+        dialog.say("raftnodes" if request.raftnodes_only else "deploy")
+
+    monkeypatch.setattr(importing, "deploy", deploy)
+
+
+def steps(capfd):
+    return [line for line in capfd.readouterr().out.splitlines() if line.islower()]
+
+
+def test_a_new_site_starts_only_after_a_successful_restore(hosts, backup, capfd):
+    hosts[1].go_down()
+    (hosts[0].root / "units/shop-web.service").unlink()
+    run("import", backup, "--skip=n2")
+    assert steps(capfd) == ["raftnodes", "restore default.sqlite3", "deploy"]
+    hosts[0].on_manage("exit 1")
+    with pytest.raises(CommandError, match="did not complete"):
+        run("import", backup, "--skip=n2")
+    assert steps(capfd) == ["raftnodes"]
+    assert not hosts[0].transfers()
+
+
+def test_a_started_site_is_replaced_only_on_request(hosts, backup, capfd):
+    with pytest.raises(CommandError, match="add: --replace"):
+        run("import", backup, "--yes")
+    run("import", backup, "--yes", "--replace")
+    assert steps(capfd) == ["restore default.sqlite3 --yes"]
+    for host in hosts:
+        restarted = (host.root / "systemctl").read_text()
+        assert restarted == "try-restart shop-web.service shop-celery.service\n"
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        ("DELETE FROM django_migrations WHERE name = '0002'", "code needs: shop.0002"),
+        ("INSERT INTO django_migrations VALUES ('shop', '0003')", "not applied: shop.0003"),
+    ],
+)
+def test_running_code_never_gets_another_schema(backup, capfd, change, error):
+    execute(backup, change)
+    with pytest.raises(CommandError, match=error):
+        run("import", backup, "--yes", "--replace", "--skip=n2")
+    assert steps(capfd) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "error"),
+    [
+        ("default.sqlite3", "cannot be read as a SQLite database"),
+        ("default.sqlite3-wal", "is still in default.sqlite3-wal"),
+        ("photos.sqlite3", "no replicated database called photos"),
+    ],
+)
+def test_an_unusable_backup_is_rejected_before_any_login(hosts, backup, name, error):
+    (backup / name).write_text("Some text. " * 20)
+    with pytest.raises(CommandError, match=error):
+        run("import", backup)
+    assert not hosts[0].server.commands

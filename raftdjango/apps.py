@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from contextlib import suppress
 from typing import Any
 
@@ -48,6 +50,11 @@ class RaftDjangoConfig(AppConfig):
 
         start_if_testing()
         patch_django()
+        # A project with another broker may not have installed the app `raftdjango.celery`.
+        if "NOTIFY_SOCKET" in os.environ and "celery" in sys.modules:
+            from raftdjango.celery.unit_status import connect_signals
+
+            connect_signals()
         # Django would import the SQL compiler at the first query, possibly under the write lock.
         # If this version of Django is missing a name that it needs, a system check reports that.
         with suppress(ImportError, AttributeError):

@@ -29,6 +29,7 @@ from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler
 
 from raftdjango.backends.sqlite3.tracing import untraced
+from raftdjango.celery import unit_status
 from raftdjango.celery.due_times import DueEntry
 from raftdjango.celery.maintenance import maintenance
 from raftdjango.celery.models import Message
@@ -136,9 +137,11 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             self._maintain_subscriptions()
             if not self._acquire_or_renew_lock():
                 self._sender.record()
+                unit_status.report(unit_status.STANDBY)
                 return TICK_INTERVAL_S
             has_more_due = self._write_due_tasks()
             sent_count = self._deliver()
+            unit_status.report(unit_status.ACTIVE)
             if sent_count or has_more_due:
                 return 0.0
             failure_duration_s = self._sender.failure_duration_s()
@@ -158,6 +161,7 @@ class Scheduler(DatabaseScheduler):  # type: ignore[misc]
             )
         except Error as error:
             logger.warning("This scheduler cannot send tasks right now and will retry: %s", error)
+            unit_status.report_failure(error)
             close_old_connections()
         return RETRY_DELAY_S
 

@@ -45,6 +45,11 @@ EXPECTED = {
         "an smtp:// or smtps:// URL without the password, which is read from the environment "
         'variable EMAIL_HOST_PASSWORD, as in mail="smtp://user@mail.example.com:587"'
     ),
+    "jobs": (
+        "a dictionary, as in "
+        'jobs={"report": {"schedule": "30 2 * * *", "command": "manage.py report"}}'
+    ),
+    "processes": 'a dictionary, as in processes={"chat": "manage.py runworker chat"}',
     "ssh_user": 'a user name, as in ssh_user="admin"',
     "data_dir": 'an absolute path, as in data_dir="/var/lib/mysite"',
 }

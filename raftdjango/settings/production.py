@@ -57,6 +57,8 @@ def configure_production(
     balancer: str | Sequence[str] | None = None,
     https: bool = True,
     proxy: bool = True,
+    jobs: Mapping[str, Mapping[str, str]] | None = None,
+    processes: Mapping[str, str] | None = None,
 ) -> None:
     """Turn a project's settings into the settings of a cluster in production.
 
@@ -65,6 +67,8 @@ def configure_production(
     _check_replicated(settings)
     settings["DEBUG"] = False
     _use_site(settings, name, ssh_user)
+    _add_entries(settings, "jobs", jobs)
+    _add_entries(settings, "processes", processes)
     _use_machines(settings, name, machines)
     _read_secrets(settings)
     hosts = _host_names(domain)
@@ -112,6 +116,15 @@ def _use_site(settings: Namespace, name: object, ssh_user: object) -> None:
         if not isinstance(ssh_user, str) or not re.fullmatch(r"\w[\w.-]*", ssh_user):
             reject("ssh_user")
         deploy["SSH_USER"] = ssh_user
+
+
+def _add_entries(settings: Namespace, argument: str, entries: object) -> None:
+    if entries is None:
+        return
+    if not isinstance(entries, Mapping):
+        reject(argument)
+    deploy = settings["RAFTDJANGO"]["DEPLOY"]
+    deploy[argument.upper()] = {**deploy.get(argument.upper(), {}), **entries}
 
 
 def _use_machines(settings: Namespace, name: str, machines: object) -> None:

@@ -36,6 +36,7 @@ from django.db import Error, connections, transaction
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.backends.sqlite3.tracing import untraced
+from raftdjango.celery import unit_status
 from raftdjango.celery.broker import notices, poison_check, queues
 from raftdjango.celery.broker.leases import Leases
 from raftdjango.celery.broker.poison_check import PoisonCheck
@@ -230,7 +231,7 @@ class Holder:
             self._work_available.clear()
             try:
                 with _fork_lock:
-                    has_written = self.step()
+                    has_written = self._step_and_report()
                     idle_s = 0.0 if has_written else self._idle_time_s()
             except Exception as error:
                 if not has_warned:
@@ -250,6 +251,18 @@ class Holder:
                 POLL_INTERVAL_S_MIN if has_written else min(1.5 * poll_interval_s, POLL_INTERVAL_S)
             )
             sleep_s = self._pause_if_idle(idle_s, poll_interval_s)
+
+    def _step_and_report(self) -> bool:
+        """Call `step()`, and tell systemd whether the worker can take tasks."""
+        if self.gate is None or not self.queues:
+            return self.step()
+        try:
+            has_written = self.step()
+        except Exception as error:
+            unit_status.report_failure(error)
+            raise
+        unit_status.report(unit_status.TAKING_TASKS)
+        return has_written
 
     def _pause_if_idle(self, idle_s: float, poll_interval_s: float) -> float:
         """Ignore wake-ups briefly if the holder is idle. Return how long to wait for a wake-up.

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
+from django.utils import timezone
 
 from raftdjango.locks import lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, Job, JobNotRun
+from raftdjango.ops.cron.schedule import Schedule
 
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser
@@ -39,9 +41,15 @@ class Command(BaseCommand):
             required=True,
             help="The name of the job. It must be the same on every machine.",
         )
-        parser.add_argument(
+        timing = parser.add_mutually_exclusive_group(required=True)
+        timing.add_argument(
+            "--schedule",
+            type=_parse_schedule,
+            help="The job's schedule in cron's syntax and in TIME_ZONE, such as '30 2 * * *'. The "
+            "program runs unless it has already been started for the most recent scheduled time.",
+        )
+        timing.add_argument(
             "--every",
-            required=True,
             type=_parse_interval,
             metavar="INTERVAL",
             help="The shortest interval between two scheduled runs, such as 5m, 1h or 1d.",
@@ -61,6 +69,9 @@ class Command(BaseCommand):
                 returncode=EXIT_NOT_FOUND,
             )
         _check_database()
+        if schedule := options["schedule"]:
+            started_at = schedule.last_due(started_at, timezone.get_default_timezone())
+            every = UNIT_SECONDS["m"]
         job = Job(name, every, warn=self.stderr.write)
         try:
             status = job.run_once(started_at, lambda: self._run(command))
@@ -87,6 +98,13 @@ def _parse_interval(text: str) -> int:
             f"{text!r} is not a valid interval. Use a value such as 30s, 5m, 1h or 7d."
         )
     return int(match[1]) * UNIT_SECONDS[match[2]]
+
+
+def _parse_schedule(text: str) -> Schedule:
+    try:
+        return Schedule.parse(text)
+    except ValueError as error:
+        raise ArgumentTypeError(str(error)) from None
 
 
 def _check_database() -> None:

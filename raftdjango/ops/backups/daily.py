@@ -19,9 +19,12 @@ from __future__ import annotations
 import logging
 import os
 import sqlite3
+from contextlib import suppress
 from datetime import UTC, datetime
+from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING
+from uuid import uuid4
 
 from django.utils import timezone
 
@@ -88,6 +91,23 @@ def check_writable(destination: Path | StorageLocation) -> None:
             f"{destination} is not a directory that the current user can write to. Create or "
             "mount the directory, and give the site's user write access to it."
         )
+
+
+def check_accepts_file(setting: str, where: str | Path) -> None:
+    """Write, read and delete a small file. Raise `OperationAborted` if it cannot be stored."""
+    try:
+        location = open_location(where)
+        name = location.save(f".deploy-{uuid4().hex}", BytesIO(b"This file can be deleted.\n"))
+        try:
+            location.read(name)
+        finally:
+            with suppress(LocationError):  # A bucket may deny deletions to protect the backups.
+                location.delete(name)
+    except LocationError as error:
+        raise OperationAborted(
+            f"The location of RAFTDJANGO[{setting!r}] does not accept a file. {error} Check that "
+            "the location exists, and that the site has permission to write and read there."
+        ) from None
 
 
 def local_series(writer: Writer) -> str:

@@ -6,6 +6,7 @@ This requires two separate mechanisms:
   a short job may release it before cron has even started the job on the next machine. Two starts
   belong to the same scheduled run if they are less than half the job's interval apart. Each machine
   records the start time with the same clock that its cron uses, so clock skew cancels out.
+  If the schedule is known, the due time takes the place of the start time.
 * A named lock prevents successive runs from overlapping.
 
 The claim is committed before the job starts and is never withdrawn. Each scheduled run is therefore

@@ -6,6 +6,7 @@ of an interrupted deploy are all the same command.
 
 deployment.py     the steps of a deploy, in order; start reading here
 config.py         reads and validates `RAFTDJANGO["DEPLOY"]`
+declared.py       validates the jobs and processes in that setting
 source.py         packs the files of the Git checkout
 ssh.py            runs commands on a machine through the system's `ssh`
 machine.py        calls the functions of `remote/` on a machine
@@ -17,6 +18,7 @@ staging.py        builds the release on every machine, beside the running one
 live_data.py      compares where the installed code and the release store data
 tls.py            decides which node certificates to issue
 rollout.py        starts the raftnodes, migrates, and switches one machine at a time
+background.py     checks that backups can be stored, and that Celery works
 cluster.py        decides from the cluster's status whether a step is safe
 console.py        shows each machine's progress and errors, without secrets
 remote/           the code that runs on the machines

@@ -21,7 +21,14 @@ from raftdjango.checks.middleware import find_middleware
 from raftdjango.checks.validators import NAME_PATTERN, Validator, is_loopback, url_problem
 from raftdjango.conf import is_shard, replicated_aliases
 from raftdjango.middleware import HealthCheckMiddleware
-from raftdjango.ops.deploy.remote.site import HTTP_PORT, HTTPS_PORT, STATIC_LINKS, Site
+from raftdjango.ops.deploy.declared import check_jobs_and_processes, is_job
+from raftdjango.ops.deploy.remote.site import (
+    HTTP_PORT,
+    HTTPS_PORT,
+    STATIC_LINKS,
+    STOP_TIMEOUT_S,
+    Site,
+)
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.settings.proxy import DOMAIN_PATTERN
 from raftdjango.shards.databases import KEYS_ALIAS
@@ -73,6 +80,21 @@ VALIDATORS = {
     ),
     "WEB": Validator(_is_text, "a command line"),
     "CELERY": Validator(_is_text, "the value for 'celery -A'"),
+    "JOBS": Validator(
+        lambda value: isinstance(value, dict) and all(map(is_job, value.values())),
+        'a dictionary such as {"report": {"schedule": "0 2 * * *", "command": "manage.py report"}}',
+    ),
+    "PROCESSES": Validator(
+        lambda value: isinstance(value, dict) and all(map(_is_text, value.values())),
+        'a dictionary such as {"chat": "manage.py runworker chat"}',
+    ),
+    "EXTERNAL": Validator(
+        _is_list_of(_matches(r"worker|beat|queue:.+")),
+        'a list whose items are "worker", "beat" or "queue:NAME"',
+    ),
+    "STOP_TIMEOUT_S": Validator(
+        _is_integer_between(10, 86400), "a whole number of seconds from 10 to 86400"
+    ),
     "PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
     "PROXY_PORT": Validator(_is_integer_between(1024, 65535), "a port number from 1024 to 65535"),
     "DOMAINS": Validator(
@@ -114,6 +136,10 @@ class Config:
     packages: list[str] = field(default_factory=list)
     web: str = ""
     celery: str = ""
+    jobs: dict[str, dict[str, str]] = field(default_factory=dict)
+    processes: dict[str, str] = field(default_factory=dict)
+    external: list[str] = field(default_factory=list)
+    stop_timeout_s: int = STOP_TIMEOUT_S
     port: int = 8000
     proxy_port: int = 7002
     domains: list[str] = field(default_factory=list)
@@ -192,6 +218,7 @@ class Config:
             web_port=self.port,
             drain_s=self.drain_s,
             timeout_s=self.timeout_s,
+            stop_timeout_s=self.stop_timeout_s,
             check_path=self.check_path,
             check_headers=_visitor_headers(),
             acme_url=self.acme_url,
@@ -268,6 +295,7 @@ def read_deploy_setting() -> dict[str, Any]:
             raise OperationAborted(f"RAFTDJANGO['DEPLOY'] has an unknown key: {key!r}. {hint}")
         if not VALIDATORS[key].is_valid(value):
             raise OperationAborted(f"DEPLOY[{key!r}] must be {VALIDATORS[key].hint}.")
+    check_jobs_and_processes(values)
     return values
 
 

@@ -23,6 +23,7 @@ from django.conf import ENVIRONMENT_VARIABLE
 from raftdjango import __version__
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
 from raftdjango.ops.deploy import (
+    background,
     domains,
     environment,
     live_data,
@@ -178,6 +179,9 @@ class _Deployment:
         staging.stage(
             machines, release_by_node, installations, config=self._config, console=self._console
         )
+        # A restore only has to read the backups.
+        if not self._request.raftnodes_only:
+            background.check_backup_locations(machines, release_by_node, installations)
         return changes
 
     def _connect(self) -> list[Machine]:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS
 
-from raftdjango.ops.deploy import cluster
+from raftdjango.ops.deploy import background, cluster
 from raftdjango.ops.deploy.console import errors_of, on_each
 from raftdjango.ops.deploy.remote import (
     acme,
@@ -394,6 +394,7 @@ class Rollout:
                 )
 
         on_each(self.machines, check)
+        background.verify_celery(self.machines)
         statuses = on_each(self.machines[:1], self._statuses)[self.machines[0].node]
         for summary in dict.fromkeys(status["health"]["summary"] for status in statuses.values()):
             self.console.say(summary)

@@ -153,6 +153,7 @@ class Systemd(Operation):
             {
                 "files": [str(path) for path in paths],
                 "notes": project.notes,
+                "problems": project.problems,
                 "is_worker_missing": is_worker_missing(project),
                 "paths": required_paths(project),
             }
@@ -166,8 +167,7 @@ def _format_installation(project: Project, directory: Path, paths: list[Path]) -
     source = shlex.quote(str(directory))
     data_directories = shlex.join(map(str, project.data_directories))
     unit_files = f"{source}/{project.name}-*.service"
-    if project.backup_command:
-        unit_files += f" {source}/{project.name}-backup.timer"
+    unit_files += "".join(f" {source}/{path.name}" for path in paths if path.suffix == ".timer")
     private_files = {f"{node}.env": installed_env_file(project)}
     if project.proxy:
         unit_files += f" {source}/{project.name}-web.socket"
@@ -186,6 +186,7 @@ def _format_installation(project: Project, directory: Path, paths: list[Path]) -
         [
             f"Created these files in {directory}: {', '.join(path.name for path in paths)}.",
             *project.notes,
+            *project.problems,
             f"Run the following commands as root on each machine, replacing {node} with that "
             "machine's node id:",
             *(f"    {command}" for command in commands),

@@ -19,6 +19,7 @@ from raftdjango.ops.backups.backup import check_not_diverged
 from raftdjango.ops.backups.daily import (
     back_up_site,
     backups_of_other_series,
+    check_accepts_file,
     check_writable,
     local_series,
     open_destination,
@@ -92,11 +93,33 @@ class AutoBackup(Operation):
             action="store_true",
             help="Make a backup even if another backup was started in the last ten minutes.",
         ),
+        Argument(
+            "--test",
+            action="store_true",
+            help="Only check that the BACKUPS and ARCHIVE locations accept a file.",
+        ),
     )
     unsupported_options = (DATABASE_OPTION,)
     interrupt_message = "Some databases may not have been backed up."
 
     def run(self) -> None:
+        if self.options.test:
+            self._test_locations()
+        else:
+            self._back_up()
+
+    def _test_locations(self) -> None:
+        settings = get_settings()
+        locations = {"BACKUPS": settings.backups, "ARCHIVE": settings.archive}
+        tested = {key: where for key, where in locations.items() if where}
+        if not tested:
+            raise OperationAborted("There is nothing to test. Set RAFTDJANGO['BACKUPS'] first.")
+        for key, where in tested.items():
+            check_accepts_file(key, where)
+            self.dialog.say(f"The {key} location accepts files.")
+        self.dialog.report({"tested": list(tested)})
+
+    def _back_up(self) -> None:
         started_at = wall_time()
         settings = get_settings()
         if not settings.backups:

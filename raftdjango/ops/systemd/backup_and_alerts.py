@@ -65,17 +65,19 @@ WantedBy=timers.target
 """
 
 
-def render_backup_and_alert_units(
-    project: Project, env_file: str, protection: str
-) -> dict[str, str]:
-    """Return the units that the project's settings call for, by file name."""
-    name = project.name
-    process = PROCESS_TEMPLATE.format(
+def process_directives(project: Project, env_file: str, protection: str) -> str:
+    """Return the directives that run a command as the site's user, in a sandbox."""
+    return PROCESS_TEMPLATE.format(
         user=project.user,
         directory=escape_line_value(str(project.directory)),
         env_file=env_file,
         protection=protection,
     )
+
+
+def render_backup_and_alert_units(project: Project, process: str) -> dict[str, str]:
+    """Return the units that the project's settings call for, by file name."""
+    name = project.name
     units = {}
     if project.alerts_command:
         units[f"{name}-alerts.service"] = ALERTS_TEMPLATE.format(

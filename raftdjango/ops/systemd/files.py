@@ -8,9 +8,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import DRAIN_DIR_VARIABLE, NODE_ID_VARIABLE
 from raftdjango.fileio import durable
+from raftdjango.ops.deploy.remote.site import ownership_line
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.systemd import proxy_units
-from raftdjango.ops.systemd.backup_and_alerts import render_backup_and_alert_units
+from raftdjango.ops.systemd.backup_and_alerts import (
+    process_directives,
+    render_backup_and_alert_units,
+)
+from raftdjango.ops.systemd.celery_needs import is_worker_command
+from raftdjango.ops.systemd.job_units import render_job_units, search_path_directive
 from raftdjango.ops.systemd.quoting import (
     escape_line_value,
     format_assignment,
@@ -44,7 +50,7 @@ OOMPolicy=continue
 # Send SIGTERM only to the main process, so that it can shut down its children gracefully.
 KillMode=mixed
 TimeoutStopSec={stop_timeout_s}
-{web_directives}
+{directives}
 NoNewPrivileges=yes
 CapabilityBoundingSet=
 PrivateDevices=yes
@@ -69,6 +75,10 @@ RuntimeDirectoryPreserve=yes
 Environment={variable}={directory}
 ExecStop={drain_command}
 ExecStopPost={undrain_command}
+"""
+STATUS_DIRECTIVES = """\
+# The process reports its state, which a deploy waits for and `systemctl status` shows.
+NotifyAccess=main
 """
 DRAIN_SCRIPT = (
     # systemd unsets MAINPID if the server has already exited.
@@ -96,6 +106,7 @@ SERVICES = {
     "celery": Service("Celery worker", stop_timeout_s=300),
     "beat": Service("Celery scheduler", stop_timeout_s=30),
 }
+PROCESS_STOP_TIMEOUT_S = 300
 PROTECTED_DIRECTORIES = ("/usr/", "/boot/", "/efi/", "/etc/")
 """The directories that `ProtectSystem=full` makes read-only."""
 TEMPORARY_DIRECTORIES = ("/tmp/", "/var/tmp/")  # noqa: S108
@@ -118,13 +129,7 @@ def write_files(project: Project, directory: Path) -> list[Path]:
     If any file already exists or cannot be written, raise `OperationAborted` and leave no new files
     behind.
     """
-    contents = {
-        f"{project.name}-{service}.service": _render_unit(project, service)
-        for service in project.commands
-    }
-    contents |= render_backup_and_alert_units(
-        project, installed_env_file(project), _app_protection(project)
-    )
+    contents = _render_units(project)
     contents |= {f"{node}.env": _render_env_file(project, node) for node in project.nodes}
     if project.proxy:
         contents |= proxy_units.render_proxy_files(project.proxy, project.user)
@@ -161,7 +166,24 @@ def _render_env_file(project: Project, node: str) -> str:
     return "\n".join([header, *lines, ""])
 
 
-def _render_unit(project: Project, service: str) -> str:
+def _render_units(project: Project) -> dict[str, str]:
+    """Return all units except those of the proxy, by file name."""
+    name = project.name
+    process = process_directives(project, installed_env_file(project), _app_protection(project))
+    units = {
+        f"{name}-{service}.service": _render_unit(project, service, SERVICES[service], command)
+        for service, command in project.commands.items()
+    }
+    units |= render_backup_and_alert_units(project, process)
+    marked = render_job_units(project, process)
+    for key, command in project.processes.items():
+        service = f"process-{key}"
+        kind = Service(f"Process {key}", PROCESS_STOP_TIMEOUT_S)
+        marked[f"{name}-{service}.service"] = _render_unit(project, service, kind, command)
+    return units | {unit: ownership_line(name, unit) + text for unit, text in marked.items()}
+
+
+def _render_unit(project: Project, service: str, kind: Service, command: list[str]) -> str:
     directories = " ".join(quote_word(str(path)) for path in project.data_directories)
     if service == "raftnode":
         dependencies = RAFTNODE_DEPENDENCIES.format(directories=directories)
@@ -170,13 +192,17 @@ def _render_unit(project: Project, service: str) -> str:
         dependencies = APP_DEPENDENCIES.format(name=project.name)
         dependencies += f"\nRequiresMountsFor={directories}"
         protection = _app_protection(project)
-    description, stop_timeout_s = SERVICES[service]
-    web_directives = ""
+    description, stop_timeout_s = kind
+    directives = ""
+    if service == "beat" or is_worker_command(command):
+        directives += STATUS_DIRECTIVES
+    if service not in SERVICES:
+        directives += search_path_directive()
     if service == "web":
-        web_directives = _draining(project)
+        directives = _draining(project)
         if project.proxy:
             dependencies += proxy_units.WEB_DEPENDENCIES.format(name=project.name)
-            web_directives += proxy_units.WEB_DIRECTIVES.format(name=project.name)
+            directives += proxy_units.WEB_DIRECTIVES.format(name=project.name)
         # The timeout applies separately to `ExecStop=` and to the shutdown of the server.
         longest_step_s = max(project.drain_s, project.request_timeout_s)
         stop_timeout_s = max(stop_timeout_s, longest_step_s + STOP_MARGIN_S)
@@ -188,9 +214,9 @@ def _render_unit(project: Project, service: str) -> str:
         user=project.user,
         directory=escape_line_value(str(project.directory)),
         env_file=installed_env_file(project),
-        command=format_command_line(project.commands[service]),
+        command=format_command_line(command),
         stop_timeout_s=stop_timeout_s,
-        web_directives=web_directives,
+        directives=directives,
         protection=protection,
     )
 

@@ -7,7 +7,6 @@ import os
 import re
 import secrets
 import shlex
-import shutil
 import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -23,10 +22,17 @@ from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE, database_path, r
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_location
 from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.ops.cron.schedule import Schedule
 from raftdjango.ops.deploy.config import Config, read_deploy_setting
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.proxy.options import Proxy, is_proxy_configured, read_proxy
 from raftdjango.ops.systemd.celery_app import find_celery_app
+from raftdjango.ops.systemd.celery_needs import (
+    MISSING_WORKER,
+    CeleryApp,
+    sends_tasks,
+)
+from raftdjango.ops.systemd.commands import find_program, resolve_command
 from raftdjango.web.command import server_command
 
 if TYPE_CHECKING:
@@ -53,6 +59,10 @@ class Project:
     """`DATA_DIR` and the directories that contain the replicated databases."""
     commands: dict[str, list[str]] = field(default_factory=dict)
     """The command line for each service: `raftnode`, and optionally `web`, `celery` and `beat`."""
+    processes: dict[str, list[str]] = field(default_factory=dict)
+    """The command line for each entry in `DEPLOY["PROCESSES"]`."""
+    jobs: dict[str, tuple[Schedule, list[str]]] = field(default_factory=dict)
+    """The schedule and the `raftonce` command line for each entry in `DEPLOY["JOBS"]`."""
     environment: dict[str, str] = field(default_factory=dict)
     """The environment variables that are the same on all nodes."""
     other_directories: list[Path] = field(default_factory=list)
@@ -67,6 +77,8 @@ class Project:
     """The command line of the alert service, or an empty list if `ADMINS` is not set."""
     notes: list[str] = field(default_factory=list)
     """Messages for the operator about the generated configuration."""
+    problems: list[str] = field(default_factory=list)
+    """Messages about tasks that no unit would send or run. They stop a deploy."""
     port: int = DEFAULT_PORT
     """The port for the load balancer."""
     proxy: Proxy | None = None
@@ -115,7 +127,8 @@ def inspect_project(
     if proxy or static_directories or is_proxy_configured():
         _add_proxy(project, raft_settings, static_directories)
     _add_web_server(project, web, defaults.get("WORKERS", Config.workers))
-    _add_celery(project, celery or defaults.get("CELERY", ""))
+    _add_jobs_and_processes(project, defaults, [sys.executable, *manage_arguments])
+    _add_celery(project, celery or defaults.get("CELERY", ""), defaults.get("EXTERNAL", ()))
     _add_writable_directories(project, raft_settings)
     _add_backups_and_alerts(project, raft_settings, [sys.executable, *manage_arguments, "raftctl"])
     return project
@@ -396,28 +409,41 @@ def _parse_command(command: str) -> list[str]:
         raise OperationAborted(
             f"The value of --web is not a valid shell command: {command!r}."
         ) from None
-    search_path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
-    executable = shutil.which(program, path=search_path)
+    executable = find_program(program)
     if executable is None:
         raise OperationAborted(
             f"The program {program!r} specified with DEPLOY['WEB'] or --web is not installed. "
             "Add it to the project's requirements."
         )
-    return [str(Path(executable).absolute()), *arguments]
+    return [executable, *arguments]
 
 
-def _add_celery(project: Project, app: str) -> None:
+def _add_jobs_and_processes(project: Project, deploy: dict[str, Any], manage: list[str]) -> None:
+    for name, text in deploy.get("PROCESSES", {}).items():
+        project.processes[name] = resolve_command(text, f"DEPLOY['PROCESSES'][{name!r}]", manage)
+    for name, job in deploy.get("JOBS", {}).items():
+        command = resolve_command(job["command"], f"DEPLOY['JOBS'][{name!r}]", manage)
+        schedule = " ".join(job["schedule"].split())
+        raftonce = [*manage, "raftonce", f"--name={name}", f"--schedule={schedule}", "-v2"]
+        project.jobs[name] = (Schedule.parse(schedule), [*raftonce, "--", *command])
+
+
+def _add_celery(project: Project, app: str, external: Sequence[str]) -> None:
     package = project.environment[ENVIRONMENT_VARIABLE].partition(".")[0]
     app = app or find_celery_app(package, project.directory)
     if not app:
-        if "raftdjango.celery" in settings.INSTALLED_APPS:
+        if sends_tasks() and "worker" not in external:
+            project.problems.append(MISSING_WORKER)
+        elif "raftdjango.celery" in settings.INSTALLED_APPS:
             project.notes.append(
                 "No units were generated for Celery. Specify the Celery app with --celery."
             )
         return
     command = [sys.executable, "-m", "celery", "-A", app]
     project.commands["celery"] = [*command, "worker", "--loglevel", "INFO"]
-    if _uses_raftdjango_scheduler(app):
+    celery_app = CeleryApp(app)
+    project.problems += celery_app.find_problems(project.processes.values(), external)
+    if celery_app.has_raftdjango_scheduler():
         project.commands["beat"] = [*command, "beat", "--loglevel", "INFO"]
     else:
         project.notes.append(
@@ -425,17 +451,3 @@ def _add_celery(project: Project, app: str) -> None:
             "raftdjango.celery.Scheduler. With any other scheduler, every machine would send each "
             "periodic task."
         )
-
-
-def _uses_raftdjango_scheduler(app: str) -> bool:
-    try:
-        from celery.app.utils import find_app
-        from celery.utils.imports import symbol_by_name
-
-        scheduler = symbol_by_name(find_app(app).conf.beat_scheduler)
-    except (ImportError, AttributeError, ValueError) as error:
-        raise OperationAborted(
-            f"The Celery app {app!r} or its scheduler cannot be loaded: {error}. Specify the app "
-            "with --celery, using the same value as for celery -A."
-        ) from None
-    return any(base.__module__.startswith("raftdjango.") for base in scheduler.__mro__)

@@ -13,13 +13,15 @@ from collections.abc import Callable
 from importlib import import_module
 from io import StringIO
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
 
+from raftdjango.ops.deploy.remote.site import ownership_line
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.systemd import project, quoting
+from raftdjango.ops.systemd import celery_needs, project, quoting
 
 ODD = """a b%h $HOME ${HOME} "c" 'd' \\n `e` ; é#"""
 NODES = {"a": "http://10.0.0.1:7001", "b": "http://10.0.0.2:7001", "c": "http://10.0.0.3:7001"}
@@ -372,3 +374,84 @@ def test_backup_and_alert_units(write: Write, out: Path, settings: Any) -> None:
     alerts = (out / "mysite-alerts.service").read_text()
     assert "raftctl alerts" in alerts
     assert "raftnode.service" not in alerts
+
+
+# -- Jobs, processes and Celery --------------------------------------------------------------------
+
+
+@pytest.mark.needs("systemd-analyze")
+def test_jobs_and_processes_become_units(write: Write, out: Path, settings: Any) -> None:
+    settings.TIME_ZONE = "Asia/Tokyo"
+    jobs = {"tidy": {"schedule": "30 2 * * *", "command": "manage.py check '100%h'"}}
+    processes = {"mail": "python -m celery worker", "bot": "sh -c 'a | b'"}
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"JOBS": jobs, "PROCESSES": processes}}
+    assert "mysite-job-tidy.timer /etc/systemd/system" in write()
+    assert f'2 * * *" -v2 -- {sys.executable} manage.py check 100%h\n' in as_systemd_reads(out)
+    timer = (out / "mysite-job-tidy.timer").read_text()
+    assert timer.startswith(ownership_line("mysite", "mysite-job-tidy.timer"))
+    assert "OnCalendar=*-*-* 02:30:00 Asia/Tokyo\n" in timer
+    assert "Persistent=yes" in timer
+    assert "NotifyAccess" in directives(out, "process-mail")
+    assert "NotifyAccess" not in directives(out, "process-bot")
+
+
+@pytest.mark.parametrize(
+    ("deploy", "message"),
+    [
+        ({"JOBS": {"a": "true"}}, "must be a dictionary"),
+        ({"JOBS": {"a": {"schedule": "daily", "command": "true"}}}, "invalid schedule"),
+        ({"PROCESSES": {"../a": "true"}}, "invalid name"),
+        ({"PROCESSES": {"a": "echo 'open"}}, "unclosed quote"),
+        ({"PROCESSES": {"a": "a | b"}}, r"sh -c 'a \| b'"),
+        ({"PROCESSES": {"a": "not-installed"}}, "not installed"),
+        ({"PROCESSES": {"a": "manage.py typo"}}, "'typo', which does not exist"),
+    ],
+)
+def test_invalid_job_or_process_is_rejected(
+    write: Write, settings: Any, deploy: dict[str, Any], message: str
+) -> None:
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": deploy}
+    with pytest.raises(CommandError, match=message):
+        write()
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "remedy"),
+    [
+        ("app.add_periodic_task(9, app.signature('a'))", "No scheduler", {"EXTERNAL": ["beat"]}),
+        ("app.conf.beat_scheduler = dict", "No scheduler", {"EXTERNAL": ["beat"]}),
+        ("app.conf.task_routes = {'*.send': {'queue': 'q'}}", "'q'", {"EXTERNAL": ["queue:q"]}),
+        ("send.queue = 'q'", "-Q q -n q@%h'", {"PROCESSES": {"q": "celery worker -Q q -n q@%h"}}),
+    ],
+)
+def test_tasks_that_no_unit_would_handle_are_reported(
+    write: Write, out: Path, settings: Any, monkeypatch: Any, code: str, message: str, remedy: Any
+) -> None:
+    def find_problems(extra_code: str, deploy: Any) -> Any:
+        module = ModuleType("shop_app")
+        source = (
+            "import celery\napp = celery.Celery(set_as_current=False, fixups=[])\n"
+            "@app.task(shared=False)\ndef send(): pass\n"
+        )
+        exec(source + extra_code, vars(module))
+        monkeypatch.setitem(sys.modules, "shop_app", module)
+        settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": deploy}
+        shutil.rmtree(out, ignore_errors=True)
+        return json.loads(write("--json", "--celery=shop_app"))["problems"]
+
+    monkeypatch.setattr(celery_needs, "apps", SimpleNamespace(is_installed=lambda name: False))
+    assert not find_problems("", {})
+    (problem,) = find_problems(code, {})
+    assert message in problem
+    assert not find_problems(code, remedy)
+
+
+def test_missing_worker_is_reported_for_any_broker(
+    write: Write, out: Path, settings: Any, monkeypatch: Any
+) -> None:
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "shop_settings")
+    settings.CELERY_BROKER_URL = "redis://broker.invalid"
+    assert "no worker would run" in write()
+    shutil.rmtree(out)
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"EXTERNAL": ["worker"]}}
+    assert "no worker would run" not in write()

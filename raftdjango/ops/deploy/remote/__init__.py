@@ -23,6 +23,7 @@ caddy_package.py  keeps the package of Caddy from starting a service of its own
 releases.py       builds a release beside the running one, and runs its management commands
 services.py       the systemd units, and the files that define them
 workers.py        stops and starts Celery and the other processes beside the web server
+backups.py        checks that the directories of backups and the archive accept a file
 probes.py         HTTP requests to the machine's own raftnode, web server and proxy
 proxy_config.py   reads and restricts the proxy's configuration
 proxy.py          starts the proxy, and reloads it only if necessary

@@ -21,7 +21,7 @@ from importlib.resources import files as package_files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
 
-from . import durable, probes, proxy
+from . import durable, probes, proxy, services
 from .provisioning import create_directory
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, progress, quote_output, read_text, run, try_run
@@ -229,12 +229,9 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
             "uvicorn[standard] if your settings have ASGI_APPLICATION. To run another server "
             "without the proxy, set DEPLOY['WEB'] to its command."
         )
-    if report["is_worker_missing"]:
-        raise StepFailed(
-            "CELERY_BROKER_URL queues tasks in the cluster, but no worker would run them, because "
-            "the project's Celery app was not found. Set RAFTDJANGO['DEPLOY']['CELERY'] to the "
-            "value that you pass to 'celery -A'."
-        )
+    services.check_can_install(site, units)
+    if report["problems"]:
+        raise StepFailed("\n".join(report["problems"]))
     files = {str(UNIT_DIRECTORY / unit): text for unit, text in units.items()}
     if proxy_text:
         files[str(site.proxy_file)] = proxy_text

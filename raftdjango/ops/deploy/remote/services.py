@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from . import durable
-from .site import UNIT_DIRECTORY
+from .site import UNIT_DIRECTORY, ownership_line
 from .system import StepFailed, progress, quote_output, read_text, run, try_run
 
 if TYPE_CHECKING:
@@ -23,10 +24,33 @@ Files = dict[str, str]
 the proxy's configuration and the script for management commands."""
 
 
+def installed_units(site: Site) -> list[str]:
+    """Return the names of the site's units that are installed at present."""
+    units = [unit for unit in site.units if (UNIT_DIRECTORY / unit).exists()]
+    for path in sorted(UNIT_DIRECTORY.glob(f"{site.name}-*")):
+        if path.is_file() and installed_unit(path.name).startswith(
+            ownership_line(site.name, path.name)
+        ):
+            units.append(path.name)
+    return list(dict.fromkeys(units))
+
+
+def check_can_install(site: Site, units: Iterable[str]) -> None:
+    """Raise `StepFailed` if any of the units would replace a unit that is not the site's."""
+    for unit in sorted(set(units).difference(installed_units(site))):
+        if (UNIT_DIRECTORY / unit).exists():
+            raise StepFailed(
+                f"The release would replace {UNIT_DIRECTORY / unit}, which was not generated for "
+                "this site. Disable and delete that unit, or rename the entry in DEPLOY['JOBS'] "
+                "or DEPLOY['PROCESSES']."
+            )
+    return units
+
+
 def installed_files(site: Site) -> Files:
     """Return the files that are installed at present."""
     paths = [site.env_file, site.raftnode_env_file, site.proxy_file, site.manage_script]
-    paths += [UNIT_DIRECTORY / unit for unit in site.units]
+    paths += [UNIT_DIRECTORY / unit for unit in installed_units(site)]
     contents = {str(path): read_text(path) for path in paths}
     return {path: text for path, text in contents.items() if text is not None}
 
@@ -64,14 +88,25 @@ def raftnode_files(site: Site, files: Files) -> Files:
 
 def remove_other_units(site: Site, files: Files) -> None:
     """Remove the site's units, and the proxy's configuration, unless they are among the files."""
-    for unit in site.units:
+    # A timer is removed before the service that it starts.
+    for unit in sorted(installed_units(site), key=lambda name: not name.endswith(".timer")):
         path = UNIT_DIRECTORY / unit
-        if path.exists() and str(path) not in files:
+        if unit.startswith(site.job_prefix):
+            _reset_timer_if_changed(unit, unit_in(files, unit))
+        if str(path) not in files:
             run(["systemctl", "disable", "--now", unit])
             sync_enabled_units()
             durable.remove(path)
     if site.proxy_file.exists() and str(site.proxy_file) not in files:
         durable.remove(site.proxy_file)
+
+
+def _reset_timer_if_changed(unit: str, new_text: str) -> None:
+    """Keep a timer from catching up on times that passed before its schedule was deployed."""
+    pattern = re.compile(r"^OnCalendar=.*", re.MULTILINE)
+    if pattern.findall(installed_unit(unit)) != pattern.findall(new_text):
+        stop([unit])
+        try_run(["systemctl", "clean", "--what=state", unit])
 
 
 def sync_enabled_units() -> None:
@@ -83,7 +118,8 @@ def sync_enabled_units() -> None:
 
 def permanent_units(site: Site, files: Files) -> list[str]:
     """Return the units among the files that should always run, unlike those that a timer starts."""
-    return [unit for unit in site.units if "\n[Install]" in unit_in(files, unit)]
+    units = dict.fromkeys([*site.units, *sorted(Path(path).name for path in files)])
+    return [unit for unit in units if "\n[Install]" in unit_in(files, unit)]
 
 
 def stop(units: Iterable[str]) -> None:
@@ -125,7 +161,7 @@ class StartedUnit:
     """A unit that was enabled and started, and that is expected to keep running."""
 
     def __init__(self, unit: str) -> None:
-        self._unit = unit
+        self.name = unit
         run(
             ["systemctl", "enable", "--now", unit],
             advice=f"For the reason, run 'journalctl -u {unit}' on this machine.",
@@ -135,9 +171,9 @@ class StartedUnit:
 
     def check(self) -> None:
         """Raise `StepFailed` if the unit has exited, even if systemd has started it again."""
-        is_same_run = get_property(self._unit, "InvocationID") == self._invocation_id
-        if not is_same_run or not is_active(self._unit):
-            raise self.failure(f"{self._unit} exited after it was started.")
+        is_same_run = get_property(self.name, "InvocationID") == self._invocation_id
+        if not is_same_run or not is_active(self.name):
+            raise self.failure(f"{self.name} exited after it was started.")
 
     def wait(self, site: Site, subject: str, find_problem: Callable[[], str | None]) -> None:
         """Wait until `find_problem()` returns None. Fail as soon as the unit exits."""
@@ -163,5 +199,5 @@ class StartedUnit:
         try_run(["journalctl", "--sync"])
         log = try_run(["journalctl", "--quiet", "--output=cat", "--lines=100", match]).stdout
         if not log.strip():
-            return StepFailed(f"{sentence} See 'journalctl -u {self._unit}' on this machine.")
+            return StepFailed(f"{sentence} See 'journalctl -u {self.name}' on this machine.")
         return StepFailed(f"{sentence} Its log ends with:\n{quote_output(log)}")

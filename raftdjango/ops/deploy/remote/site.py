@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
@@ -12,6 +12,16 @@ NUMBERED_LINKS = ("1", "2", "3", "4", "5", "6")
 """Enough for the retained releases, the new release, and two that reached only other machines."""
 STATIC_LINKS = ("current", "next", *NUMBERED_LINKS)
 """The links through which the proxy finds static files (see `static.py`)."""
+STOP_TIMEOUT_S = 900
+
+
+def ownership_line(site_name: str, unit: str) -> str:
+    """Return the first line of a generated unit that is not listed in `Site.units`.
+
+    A unit's name does not tell whether it belongs to this site, to the operator or to a site with
+    a longer name. The line includes the unit's name, so it is void in a copy that an operator made.
+    """
+    return f"# raftdjango manages {unit} for the site {site_name}.\n"
 
 
 @dataclass(frozen=True)
@@ -34,6 +44,8 @@ class Site:
     acme_url: str
     has_balancer: bool
     """Whether a load balancer would send this machine's visitors elsewhere if it were drained."""
+    stop_timeout_s: int = field(default=STOP_TIMEOUT_S, kw_only=True)
+    """How long a deploy waits for running tasks and jobs."""
 
     @property
     def releases(self) -> Path:
@@ -134,6 +146,14 @@ class Site:
         return f"{self.name}-alerts.service"
 
     @property
+    def beat_unit(self) -> str:
+        return f"{self.name}-beat.service"
+
+    @property
+    def job_prefix(self) -> str:
+        return f"{self.name}-job-"
+
+    @property
     def cutover_unit(self) -> str:
         return f"{self.name}-cutover.service"
 
@@ -143,7 +163,7 @@ class Site:
 
     @property
     def units(self) -> list[str]:
-        """The names of all units that `raftctl systemd` can generate."""
+        """The units that belong to the site by their name alone (see `ownership_line()`)."""
         services = ("web-queue", "raftnode", "web", "celery", "beat", "alerts", "backup")
         names = [f"{self.name}-{service}.service" for service in services]
         # The socket is installed before the web server that needs it.

@@ -1,8 +1,11 @@
 """`raftonce` passes on its program's arguments, output and exit status."""
 
+from types import SimpleNamespace
+
 import pytest
 from django.core.management import CommandError, call_command
 
+from raftdjango.management.commands import raftonce as command_module
 from raftdjango.models import JobRun
 from raftdjango.testing.faults import inject, unavailable
 
@@ -47,3 +50,12 @@ def test_without_a_majority_nothing_runs(tmp_path):
 def test_an_invalid_interval_is_rejected(every):
     with pytest.raises(CommandError, match="not a valid interval"):
         raftonce("true", every=every)
+
+
+def test_a_late_start_claims_the_due_time_of_its_schedule(monkeypatch, settings, capfd):
+    settings.TIME_ZONE = "Asia/Tokyo"
+    day_s = 86400
+    for now in (day_s + 80_000, day_s + 86_399, 2 * day_s, 2 * day_s + 80_000):
+        monkeypatch.setattr(command_module, "time", SimpleNamespace(time=lambda now=now: now))
+        call_command("raftonce", "--name=report", "--schedule=0 9 * * *", "--", "echo", str(now))
+    assert capfd.readouterr().out.split() == [str(day_s + 80_000), str(2 * day_s)]

@@ -31,6 +31,7 @@ from raftdjango.ops.deploy.remote import (
     survey,
     system,
     visitors,
+    workers,
 )
 from raftdjango.ops.deploy.remote.site import Site
 from raftdjango.ops.errors import OperationAborted
@@ -61,6 +62,7 @@ REAL_CALLS = {
     survey.is_raftnode_running,
     visitors.must_drain,
     visitors.time_in_service_s,
+    workers.get_statuses,
 }
 CHANGING_CALLS = {
     "activate",
@@ -211,7 +213,7 @@ class Host:
             alias = arguments[-1].partition("--database=")[2] or "default"
             assert alias in fleet.databases
             fleet.migrated.add((alias, fleet.projects[release["id"]]["version"]))
-        else:
+        elif "autobackup" not in arguments:
             assert arguments[:2] == ["raftctl", "replace"]
             fleet.members.pop(arguments[2])
         return ""
@@ -274,7 +276,7 @@ class Host:
             case ["systemctl", "disable", "--now", *units]:
                 self.enabled.difference_update(units)
                 self.run(["systemctl", "stop", *units])
-            case ["systemctl", "stop", *units]:
+            case ["systemctl", "stop", *units] | ["systemctl", "kill", _, *units]:
                 self._stop(units)
             case ["dpkg-query", *_, package]:
                 output = "" if package in self.missing_packages else "installed"
@@ -292,6 +294,7 @@ class Host:
             "ActiveState": "active" if self._is_active(unit) else "inactive",
             "UnitFileState": "enabled" if unit in self.enabled else "disabled",
             "LoadState": "loaded" if unit in self.enabled else "not-found",
+            "MainPID": str(int(self._is_active(unit))),
             "InvocationID": str(self.starts.count(unit)),
         }
 
@@ -610,6 +613,7 @@ class Fleet:
             ports: {"_bind": self.network.bind},
             proxy: {"run": run, "progress": self._progress},
             visitors: {"progress": self._progress, "time": clock},
+            workers: {"run": run, "try_run": run, "progress": self._progress, "time": clock},
             services: {
                 "run": run,
                 "try_run": run,

@@ -1,0 +1,56 @@
+"""Validate `DEPLOY["JOBS"]` and `DEPLOY["PROCESSES"]`, as far as any computer can."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from typing import Any
+
+from raftdjango.ops.cron.schedule import Schedule
+from raftdjango.ops.errors import OperationAborted
+
+NAME_PATTERN = re.compile(r"(?!raftdjango-)[a-z0-9][a-z0-9_-]{0,49}")
+SHELL_OPERATOR_PATTERN = re.compile(r"\|\|?|&&?|;|<|[12&]?>>?(&\d|/\S+)?")
+
+
+def is_job(value: object) -> bool:
+    """Return whether a value has the structure of an entry in `DEPLOY["JOBS"]`."""
+    return (
+        isinstance(value, dict)
+        and value.keys() == {"schedule", "command"}
+        and all(isinstance(text, str) for text in value.values())
+    )
+
+
+def check_jobs_and_processes(values: dict[str, Any]) -> None:
+    """Raise `OperationAborted` if a name, a command or a schedule in `DEPLOY` is invalid."""
+    for name, command in values.get("PROCESSES", {}).items():
+        _check_entry("PROCESSES", name, command)
+    for name, job in values.get("JOBS", {}).items():
+        _check_entry("JOBS", name, job["command"])
+        try:
+            Schedule.parse(job["schedule"])
+        except ValueError as error:
+            raise OperationAborted(
+                f"DEPLOY['JOBS'][{name!r}] has the invalid schedule {job['schedule']!r}. {error}"
+            ) from None
+
+
+def _check_entry(key: str, name: object, command: str) -> None:
+    setting = f"DEPLOY[{key!r}][{name!r}]"
+    if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
+        raise OperationAborted(
+            f"{setting} has an invalid name. Use up to 50 lowercase letters, digits, hyphens and "
+            "underscores, and don't begin with 'raftdjango-'."
+        )
+    try:
+        words = shlex.split(command)
+    except ValueError:
+        words = []
+    if not words:
+        raise OperationAborted(f"The command of {setting} is empty or has an unclosed quote.")
+    if operators := list(filter(SHELL_OPERATOR_PATTERN.fullmatch, words)):
+        raise OperationAborted(
+            f"The command of {setting} contains {operators[0]!r}, but no shell interprets it. "
+            f"Change the command to: sh -c {shlex.quote(command)}"
+        )

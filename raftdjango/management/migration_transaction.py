@@ -11,7 +11,8 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
-from django.db.migrations.operations import fields, models
+
+from raftdjango.migration_analysis.steps import only_changes_models
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -35,7 +36,7 @@ def atomic_migration(
 
             return wrapper
 
-        if fake or migration.atomic or _only_changes_models(migration):
+        if fake or migration.atomic or only_changes_models(migration):
             stack.enter_context(schema_transaction(connection))
         elif migration.replaces:
             # A squashed migration is recorded as several rows. Write them atomically, because
@@ -43,16 +44,6 @@ def atomic_migration(
             for method in ("apply", "unapply"):
                 setattr(migration, method, begin_transaction_after(getattr(migration, method)))
         yield
-
-
-def _only_changes_models(migration: Migration) -> bool:
-    """Return whether a migration consists only of Django's model and field operations.
-
-    Such a migration can always run in a transaction, whereas custom code or SQL may rely on
-    `atomic = False`.
-    """
-    builtin_modules = {fields.__name__, models.__name__}
-    return all(type(operation).__module__ in builtin_modules for operation in migration.operations)
 
 
 @contextmanager

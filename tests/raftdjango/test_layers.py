@@ -17,7 +17,7 @@ LAYERS = [
     "admin api celery channels management",
     "ops",
     "checks web",
-    "patches",
+    "migration_analysis patches",
     "shards",
     "middleware",
     "cache events locks routers storage testing",

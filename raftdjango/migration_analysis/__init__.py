@@ -1,0 +1,17 @@
+"""Decide which migrations running code tolerates, for `raftctl deploy` and `check --deploy`.
+
+Only a release that has a migration's file can analyze that migration. A deploy therefore sends this
+package to the Python of a retained release, which may have any version of raftdjango since 0.5.
+Apart from Django, the package may use only those parts of raftdjango that release 0.5 has.
+
+reports.py        the results, as JSON; does not import Django
+tolerance.py      the rules for each operation; start reading here
+history.py        Django's migration graph for a given list of applied migrations
+steps.py          applies the rules to a sequence of migrations
+pending.py        the migrations that `migrate` would apply
+gaps.py           the columns that the models need, but that no migration creates
+extra.py          the applied migrations that other code is missing, and which of them to reverse
+reversal.py       finds the `migrate` commands that reverse exactly those migrations
+databases.py      reads the applied migrations and the columns
+schema.py         the tables and columns that models use
+"""

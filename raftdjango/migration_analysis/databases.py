@@ -1,0 +1,95 @@
+"""Read the applied migrations and the columns of databases, without creating any database."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from raftdjango.client.local_database import connect_read_only
+from raftdjango.conf import group_of, replicated_aliases
+from raftdjango.consistency import linearizable
+from raftdjango.shards.databases import KEYS_ALIAS, all_shards
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from raftdjango.migration_analysis.reports import DatabaseState
+
+TIMEOUT_S = 60.0
+
+
+def migrated_aliases(listed: Iterable[str]) -> list[str]:
+    """Return the databases that a deploy migrates for the given `MIGRATE` setting, in order."""
+    aliases = []
+    for alias in listed:
+        # Release 0.5 has no `conf.RESERVED_FOR`.
+        if alias in settings.DATABASES and "RESERVED_FOR" not in settings.DATABASES[alias]:
+            aliases.append(alias)
+        if alias == DEFAULT_DB_ALIAS and all_shards():
+            aliases += [KEYS_ALIAS, *all_shards()]
+    return list(dict.fromkeys(aliases))
+
+
+def catch_up(alias: str, served_groups: Collection[str] | None) -> None:
+    """Wait until the local file has all committed writes, if the cluster serves the database."""
+    if alias not in replicated_aliases() or not _path(alias).exists():
+        return
+    if served_groups is not None and group_of(alias) not in served_groups:
+        return
+    connection: Any = connections[alias]
+    if not connection.replication.client.status(timeout_s=TIMEOUT_S).get("being_added"):
+        with linearizable(alias, timeout_s=TIMEOUT_S), connection.cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM sqlite_master")
+
+
+def empty_state() -> DatabaseState:
+    """Return the state of a database that does not exist yet."""
+    return {"applied": [], "tables": {}, "tables_with_rows": []}
+
+
+def read_states(aliases: Iterable[str], tables: Collection[str]) -> dict[str, DatabaseState]:
+    """Return the state of each database and of the given tables. This needs no raftnode."""
+    return {alias: _read_state(alias, tables) for alias in aliases}
+
+
+def _path(alias: str) -> Path:
+    name = str(connections[alias].settings_dict["NAME"])
+    return Path(name.removeprefix("file:").partition("?")[0] if name.startswith("file:") else name)
+
+
+def _read_state(alias: str, tables: Collection[str]) -> DatabaseState:
+    if alias not in settings.DATABASES:
+        return empty_state()
+    connection = connections[alias]
+    if connection.vendor != "sqlite":
+        with connection.cursor() as cursor:
+            names = connection.introspection.table_names(cursor, include_views=True)
+            return _query(cursor, connection.ops, names, tables)
+    if not _path(alias).exists():
+        return empty_state()
+    with closing(connect_read_only(_path(alias))) as file:
+        file.execute("BEGIN")
+        rows = file.execute("SELECT name FROM sqlite_master WHERE type IN ('table', 'view')")
+        return _query(file.cursor(), connection.ops, [name for (name,) in rows], tables)
+
+
+def _query(cursor: Any, ops: Any, existing: list[str], tables: Collection[str]) -> DatabaseState:
+    state = empty_state()
+    names = set(map(str.lower, existing))
+    if "django_migrations" in names:
+        cursor.execute("SELECT app, name FROM django_migrations ORDER BY id")
+        state["applied"] = [list(row) for row in cursor.fetchall()]
+    for table in tables:
+        if table.lower() not in names:
+            continue
+        quoted = ops.quote_name(table)
+        cursor.execute(f"SELECT * FROM {quoted} WHERE 1 = 0")  # noqa: S608
+        state["tables"][table] = [column[0].lower() for column in cursor.description]
+        cursor.execute(f"SELECT 1 FROM {quoted} {ops.limit_offset_sql(0, 1)}")  # noqa: S608
+        if cursor.fetchall():
+            state["tables_with_rows"].append(table)
+    return state

@@ -1,0 +1,248 @@
+"""Analyze the extra migrations: those that are applied, but missing from the code to be deployed.
+
+This module runs in a retained release that has their files. The code to be deployed is the "old
+code" of `tolerance.py` here, and is called the target. An extra migration must be reversed if:
+
+* The target does not tolerate it.
+* Its app also has pending migrations. SQLite would rebuild tables from the target's historical
+  models, and silently drop the extra columns while their migration remained recorded as applied.
+* It depends on a migration that is reversed.
+* It is reversed in another database, so that all databases keep the same history.
+
+If the target does not have the app at all, only the foreign keys that the app leaves behind matter.
+"""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
+
+from django.db import connections
+
+from raftdjango.migration_analysis.history import History, key_of, load_files
+from raftdjango.migration_analysis.reports import (
+    MigrationProblem,
+    abbreviate,
+    format_keys,
+    to_json,
+    to_set,
+)
+from raftdjango.migration_analysis.reversal import find_commands
+from raftdjango.migration_analysis.schema import column_label, columns_of, is_migrated
+from raftdjango.migration_analysis.steps import Effects, database_operations, new_step
+from raftdjango.migration_analysis.tolerance import fields_of, foreign_key_hazard, is_used
+
+if TYPE_CHECKING:
+    from django.db.migrations import Migration
+    from django.db.migrations.loader import MigrationLoader
+
+    from raftdjango.migration_analysis.reports import (
+        ExtraReport,
+        Key,
+        Keys,
+        PendingReport,
+        Step,
+        Tables,
+    )
+
+DIVERGED = "The code has other migrations for this app, which could undo this migration's changes."
+DEPENDENT = "The migration depends on another migration that must be reversed."
+
+
+def analyze(target: PendingReport, extra: dict[str, Keys], kept: dict[str, Keys]) -> ExtraReport:
+    """Decide which extra migrations to reverse. The operator has accepted those in `kept`."""
+    comparison_of = cache(partial(_Comparison, load_files(), target["tables"]))
+    databases = []
+    reasons: dict[Key, str] = {}
+    for alias in reversed(extra):
+        rows = frozenset(to_set(target["databases"][alias]["applied"]))
+        database = _Database(alias, comparison_of(rows, frozenset(to_set(extra[alias]))), target)
+        reasons.update(database.find_reasons(to_set(kept.get(alias, []))))
+        databases.append(database)
+    report = _empty_report()
+    for database in databases:
+        database.add_to(report, reasons)
+    return report
+
+
+def failure_report(extra: dict[str, Keys], problem: str) -> ExtraReport:
+    """Return the report for extra migrations whose analysis has failed."""
+    report = _empty_report()
+    report["problem"] = problem
+    report["steps"] = [
+        {
+            "alias": alias,
+            "app": app,
+            "name": name,
+            "is_backward": True,
+            "hazard": "The migration could not be analyzed.",
+            "is_atomic": False,
+            "records": [[app, name]],
+            "drops": [],
+        }
+        for alias, keys in extra.items()
+        for app, name in reversed(keys)
+    ]
+    return report
+
+
+def _empty_report() -> ExtraReport:
+    return {
+        "steps": [],
+        "commands": [],
+        "problem": None,
+        "restored": {},
+        "tolerated": [],
+        "warnings": [],
+    }
+
+
+def _history_for(files: MigrationLoader, rows: frozenset[Key], extra: frozenset[Key]) -> History:
+    """Return a graph in which no squashed migration is only partly applied or only partly extra."""
+    current = History(files, rows)
+    # Django uses the replaced migrations if it finds some of their rows, but not all.
+    return History(files, rows - extra.difference(current.graph.nodes))
+
+
+class _Comparison:
+    """The part of the analysis that is the same for all databases with the same rows."""
+
+    def __init__(
+        self, files: MigrationLoader, tables: Tables, rows: frozenset[Key], extra: frozenset[Key]
+    ) -> None:
+        history = _history_for(files, rows, extra)
+        self.history = history
+        self.rows = rows
+        self.applied = {key for key in history.graph.nodes if history.records(key) <= rows}
+        self.extra = {key for key in self.applied if history.records(key) <= extra}
+        later = history.with_dependents(self.extra) & self.applied
+        self.migrations = [item for item in history.in_order if key_of(item) in later]
+        self.state_of = cache(history.state_of)
+        self.current = history.state_of(self.applied)
+        self.effects = Effects(self.migrations, history.state_of(self.applied - later), tables)
+
+
+class _Database:
+    """The extra migrations of one database."""
+
+    def __init__(self, alias: str, comparison: _Comparison, target: PendingReport) -> None:
+        self._alias = alias
+        self._comparison = comparison
+        self._history = comparison.history
+        self._target = target
+        self._state = target["databases"][alias]
+        self._pending_apps = {step["app"] for step in target["steps"] if step["alias"] == alias}
+
+    def find_reasons(self, kept: set[Key]) -> dict[Key, str]:
+        """Return the migrations that cannot stay, each with the reason."""
+        return {
+            key: reason
+            for key in self._comparison.extra
+            if not self._history.records(key) <= kept and (reason := self._reason(key))
+        }
+
+    def _reason(self, key: Key) -> str | None:
+        app = key[0]
+        if app not in self._target["catalog"]["apps"]:
+            return self._removed_app_hazard(app)
+        if app in self._pending_apps:
+            return DIVERGED
+        return self._comparison.effects.hazard(self._history.graph.nodes[key], self._alias)
+
+    def _removed_app_hazard(self, app: str) -> str | None:
+        fields = [
+            field
+            for model in self._comparison.current.apps.get_models()
+            if model._meta.app_label == app and is_migrated(model, self._alias)
+            for field in fields_of(model)
+        ]
+        return foreign_key_hazard(fields, self._target["tables"])
+
+    def add_to(self, report: ExtraReport, reasons: dict[Key, str]) -> None:
+        """Add the steps that reverse the given migrations and their dependents to a report."""
+        comparison = self._comparison
+        selected = self._history.with_dependents(comparison.extra.intersection(reasons))
+        report["tolerated"] += to_json(comparison.extra - selected)
+        keys = [key for key in map(key_of, reversed(comparison.migrations)) if key in selected]
+        if not keys:
+            return
+        try:
+            self._check_history(keys)
+            self._compare_columns(keys, report)
+            for key in keys:
+                self._check_is_reversible(self._history.graph.nodes[key])
+            commands, keys = find_commands(self._history, set(comparison.rows), keys, self._alias)
+            report["commands"] += commands
+        except MigrationProblem as problem:
+            report["problem"] = str(problem)
+        report["steps"] += [self._step(key, reasons.get(key, DEPENDENT)) for key in keys]
+
+    def _step(self, key: Key, reason: str) -> Step:
+        migration = self._history.graph.nodes[key]
+        effects = self._comparison.effects.of(migration, self._alias)
+        step = new_step(self._history, migration, self._alias)
+        step["is_backward"] = True
+        step["hazard"] = reason
+        step["drops"] = [effect.creates for effect in effects if effect.creates]
+        return step
+
+    def _check_history(self, keys: list[Key]) -> None:
+        history = self._history
+        History(history.files, self._comparison.rows).check(self._alias)
+        if needed := set(keys) - self._comparison.extra:
+            raise MigrationProblem(
+                f"The reversal would include {format_keys(needed)}, which the code still has."
+            )
+        records = set().union(*map(history.records, keys))
+        known = set(history.disk_migrations).union(*map(history.records, history.disk_migrations))
+        known |= to_set(key for key, _ in self._target["catalog"]["squashes"])
+        reversed_apps = set()
+        for app, name in self._state["applied"]:
+            if (app, name) in records:
+                reversed_apps.add(app)
+            elif app in reversed_apps and (app, name) not in known:
+                raise MigrationProblem(
+                    f"The database {self._alias!r} also has the later migration {app}.{name}, "
+                    "which is missing from the release that would reverse the others."
+                )
+
+    def _compare_columns(self, keys: list[Key], report: ExtraReport) -> None:
+        comparison = self._comparison
+        remaining = comparison.state_of(frozenset(comparison.applied.difference(keys)))
+        before = columns_of(comparison.current.apps, self._alias)
+        after = columns_of(remaining.apps, self._alias)
+        report["restored"][self._alias] = to_json(after.keys() - before.keys())
+        dropped = [field for name, field in before.items() if name not in after]
+        needed = [field for field in dropped if is_used(field, self._target["tables"])]
+        if not needed:
+            return
+        message = (
+            f"The reversal would drop data that the code uses: "
+            f"{abbreviate(map(column_label, needed))}. If you have renamed or squashed "
+            "migrations, list their previous names in the new migration's 'replaces' attribute."
+        )
+        if {field.model._meta.app_label for field in needed} - self._pending_apps:
+            raise MigrationProblem(message)
+        report["warnings"].append(message)
+
+    def _check_is_reversible(self, migration: Migration) -> None:
+        for operation in database_operations(migration.operations):
+            if not operation.reversible:
+                raise MigrationProblem(
+                    f"The migration {migration} cannot be reversed, because its "
+                    f"{type(operation).__name__} operation is irreversible."
+                )
+        for effect in self._comparison.effects.of(migration, self._alias):
+            if effect.dropped_field and not self._can_recreate(effect.dropped_field):
+                raise MigrationProblem(
+                    f"The migration {migration} cannot be reversed, because the required field "
+                    f"{effect.dropped_field} has no default for the existing rows."
+                )
+
+    def _can_recreate(self, field: Any) -> bool:
+        if field.model._meta.db_table not in self._state["tables_with_rows"]:
+            return True
+        if field.many_to_many or field.null or field.db_returning or field.has_default():
+            return True
+        editor: Any = connections[self._alias].SchemaEditorClass
+        return field.has_db_default() or editor._effective_default(field) is not None

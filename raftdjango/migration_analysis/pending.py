@@ -1,0 +1,93 @@
+"""Analyze the migrations that `migrate` would apply.
+
+The running code is assumed to use all tables and columns that the applied migrations define.
+"""
+
+from __future__ import annotations
+
+from functools import cache, cached_property, partial
+from typing import TYPE_CHECKING
+
+from django.apps import apps
+
+from raftdjango.migration_analysis.databases import catch_up, migrated_aliases, read_states
+from raftdjango.migration_analysis.gaps import ModelCheck
+from raftdjango.migration_analysis.history import History, key_of, load_files, read_catalog
+from raftdjango.migration_analysis.reports import to_set
+from raftdjango.migration_analysis.schema import managed_tables, tables_of
+from raftdjango.migration_analysis.steps import Effects, new_step
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from django.db.migrations.loader import MigrationLoader
+    from django.db.migrations.state import ProjectState
+
+    from raftdjango.migration_analysis.reports import DatabaseState, Key, PendingReport, Step
+
+
+def read_and_analyze(listed: list[str], served_groups: list[str] | None) -> PendingReport:
+    """Analyze the current state of the databases that the given `MIGRATE` setting covers."""
+    aliases = migrated_aliases(listed)
+    for alias in aliases:
+        catch_up(alias, served_groups)
+    return analyze(read_states(aliases, managed_tables()))
+
+
+def analyze(databases: dict[str, DatabaseState]) -> PendingReport:
+    """Compare the project's migrations and models with the given databases, without a query."""
+    files = load_files()
+    report: PendingReport = {
+        "catalog": read_catalog(files),
+        "databases": databases,
+        "tables": tables_of(apps),
+        "steps": [],
+        "gaps": [],
+        "warnings": [],
+    }
+    pending_after = cache(partial(Pending, files))
+    for alias, database in databases.items():
+        pending = pending_after(frozenset(to_set(database["applied"])))
+        report["steps"] += pending.steps(alias)
+        check = ModelCheck(alias, database, pending.migrations, pending.before, pending.after)
+        report["gaps"] += check.find_gaps()
+        report["warnings"] += check.find_abandoned_columns()
+    return report
+
+
+class Pending:
+    """The unapplied migrations of the databases that have the given rows."""
+
+    def __init__(self, files: MigrationLoader, rows: Iterable[Key]) -> None:
+        self._history = History(files, rows)
+        applied = self._history.applied_migrations
+        self.migrations = [item for item in self._history.in_order if key_of(item) not in applied]
+
+    @cached_property
+    def before(self) -> ProjectState:
+        """The historical models before the migrations."""
+        return self._history.state_of(self._history.applied_migrations)
+
+    @cached_property
+    def after(self) -> ProjectState:
+        """The historical models after the migrations."""
+        return self._history.state_of(self._history.graph.nodes) if self.migrations else self.before
+
+    @cached_property
+    def _effects(self) -> Effects:
+        return Effects(self.migrations, self.before, tables_of(self.before.apps))
+
+    def steps(self, alias: str) -> list[Step]:
+        """Return the steps for one database. Raise `MigrationProblem` if `migrate` would fail."""
+        self._history.check(alias)
+        existing_apps = {app for app, _ in self._history.rows}
+        steps = []
+        for migration in self.migrations:
+            step = new_step(self._history, migration, alias)
+            if existing_apps:  # No code can be using an empty database.
+                step["hazard"] = self._effects.hazard(migration, alias)
+            if migration.app_label in existing_apps:
+                effects = self._effects.of(migration, alias)
+                step["drops"] = [effect.drops for effect in effects if effect.drops]
+            steps.append(step)
+        return steps

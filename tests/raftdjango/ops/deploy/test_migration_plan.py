@@ -1,0 +1,306 @@
+import re
+
+import pytest
+
+from raftdjango.ops.deploy.migration_plan import Plan, record_kept
+from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.ops.deploy.tiny_site import TinySite, migration, model
+
+ID = "('id', AutoField(primary_key=True))"
+CREATE = f"CreateModel('Order', [{ID}, ('total', IntegerField())])"
+ADD_NOTE = "AddField('order', 'note', TextField(null=True))"
+ADD_PAID = "AddField('order', 'paid', BooleanField(default=False))"
+TOTAL = "total = IntegerField()"
+NOTE = "note = TextField(null=True)"
+PAID = "paid = BooleanField(default=False)"
+V1 = migration("shop.0001", CREATE) | model("shop.Order", TOTAL)
+V2 = V1 | migration("shop.0002", ADD_NOTE, after=["shop.0001"]) | model("shop.Order", TOTAL, NOTE)
+MODELS_3 = model("shop.Order", TOTAL, NOTE, PAID)
+V3 = V2 | migration("shop.0003", ADD_PAID, after=["shop.0002"]) | MODELS_3
+REPLACED = ["shop.0001", "shop.0002", "shop.0003"]
+SQUASH = migration("shop.squash", CREATE, ADD_NOTE, ADD_PAID, replaces=REPLACED)
+BRANCH = migration("shop.branch", "AlterModelOptions('order', {})", after=["shop.0001"])
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    return TinySite(tmp_path, monkeypatch)
+
+
+def summary(plan):
+    """Return the names of the steps. "-" marks a backward step, and "!" a forward hazard."""
+    return [
+        ("-" if step["is_backward"] else "!" if step["hazard"] else "") + step["name"]
+        for step in plan.steps
+    ]
+
+
+def reverse(site, plan):
+    """Run the plan's commands, and check that Django carries out exactly the backward steps."""
+    assert plan.reversal_problem is None
+    done = [
+        (command[3], *match)
+        for command in plan.reversal["commands"]
+        for match in re.findall(
+            r"(\w+pplying) (\w+)\.(\w+)", site.manage(plan.reversal["release"], *command)
+        )
+    ]
+    assert done == [
+        (f"--database={step['alias']}", "Unapplying", step["app"], step["name"])
+        for step in plan.steps
+        if step["is_backward"]
+    ]
+
+
+def test_forward_steps(site):
+    new = site.build(V3)
+    assert summary(site.plan(new)) == ["0001", "0002", "0003"]
+    assert not list(site.root.glob("*.sqlite3"))
+    site.deploy(V1)
+    assert site.plan(new).describe() == [
+        "Migrations to apply:",
+        "  shop.0002",
+        "  shop.0003: shop.Order.paid has neither null=True nor a db_default, so older code cannot insert rows.",
+    ]
+
+
+def test_rows_of_deleted_migrations_cost_no_further_process(site):
+    old = site.deploy(V1)
+    site.sql("INSERT INTO django_migrations VALUES (0, 'shop', 'old', 0), (9, 'gone', '0001', 0)")
+    for release in (old, site.build(V1))[::-1]:
+        assert site.plan(release) == Plan()
+    assert site.process_count == 1
+
+
+def test_rollback_reverses_only_what_the_code_cannot_tolerate(site):
+    site.deploy(V3)
+    old = site.build(V1)
+    plan = site.plan(old)
+    assert summary(plan) == ["-0003"]
+    assert "This drops the data in the column shop.Order.paid." in plan.describe()
+    reverse(site, plan)
+    assert site.plan(old) == Plan(tolerated=[["shop", "0002"]])
+
+
+def test_diverged_branch_is_reversed_although_it_is_tolerated(site):
+    site.deploy(V2)
+    other = site.build(V1 | BRANCH)
+    assert summary(site.plan(other, keep_migrations=True)) == ["!branch"]
+    plan = site.plan(other)
+    assert summary(plan) == ["-0002", "branch"]
+    reverse(site, plan)
+
+
+def test_dependent_migrations_of_other_apps_are_reversed(site):
+    site.deploy(V3 | migration("blog.first", f"CreateModel('Post', [{ID}])", after=["shop.0003"]))
+    plan = site.plan(site.build(V2))
+    assert summary(plan) == ["-first", "-0003"]
+    reverse(site, plan)
+
+
+def test_kept_migrations_are_remembered_until_the_code_has_them_again(site):
+    new = site.deploy(V3)
+    old = site.build(V2)
+    plan = site.plan(old, keep_migrations=True)
+    assert plan == Plan(kept={"default": [["shop", "0003"]]})
+    record_kept([site], plan)
+    assert site.plan(old) == plan
+    assert site.process_count == 1
+    record_kept([site], site.plan(new))
+    assert summary(site.plan(old)) == ["-0003"]
+
+
+def test_removed_required_field_can_only_be_restored_in_an_empty_table(site):
+    site.deploy(V1 | migration("shop.0002", "RemoveField('order', 'total')", after=["shop.0001"]))
+    old = site.build(V1)
+    site.sql("INSERT INTO shop_order VALUES (1)")
+    assert "shop.Order.total has no default" in site.plan(old).reversal_problem
+    site.sql("DELETE FROM shop_order")
+    reverse(site, site.plan(old))
+
+
+@pytest.mark.parametrize(
+    ("deployed", "target", "problem"),
+    [
+        (
+            V1 | migration("shop.0002", "RunSQL('SELECT 1')", after=["shop.0001"]),
+            V1,
+            "irreversible",
+        ),
+        (
+            V2 | BRANCH | migration("shop.merge", after=["shop.0002", "shop.branch"]),
+            V1 | BRANCH | migration("shop.next", after=["shop.branch"]),
+            "No 'migrate' command",
+        ),
+        (SQUASH | MODELS_3, V2, "requires the deleted files of shop.0003"),
+        (
+            V3 | migration("shop.0004", after=["shop.0003"]),
+            V2 | migration("shop.0004", after=["shop.0002"]),
+            "shop.0004, which the code still has",
+        ),
+        (
+            V1 | migration("shop.0002", ADD_NOTE, ADD_PAID, after=["shop.0001"]),
+            V1 | model("shop.Order", TOTAL, NOTE),
+            "data that the code uses: the column shop.Order.note",
+        ),
+    ],
+    ids=["irreversible", "merged", "squashed", "relinked", "used"],
+)
+def test_impossible_reversal(site, deployed, target, problem):
+    site.deploy(deployed)
+    plan = site.plan(site.build(target))
+    assert problem in plan.reversal_problem
+    assert plan.reversal is None
+    assert plan.steps[0]["is_backward"]
+
+
+def test_migration_that_no_release_has(site):
+    new = site.deploy(V3)
+    site.sql("INSERT INTO django_migrations VALUES (9, 'shop', '0004', 0)")
+    assert "later migration shop.0004" in site.plan(site.build(V2)).reversal_problem
+    plan = site.plan(new)
+    assert not plan.steps
+    assert "--keep-migrations" in plan.warnings[0]
+    record_kept([site], site.plan(new, keep_migrations=True))
+    assert not site.plan(new).warnings
+
+
+def test_broken_release_does_not_prevent_a_deploy(site):
+    (site.directory(site.deploy(V2)) / "settings.py").write_text("1 / 0")
+    assert "cannot be loaded" in site.plan(site.build(V1)).warnings[0]
+
+
+def test_removed_app_stays_and_does_not_hide_the_migrations_of_another_release(site):
+    blog = migration("blog.a", f"CreateModel('Post', [{ID}])")
+    site.deploy(V2 | blog | migration("blog.b", "RunSQL('SELECT 1')", after=["blog.a"]))
+    new = site.deploy(V3)
+    plan = site.plan(site.build(V2))
+    assert summary(plan) == ["-0003"]
+    assert plan.reversal["release"] == new
+
+
+def test_removed_app_must_not_leave_a_foreign_key_behind(site):
+    create = f"CreateModel('Post', [{ID}, ('order', ForeignKey('shop.Order', CASCADE))])"
+    site.deploy(V1 | migration("blog.a", create, after=["shop.0001"]))
+    plan = site.plan(site.build(V1))
+    assert "cannot delete the rows of shop.Order" in plan.steps[0]["hazard"]
+    reverse(site, plan)
+
+
+def test_every_stage_of_squashing_can_be_deployed(site):
+    unsquashed = site.deploy(V3)
+    assert site.plan(site.build(SQUASH | MODELS_3)) == Plan()
+    site.deploy(V3 | SQUASH)
+    final = migration("shop.squash", CREATE, ADD_NOTE, ADD_PAID) | MODELS_3
+    assert site.plan(site.build(final)) == Plan()
+    assert site.plan(unsquashed) == Plan()
+
+
+def test_partly_applied_squash(site):
+    both = site.build(V3 | SQUASH)
+    assert site.plan(both).steps[0]["records"] == [name.split(".") for name in REPLACED]
+    site.deploy(V2)
+    with pytest.raises(OperationAborted, match="still has these files"):
+        site.plan(site.build(SQUASH | MODELS_3))
+    assert summary(site.plan(both)) == ["!0003"]
+
+
+def test_rollback_into_a_squash(site):
+    site.deploy(V3 | SQUASH | migration("shop.0004", after=["shop.squash"]))
+    old = site.build(V2)
+    plan = site.plan(old)
+    assert summary(plan) == ["-0004", "-0003"]
+    reverse(site, plan)
+    assert site.plan(old) == Plan()
+
+
+def test_renamed_migration(site):
+    site.deploy(V2)
+    base = V1 | model("shop.Order", TOTAL, NOTE)
+    plan = site.plan(site.build(base | migration("shop.new", ADD_NOTE, after=["shop.0001"])))
+    assert "'replaces'" in plan.warnings[0]
+    fixed = migration("shop.new", ADD_NOTE, after=["shop.0001"], replaces=["shop.0002"])
+    assert site.plan(site.build(base | fixed)) == Plan()
+
+
+@pytest.mark.parametrize(
+    ("files", "message"),
+    [
+        (V2 | BRANCH, "conflicting migrations: 0002, branch"),
+        (V1 | model("shop.Order", TOTAL, NOTE), "the column shop.Order.note, which would"),
+        (V1 | model("blog.Post"), "the table of blog.Post, which would"),
+    ],
+    ids=["conflict", "field", "app"],
+)
+def test_advice_to_run_makemigrations(site, files, message):
+    release = site.build(files)
+    with pytest.raises(OperationAborted, match=message) as caught:
+        site.plan(release)
+    site.manage(
+        release, *re.search(r"'manage.py (.*?)'", str(caught.value))[1].split(), "--no-input"
+    )
+    assert not site.plan(release).warnings
+
+
+def test_edited_history_is_rejected(site):
+    site.deploy(V1)
+    cases = {
+        "restore its file": migration("shop.0001", CREATE, ADD_NOTE, ADD_PAID) | MODELS_3,
+        "not its dependency shop.a": migration("shop.a") | migration("shop.0001", after=["shop.a"]),
+        "added to Git": migration("shop.0003", after=["shop.0002"]),
+    }
+    for message, files in cases.items():
+        with pytest.raises(OperationAborted, match=message):
+            site.plan(site.build(V1 | files))
+
+
+def test_uncertain_model_changes_only_cause_warnings(site):
+    sql = migration("shop.0002", "RunSQL('ALTER TABLE shop_order ADD note')", after=["shop.0001"])
+    release = site.build(V1 | sql | model("shop.Order", NOTE))
+    removed, missing = site.plan(release).warnings
+    assert "shop.Order.total was removed" in removed
+    assert "shop.Order.note, which may be missing" in missing
+    site.manage(release, "migrate")
+    assert site.plan(release).warnings == [removed]
+
+
+def test_database_that_the_running_code_does_not_use_has_no_hazards(site):
+    aliases = ["other", "default"]
+    site.deploy(V2, aliases=aliases)
+    site.running = site.build(V2)
+    assert summary(site.plan(site.build(V3, aliases=aliases), aliases)) == ["0003", "!0003"]
+
+
+def test_dry_run_changes_nothing_and_queries_no_local_database(site):
+    """pytest-django rejects any query in this test."""
+    steps = site.plan(None).steps
+    assert site.process_count == 0
+    site.deploy(V1)
+    first = steps[0]
+    records = set(site.site.records.iterdir())
+    plan = site.plan(None)
+    assert plan.steps[0] == first
+    assert plan.tolerated == [["shop", "0001"]]
+    assert set(site.site.records.iterdir()) == records
+
+
+def test_long_plan_is_abbreviated_but_shows_hazards_and_all_dropped_data():
+    steps = [
+        {
+            "alias": f"shard_{shard}",
+            "app": "shop",
+            "name": str(number),
+            "is_backward": False,
+            "hazard": "Reason." if (shard, number) == (3, 150) else None,
+            "drops": ["the column x"] if number == 199 else [],
+        }
+        for shard in range(16)
+        for number in range(200)
+    ]
+    lines = Plan(steps).describe()
+    assert lines[0].endswith("shard_4 and 11 more):")
+    assert lines[10:] == [
+        "  shop.150: Reason.",
+        "  ... and 190 more",
+        "This drops the data in the column x.",
+    ]

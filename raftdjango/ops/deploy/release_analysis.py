@@ -35,13 +35,8 @@ class Releases:
 
     def call(self, code: Code, function: Callable[..., R], *args: Any) -> R:
         """Call a function in a new Django process of the given code."""
-        sources = {
-            file.name: file.read_text(encoding="utf-8")
-            for file in files(migration_analysis).iterdir()
-            if file.name.endswith(".py")
-        }
         request = {
-            "sources": sources,
+            "sources": _read_sources(),
             "module": function.__module__,
             "function": function.__name__,
             "args": args,
@@ -98,3 +93,12 @@ class Releases:
             for alias, location in new["databases"].items()
             if alias not in old["databases"] and location not in old["databases"].values()
         }
+
+
+def _read_sources() -> dict[str, str]:
+    sources = {}
+    for file in files(migration_analysis).iterdir():
+        if file.name.endswith(".py"):
+            name = f"{migration_analysis.__name__}.{file.name.removesuffix('.py')}"
+            sources[name.removesuffix(".__init__")] = file.read_text(encoding="utf-8")
+    return sources

@@ -7,25 +7,35 @@ therefore includes the source code of the version that runs the deploy.
 from __future__ import annotations
 
 import json
-import os
 import runpy
 import sys
-import zipfile
 from importlib import import_module
+from importlib.abc import Loader, MetaPathFinder
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any
 
 PACKAGE = "raftdjango.migration_analysis"
 
 
+class _Importer(MetaPathFinder, Loader):
+    """Imports the package from the given source code, which is indexed by module name."""
+
+    def __init__(self, sources: dict[str, str]) -> None:
+        self._sources = sources
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self, is_package=name == PACKAGE) if name in self._sources else None
+
+    def exec_module(self, module: Any) -> None:
+        code = compile(self._sources[module.__name__], module.__name__, "exec")
+        exec(code, vars(module))  # noqa: S102
+
+
 def _replace_package(sources: dict[str, str]) -> None:
-    path = f"/proc/self/fd/{os.memfd_create(PACKAGE)}"
-    with zipfile.ZipFile(path, "w") as archive:
-        for name, source in sources.items():
-            archive.writestr(f"migration_analysis/{name}", source)
-    for name in [name for name in sys.modules if name.startswith(PACKAGE)]:
-        del sys.modules[name]
-    import_module("raftdjango").__path__.insert(0, path)
+    for name in sources:
+        sys.modules.pop(name, None)
+    sys.meta_path.insert(0, _Importer(sources))
 
 
 def _respond(request: dict[str, Any]) -> None:

@@ -22,11 +22,11 @@ from django.dispatch import receiver
 
 from raftdjango.data_dir import layout
 from raftdjango.fileio.permissions import SAME_USER_ADVICE, first_inaccessible, inaccessible_reason
+from raftdjango.wire import advice
 
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
-SERVICE_VARIABLE = "RAFTDJANGO_SERVICE"
-"""The environment variable that names the raftnode's systemd service, for use in messages."""
+SERVICE_VARIABLE = advice.SERVICE_VARIABLE
 DRAIN_DIR_VARIABLE = "RAFTDJANGO_DRAIN_DIR"
 """The environment variable that names a directory. The machine drains while it is not empty."""
 SHARDED_APPS = "SHARDED_APPS"
@@ -212,14 +212,7 @@ def raftctl(subcommand: str, database: str | Path) -> str:
     """
     alias = _find_alias(database)
     option = "" if alias == "default" else f" --database {shlex.quote(alias)}"
-    return f"manage.py raftctl {subcommand}{option}"
-
-
-def quoted_start_command() -> str:
-    """Return the command that starts this machine's raftnode, in quotes, for use in a message."""
-    if service := os.environ.get(SERVICE_VARIABLE):
-        return f"'systemctl start {service}' (the service runs 'manage.py raftnode')"
-    return "'manage.py raftnode'"
+    return f"{advice.MANAGE} raftctl {subcommand}{option}"
 
 
 def _find_alias(database: str | Path) -> str:

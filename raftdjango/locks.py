@@ -30,6 +30,7 @@ from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.exceptions import LockLost, LockNotAcquired
 from raftdjango.models import LockPlace, NamedLock
 from raftdjango.transaction import atomic_retry
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -291,7 +292,7 @@ class lock(ContextDecorator):  # noqa: N801 - used as a function
             if not str(error).startswith("no such table"):
                 raise
             if router.allow_migrate_model(held.using, LockPlace):
-                advice = f"Run: manage.py migrate raftdjango --database {held.using}"
+                advice = f"Run: {MANAGE} migrate raftdjango --database {held.using}"
             else:
                 advice = "Omit the 'using' argument, since a lock covers all databases and shards."
             raise OperationalError(

@@ -16,6 +16,7 @@ from django.db import models
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.system_tables.internal_models import InternalModel
+from raftdjango.wire.advice import MANAGE
 
 __all__ = ["ReplicatedModel"]
 
@@ -40,7 +41,7 @@ class ReadOnlyModelError(TypeError):
     def __init__(self, model: type[models.Model]) -> None:
         super().__init__(
             f"{model.__name__} is read-only because {model._meta.db_table} is a system table "
-            "managed by raftdjango. To make changes to the cluster, use 'manage.py raftctl'."
+            f"managed by raftdjango. To make changes to the cluster, use '{MANAGE} raftctl'."
         )
 
 

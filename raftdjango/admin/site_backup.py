@@ -9,15 +9,14 @@ from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 from zipfile import ZipFile
 
-from django.utils.translation import gettext
-from django.utils.translation import gettext_lazy as _
-
 from raftdjango.conf import backed_up_aliases, extra_aliases
 from raftdjango.ops.backups.backup import backup_order
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.source import database_backup_path
 from raftdjango.ops.subcommands.backups import STALE_SUFFIX, Backup, is_too_large_to_download
 from raftdjango.ops.subcommands.operation import AdminResult
+from raftdjango.wire.advice import gettext
+from raftdjango.wire.advice import gettext_lazy as _
 
 if TYPE_CHECKING:
     from collections.abc import Collection

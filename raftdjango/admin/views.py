@@ -27,6 +27,7 @@ from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.ops.health.overview import get_overview, run_concurrently
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.subcommands import OPERATIONS
+from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
@@ -80,6 +81,7 @@ class ClusterPage:
         }
         context = page_context(_page_aliases(request), permitted_subcommands)
         context |= _navigation_context(request) | (extra_context or {})
+        context |= {"manage_command": MANAGE, "start_command": START_RAFTNODE}
         if "live" in request.GET:
             return TemplateResponse(request, "admin/raftdjango/_live.html", context)
         alias = context["selected_alias"]

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive.errors import ArchiveError
 from raftdjango.archive.timeline import PointInTime, PointInTimeUnreachable, local_time
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -138,7 +139,7 @@ class TimeIndex:
         if ambiguity:
             raise ArchiveError(
                 f"{ambiguity} As a result, the time {local_time(time_ms)} is ambiguous and could "
-                f"refer to log index {' or '.join(map(str, indexes))}. Run 'manage.py raftctl "
+                f"refer to log index {' or '.join(map(str, indexes))}. Run '{MANAGE} raftctl "
                 "history' to see what was written around that time, then pass a log index to "
                 "--as-of."
             )

@@ -10,6 +10,7 @@ from celery import shared_task
 from django.core.management import call_command
 
 from raftdjango.fileio.installation import check_can_import
+from raftdjango.wire.advice import MANAGE
 
 __all__ = ["back_up", "clear_sessions", "rehearse", "verify"]
 
@@ -53,7 +54,7 @@ def verify() -> dict[str, int]:
     indexes, problems = maintenance.verify()
     if problems:
         raise DatabasesDiffer(
-            f"{' '.join(problems)} For details, run: manage.py raftctl verify --all"
+            f"{' '.join(problems)} For details, run: {MANAGE} raftctl verify --all"
         )
     return indexes
 

@@ -15,6 +15,7 @@ from raftdjango.celery.event_loops import outside_event_loop
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.shards.current import current_shard_or_none
 from raftdjango.transaction.positions import Position, Receiver, current_positions, used_databases
+from raftdjango.wire.advice import MANAGE
 
 logger = logging.getLogger("raftdjango.celery")
 
@@ -48,8 +49,9 @@ def wait_for_applied_indexes(task: Any = None, **kwargs: Any) -> None:
         logger.warning(
             "The task %s may read stale data because this machine timed out waiting for the "
             "writes made by the task's sender (log index %d of the database %r). To find the "
-            "cause, run: manage.py raftctl status",
+            "cause, run: %s raftctl status",
             task.name,
             position.log_index,
             position.alias,
+            MANAGE,
         )

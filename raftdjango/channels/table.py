@@ -29,6 +29,7 @@ from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.models import ChannelMessage
 from raftdjango.system_tables.schema import read_state
 from raftdjango.transaction.positions import current_positions, encode_positions
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -79,7 +80,7 @@ class MessageTable:
                 raise
             raise ImproperlyConfigured(
                 f"The channel layer's table does not exist in database {self.alias!r}. "
-                f"Run: manage.py migrate --database {self.alias}"
+                f"Run: {MANAGE} migrate --database {self.alias}"
             ) from error
 
     # -- Writing --------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from raftdjango.fileio.permissions import first_inaccessible
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
 from raftdjango.system_tables.schema import PREFIX
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -115,7 +116,7 @@ def _check_reset_db() -> Iterator[CheckMessage]:
             "W035",
             "The reset_db command from django-extensions cannot reset a replicated database. It "
             "deletes the database file, but the raftnode recreates the file with all its data.",
-            f"Remove {conf.ENGINE!r} from {setting}. To delete all rows, run 'manage.py flush'.",
+            f"Remove {conf.ENGINE!r} from {setting}. To delete all rows, run '{MANAGE} flush'.",
         )
 
 
@@ -140,7 +141,7 @@ def _uploads_hint(alias: str) -> str:
     """Return advice for a developer who has pulled settings that also move the uploads."""
     if alias != "default" or "files" not in conf.extra_aliases() or not settings.MEDIA_ROOT:
         return ""
-    return " If MEDIA_ROOT contains uploads, import them next with 'manage.py raftfiles import'."
+    return f" If MEDIA_ROOT contains uploads, import them next with '{MANAGE} raftfiles import'."
 
 
 def _check_models() -> Iterator[CheckMessage]:

@@ -11,6 +11,7 @@ from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.checks.messages import warning
 from raftdjango.conf import ENGINE, replicated_aliases
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
@@ -42,6 +43,6 @@ def check_dbbackup(**kwargs: Any) -> list[CheckMessage]:
             "django-dbbackup cannot back up the following databases and would dump the 'default' "
             f"database instead: {', '.join(skipped_aliases)}.",
             'Set DBBACKUP_DATABASES = ["default"], and back up all databases with '
-            "'manage.py raftctl backup DIRECTORY --all'.",
+            f"'{MANAGE} raftctl backup DIRECTORY --all'.",
         )
     ]

@@ -20,6 +20,7 @@ from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.middleware import ClusterErrorMiddleware, ReadYourWritesMiddleware
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -104,10 +105,10 @@ def _check_recommendations(
             "monitoring, the failure of one machine can go unnoticed until a second failure "
             "causes an outage.",
             "Pass the arguments 'alerts' and 'mail' to configure_production(), or set ADMINS and "
-            "an email backend. Unless you use the generated systemd units, also run 'manage.py "
+            f"an email backend. Unless you use the generated systemd units, also run '{MANAGE} "
             "raftctl alerts' on every machine. Alternatively, set MONITORING_TOKEN and use "
             "Prometheus (see docs/guides/monitoring.md). If you monitor the cluster with "
-            "'manage.py raftctl status --check' instead, you can silence this check.",
+            f"'{MANAGE} raftctl status --check' instead, you can silence this check.",
         )
     if find_middleware(middleware, ClusterErrorMiddleware) is None:
         yield warning(

@@ -16,6 +16,7 @@ from raftdjango.checks.messages import error
 from raftdjango.client.local_database import has_project_tables
 from raftdjango.conf import REPLACES, database_path
 from raftdjango.testing.creation import has_test_databases
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,7 +38,7 @@ def check_replaced_database(
             f"configure() replaces a database that uses {engine} with {database_path(alias)}, but "
             "no data has been imported into that file.",
             "To keep the data, follow docs/guides/from-postgresql.md with the previous settings. "
-            "To start with an empty database, run 'manage.py migrate --skip-checks' once.",
+            f"To start with an empty database, run '{MANAGE} migrate --skip-checks' once.",
         )
         for alias in databases or ()
         if (engine := settings.DATABASES.get(alias, {}).get(REPLACES))

@@ -13,6 +13,7 @@ from raftdjango.checks.messages import error, warning
 from raftdjango.checks.validators import (
     is_loopback,
 )
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -143,5 +144,5 @@ def _check_encryption(settings: LenientSettings) -> Iterator[CheckMessage]:
             f"The following node addresses use plain HTTP: {', '.join(unencrypted_addresses)}. "
             "Messages sent to these addresses are signed but not encrypted.",
             "Keep the nodes on a private network, or use https:// addresses and set CERT_FILE. "
-            "To create certificates, run 'manage.py raftcerts'.",
+            f"To create certificates, run '{MANAGE} raftcerts'.",
         )

@@ -22,13 +22,14 @@ from django.dispatch import receiver
 from raftdjango.backends.sqlite3.capture.project_triggers import CONDITION
 from raftdjango.checks.messages import error
 from raftdjango.conf import ENGINE, replicated_aliases
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
 
 STOCK_ENGINE = "django.db.backends.sqlite3"
 ADVICE = (
-    f"Set ENGINE back to {ENGINE!r}, run 'manage.py raftctl backup DIRECTORY --all', and use the "
+    f"Set ENGINE back to {ENGINE!r}, run '{MANAGE} raftctl backup DIRECTORY --all', and use the "
     "backup as your database. See docs/guides/leaving.md."
 )
 

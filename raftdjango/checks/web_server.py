@@ -15,6 +15,7 @@ from raftdjango.checks.lenient_settings import LenientSettings
 from raftdjango.checks.messages import warning
 from raftdjango.checks.middleware import find_middleware
 from raftdjango.middleware import HealthCheckMiddleware
+from raftdjango.wire.advice import MANAGE
 
 STATIC_FILE_PACKAGES = frozenset({"whitenoise", "servestatic"})
 """The packages whose middleware serves static files."""
@@ -65,7 +66,7 @@ def check_static_files(**kwargs: Any) -> list[CheckMessage]:
             "cluster page is unusable.",
             "Set STATIC_ROOT. If the site runs without raftdjango's proxy, also install "
             "WhiteNoise, add 'whitenoise.middleware.WhiteNoiseMiddleware' to MIDDLEWARE, and run "
-            "'manage.py collectstatic'. If another server, such as nginx, serves STATIC_URL, you "
+            f"'{MANAGE} collectstatic'. If another server, such as nginx, serves STATIC_URL, you "
             "can silence this check.",
         )
     ]

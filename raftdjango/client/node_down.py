@@ -77,7 +77,7 @@ def unserved_database_problem(socket: Path, alias: str) -> str | None:
             if probe.connect_ex(str(other_socket)) == 0:
                 return (
                     "This machine's raftnode is running, but does not serve the database "
-                    f"{alias!r}. Restart 'manage.py raftnode' on every machine, with the current "
+                    f"{alias!r}. Restart the raftnode on every machine, with the current "
                     "settings and without --database."
                 )
     return None

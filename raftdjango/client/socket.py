@@ -38,7 +38,7 @@ from raftdjango.client.node_down import (
 )
 from raftdjango.client.starter import Starter
 from raftdjango.client.stream import ConnectionLost, Stream
-from raftdjango.conf import database_path, get_settings, group_of, quoted_start_command
+from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir import layout
 from raftdjango.entries import ApplyResultKind, decode_apply_result, decode_command
 from raftdjango.exceptions import (
@@ -48,6 +48,7 @@ from raftdjango.exceptions import (
 )
 from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
 from raftdjango.wire import application_pb2
+from raftdjango.wire.advice import START_RAFTNODE, quoted_start_command
 from raftdjango.wire.commit_token import CommitToken
 from raftdjango.wire.releases import describe_old_release, is_supported
 from raftdjango.wire.wording import sentence
@@ -572,7 +573,7 @@ class SocketClient:
             return (
                 f"No raftnode is listening at {self._socket_path}. A raftnode starts "
                 f"automatically when a write needs it, and logs to {self._starter.log}. To keep "
-                "the raftnode running permanently, run 'manage.py raftnode'."
+                f"the raftnode running permanently, run '{START_RAFTNODE}'."
             )
         return (
             f"No raftnode is listening at {self._socket_path}. "

@@ -47,6 +47,7 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.fileio import durable, unsynced
 from raftdjango.fileio.permissions import current_user_name, owner_of
 from raftdjango.fileio.unix import IS_UNIX
+from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
@@ -102,7 +103,7 @@ class Starter:
         except OSError as error:
             raise _start_error(
                 f"An operating system error occurred: {error}. "
-                "Run 'manage.py raftnode' to start the raftnode manually."
+                f"Run '{START_RAFTNODE}' to start the raftnode manually."
             ) from error
 
     def catch_up(self, database: Path) -> None:
@@ -116,9 +117,10 @@ class Starter:
                     "The database file %s is missing. The raftnode will recreate it, with all its "
                     "rows, from %s. To start over with an empty database, delete that directory "
                     "and the files of all replicated databases. To delete only the rows, run "
-                    "'manage.py flush'.",
+                    "'%s flush'.",
                     database,
                     self._directory,
+                    MANAGE,
                 )
             self.start()
         elif self._was_interrupted():
@@ -239,7 +241,7 @@ class Starter:
                 f"This process runs as {current_user_name()}, so it would create files in "
                 f"{self._directory} that the directory's owner, {owner_of(self._directory)}, "
                 "cannot use. Run this process as that user, or start the raftnode manually with "
-                "'manage.py raftnode'."
+                f"'{START_RAFTNODE}'."
             )
         return databases
 
@@ -259,5 +261,5 @@ def _find_python() -> str:
             return str(path)
     raise _start_error(
         f"The {name} executable was not found. "
-        "Run 'manage.py raftnode' to start the raftnode manually."
+        f"Run '{START_RAFTNODE}' to start the raftnode manually."
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,7 +42,7 @@ class LogLost(SnapshotNeeded):
                 f"This node cannot continue. {reason} No other member is available to provide a "
                 "snapshot, so this node's files were left unchanged. If the cluster has other "
                 "members, add them to RAFTDJANGO['NODES']. Otherwise, to continue with the data "
-                "on this machine, run 'manage.py raftctl recover'. If that command cannot read "
+                f"on this machine, run '{MANAGE} raftctl recover'. If that command cannot read "
                 f"the log, move {group_dir / layout.LOG_DIR} elsewhere and try again."
             ),
         )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from raftdjango.data_dir import layout
 from raftdjango.data_dir.errors import StartupError
 from raftdjango.fileio import durable
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -31,7 +32,7 @@ def check_not_replica(data_dir: Path) -> None:
     """Raise `StartupError` if the data directory belongs to a replica."""
     if is_replica(data_dir):
         raise StartupError(
-            f"{data_dir} is the DATA_DIR of a replica. Start the replica with 'manage.py raftnode "
+            f"{data_dir} is the DATA_DIR of a replica. Start the replica with '{MANAGE} raftnode "
             "--follow URL'. To make this machine a member instead, move DATA_DIR and the database "
             "files elsewhere."
         )

@@ -23,6 +23,7 @@ from django.db import DEFAULT_DB_ALIAS, OperationalError, router
 from django.db.migrations.loader import MigrationLoader
 
 from raftdjango.management.migration_transaction import schema_transaction
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -76,6 +77,6 @@ def explain_missing_cache_table() -> Iterator[None]:
                 raise CommandError(
                     f"The project uses the cache {name!r} during migration, but its table "
                     f"{table!r} does not exist yet. Create the table with the following command, "
-                    f"and then run migrate again: manage.py createcachetable{option}"
+                    f"and then run migrate again: {MANAGE} createcachetable{option}"
                 ) from error
         raise

@@ -20,6 +20,7 @@ from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
 from raftdjango.node.raft.opening import open_log
 from raftdjango.system_tables.members import read_members
+from raftdjango.wire.advice import START_RAFTNODE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -96,5 +97,5 @@ def _check_no_other_members(settings: Settings, path: Path, member_ids: Iterable
         raise StartupError(
             f"{path} belongs to a cluster that includes {', '.join(others)}, but this process is "
             f"node {settings.node_id} and RAFTDJANGO['NODES'] is not set. Use the cluster's "
-            "settings, and start the node with: manage.py raftnode"
+            f"settings, and start the node with: {START_RAFTNODE}"
         )

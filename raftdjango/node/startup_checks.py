@@ -26,6 +26,7 @@ from raftdjango.node.errors import DatabaseIncomplete, LogLost, StartupError
 from raftdjango.node.link.http.address import check_address
 from raftdjango.node.link.http.tls import ServerCertificate
 from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -156,9 +157,9 @@ def check_applied_state(
             f"Database file {path} is at log index {index}, but the log ends at index "
             f"{log.last_index}. {group_dir} is new, so either the log was lost or DATA_DIR points "
             "to the wrong directory. Restore the log if you can. If it is permanently lost and no "
-            "other machine has the data, recover from the database file with 'manage.py raftctl "
+            f"other machine has the data, recover from the database file with '{MANAGE} raftctl "
             f"recover'. If other members have the data, move {path} and {group_dir} elsewhere and "
-            "run 'manage.py raftnode --join'. If the file was merely copied from another machine, "
+            f"run '{MANAGE} raftnode --join'. If the file was merely copied from another machine, "
             "such as a development machine, move the file and the directory elsewhere and restart "
             "the raftnode."
         )

@@ -64,6 +64,7 @@ from raftdjango.ops.repair.recover import (
 from raftdjango.ops.restore.shard_files import check_has_shards, check_source_shard
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
+from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.peer_pb2 import ClusterInfo
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ def check_has_data(cloned_databases: Mapping[str, Path | None]) -> None:
                 f"{database_path(alias)} is missing, is corrupt or does not belong to a cluster. "
                 "Specify a backup, or a restore point with --as-of. Alternatively, if another "
                 "node has a cloned disk, run the following on every machine, where ID is the ID of "
-                "that node: manage.py raftctl clone --first ID"
+                f"that node: {MANAGE} raftctl clone --first ID"
             )
 
 
@@ -142,7 +143,7 @@ def check_site_is_separate(
                 f"cluster that {path} belongs to: {', '.join(sorted(shared_urls))}. A new site "
                 "needs its own addresses, so correct NODES and run the command again. To replace "
                 "the data of the existing cluster instead, start its raftnodes and run: "
-                "manage.py raftctl restore"
+                f"{MANAGE} raftctl restore"
             )
     # Without `NODES`, the node picks a free port. The default port may belong to another project.
     if configured_urls != {DEFAULT_URL}:

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any
 from django.db.backends.sqlite3 import client
 
 from raftdjango.conf import replicated_aliases
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 READ_ONLY_OPTION = "-readonly"
 READ_ONLY_NOTICE = (
-    "This is a read-only shell for this machine's database file. To make changes, use 'manage.py "
+    f"This is a read-only shell for this machine's database file. To make changes, use '{MANAGE} "
     "shell'.\n"
 )
 
@@ -46,7 +47,7 @@ class DatabaseClient(client.DatabaseClient):
                 sys.stderr.write(
                     f"Only the database {current_alias!r} is open. To open another database, use "
                     "the --database option, for example: "
-                    f"manage.py dbshell --database {other_aliases[-1]}\n"
+                    f"{MANAGE} dbshell --database {other_aliases[-1]}\n"
                 )
             sys.stderr.flush()
         super().runshell(parameters)

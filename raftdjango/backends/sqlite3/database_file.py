@@ -25,6 +25,7 @@ from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.fileio.modes import create_private
 from raftdjango.sql.computed_indexes import is_index_mismatch
 from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -60,12 +61,12 @@ class DatabaseFile:
             if is_replica(get_settings().data_dir):
                 raise ClusterUnavailable(
                     f"The database file {self._path} is empty because this replica has not yet "
-                    "downloaded a snapshot from its source. To check the progress, run 'manage.py "
+                    f"downloaded a snapshot from its source. To check the progress, run '{MANAGE} "
                     "raftctl status'."
                 )
             raise ClusterUnavailable(
                 f"The database file {self._path} is missing or corrupt, and the raftnode on this "
-                "machine has not rebuilt it yet. To check the progress, run 'manage.py raftctl "
+                f"machine has not rebuilt it yet. To check the progress, run '{MANAGE} raftctl "
                 "status'."
             )
 

@@ -38,6 +38,7 @@ from raftdjango.entries.rows import COLUMNS_MAX, iterate_rows, unpack_rows
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.sql.classify import StatementKind
 from raftdjango.sql.values import size_of
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -183,7 +184,7 @@ def stage(proposer: Proposer, chunks: Sequence[InsertChunk]) -> None:
         except CommitUncertain as error:
             raise ClusterUnavailable(
                 f"Nothing was written: The cluster did not confirm chunk {number} of "
-                f"{len(chunks)} of a large transaction before the timeout. Run 'manage.py raftctl "
+                f"{len(chunks)} of a large transaction before the timeout. Run '{MANAGE} raftctl "
                 "status' to check the cluster, then retry the transaction."
             ) from error
         if result.kind is not ApplyResultKind.APPLIED:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from raftdjango.backends.sqlite3.capture import project_triggers
 from raftdjango.exceptions import NotReplicable
 from raftdjango.sql.classify import SAVEPOINT_KINDS, StatementKind
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.cursor import UserStatement
@@ -30,7 +31,7 @@ def check_replicable(
             "this machine's database file."
         )
         if keyword == "VACUUM":
-            message += " Run 'manage.py raftctl vacuum' on each machine instead."
+            message += f" Run '{MANAGE} raftctl vacuum' on each machine instead."
         raise NotReplicable(message)
     if kind is StatementKind.TRANSACTION:
         raise NotReplicable(

@@ -18,6 +18,7 @@ from raftdjango.models import JobRun
 from raftdjango.ops.cron.job_process import run_program
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS, Job, JobNotRun
 from raftdjango.ops.cron.schedule import Schedule
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from django.core.management.base import CommandParser
@@ -119,6 +120,6 @@ def _check_database() -> None:
     if JobRun._meta.db_table not in connections[alias].introspection.table_names():
         raise CommandError(
             f"The database {alias!r} is missing the table that records job runs. To create it, "
-            f"run: manage.py migrate raftdjango --database {alias}",
+            f"run: {MANAGE} migrate raftdjango --database {alias}",
             returncode=NOT_RUN_EXIT_STATUS,
         )

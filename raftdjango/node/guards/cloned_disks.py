@@ -31,6 +31,7 @@ from raftdjango.node.link.calls import CompareClusters
 from raftdjango.node.link.client import HEALING, CallFailed
 from raftdjango.node.link.remote import Caller
 from raftdjango.node.problems import CLONE_ADVICE
+from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.peer_pb2 import ClusterInfo
 
 if TYPE_CHECKING:
@@ -198,7 +199,7 @@ async def _check_for_original(caller: Caller, urls: Sequence[str]) -> None:
             message = (
                 f"The raftnode cannot start because this machine is a clone of {name}, which is "
                 f"running at {url}. {CLONE_ADVICE} To replace {name} with this machine instead, "
-                "permanently stop the original raftnode and run 'manage.py raftctl replace "
+                f"permanently stop the original raftnode and run '{MANAGE} raftctl replace "
                 f"{name}' on another member. Then, on this machine, move {settings.data_dir} and "
                 "the database files elsewhere and start the raftnode again."
             )

@@ -33,6 +33,7 @@ from raftdjango.node.guards.history import decode, describe_row_recovery, first_
 from raftdjango.node.link.calls import Declined, Resync
 from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import offload
+from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.peer_pb2 import History, MemberReport
 
 if TYPE_CHECKING:
@@ -85,11 +86,12 @@ class LostWritesGuard(Component):
             logger.critical(
                 "Group %s: %s and %s have committed different entries, starting at index %d. A "
                 "disk may have been rolled back to an earlier state. Do not wipe either machine. "
-                "For instructions, run 'manage.py raftctl status'.",
+                "For instructions, run '%s raftctl status'.",
                 state.name,
                 state.machine,
                 member_name(sender),
                 peer.diverged_at,
+                MANAGE,
             )
         if peer.diverged_at or had_diverged:
             self._update_service_state()

@@ -39,6 +39,7 @@ from raftdjango.entries import FormCluster, MemberRole, member_id, member_name
 from raftdjango.fileio.durable import write_atomically
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.system_tables.members import MemberRow
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
@@ -53,7 +54,7 @@ LEADERSHIP_MESSAGES = (PreVote, RequestVote, AppendEntries, Heartbeat, TimeoutNo
 
 REJOIN_ADVICE = (
     "To add this machine as a new member, move its DATA_DIR and database file elsewhere and start "
-    "it with 'manage.py raftnode --join'."
+    f"it with '{MANAGE} raftnode --join'."
 )
 
 EXPECTED_REJECTION_SUFFIX = "nothing needs to be done."
@@ -122,7 +123,7 @@ def _describe_other_incarnation(peer: PeerIdentity) -> str:
             f"Node {node_id!r} has a new, empty DATA_DIR, so it will ask to join the cluster. If "
             "this is an additional machine, assign it a unique NODE_ID. If the previous DATA_DIR "
             "and database file still exist, use them, but never a backup of them. If the node "
-            "replaces the previous machine at a different address, run 'manage.py raftctl "
+            f"replaces the previous machine at a different address, run '{MANAGE} raftctl "
             f"replace {node_id}'. If the address is the same, {EXPECTED_REJECTION_SUFFIX}"
         )
     return (
@@ -131,7 +132,7 @@ def _describe_other_incarnation(peer: PeerIdentity) -> str:
         "machine, assign it a unique NODE_ID. If the previous DATA_DIR and database file still "
         "exist, use them, but never a backup of them. If the previous DATA_DIR is lost, the "
         "machine joins automatically as long as it has the member's address. If the machine has a "
-        f"different address, first run 'manage.py raftctl replace {node_id}'."
+        f"different address, first run '{MANAGE} raftctl replace {node_id}'."
     )
 
 
@@ -196,10 +197,11 @@ class Roster:
             logger.warning(
                 "The members of group %r are %s, but RAFTDJANGO['NODES'] lists %s. The cluster's "
                 "membership takes precedence. Correct NODES or, if the membership is wrong, "
-                "change it with 'manage.py raftctl'.",
+                "change it with '%s raftctl'.",
                 self.group,
                 format_nodes(formed),
                 format_nodes(self.nodes),
+                MANAGE,
             )
         self.set_members([MemberRow(name, url) for name, url in formed])
         self.identity = replace(
@@ -356,7 +358,7 @@ class Roster:
                 "wrong_cluster",
                 f"Node {identity.node_id!r} belongs to cluster {identity.cluster.hex()}, but node "
                 f"{peer.node_id!r} belongs to cluster {peer.cluster.hex()}. Nodes from different "
-                "clusters cannot work together. Run 'manage.py raftctl status' to find out which "
+                f"clusters cannot work together. Run '{MANAGE} raftctl status' to find out which "
                 "nodes to wipe.",
             )
 

@@ -60,6 +60,7 @@ from typing import TYPE_CHECKING
 from raftdjango.entries import MEMBERS_FORMAT_VERSION, MemberRole, member_id, member_name
 from raftdjango.node.link.roster import REJOIN_ADVICE
 from raftdjango.node.problems import CLONE_ADVICE
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -237,7 +238,7 @@ _NOT_AT_ADDRESS = (
     "Node {name} is already a member and may just be restarting. This machine could not be "
     "reached at that member's address, {probe.member.url}. {probe.failure} If this is an "
     "additional machine, assign it a unique NODE_ID and address. If {name} is permanently lost, "
-    "run 'manage.py raftctl replace {name}' on a member."
+    f"run '{MANAGE} raftctl replace {{name}}' on a member."
 )
 
 RULES = (
@@ -304,7 +305,7 @@ RULES = (
         "The cluster uses format version {cluster.format_version}, but joining requires version "
         f"{MEMBERS_FORMAT_VERSION}. Install the latest release on every member and keep all "
         "members running for a few seconds. If a member has lost its DATA_DIR, the format version "
-        "cannot be raised. In that case, stop all raftnodes and run 'manage.py raftctl recover' "
+        f"cannot be raised. In that case, stop all raftnodes and run '{MANAGE} raftctl recover' "
         "on one machine.",
     ),
     Rule(
@@ -384,7 +385,7 @@ RULES = (
         ),
         AdmissionOutcome.REJECT,
         "Node {name} was removed from the cluster, so it cannot join automatically. Start it with "
-        "--join, or run this command on a member: manage.py raftctl add {name} {applicant.url}",
+        f"--join, or run this command on a member: {MANAGE} raftctl add {{name}} {{applicant.url}}",
     ),
     # If the name belongs to an unresponsive member and the machine is not expected, probe the
     # member's address to find out which machine is running there.

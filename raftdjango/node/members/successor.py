@@ -28,6 +28,7 @@ from raftdjango.node.errors import LogLost, StartupError
 from raftdjango.node.raft.watermarks import mark_entries_lost, remove_watermarks
 from raftdjango.node.startup_checks import check_database_owner
 from raftdjango.system_tables.schema import AppliedState
+from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.peer_pb2 import Join
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ class Successor:
                 raise StartupError(
                     f"This node cannot start. {error.reason} The node's former identity cannot be "
                     f"determined from {context.database}. Move that file and {context.directory} "
-                    "elsewhere, and then join the cluster again by running 'manage.py raftnode "
+                    f"elsewhere, and then join the cluster again by running '{MANAGE} raftnode "
                     "--join'."
                 ) from error
             return row.incarnation, applied.cluster_id or b""

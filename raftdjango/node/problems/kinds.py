@@ -30,6 +30,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, Flag, IntEnum, auto
 
+from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.status import MemberState
 
 
@@ -132,7 +133,7 @@ _CHECK_LOG_ADVICE = "If the problem persists, check the raftnode's log on the af
 _FREE_SPACE_ADVICE = "Free up disk space on the affected machine."
 CLONE_ADVICE = (
     "To turn the clone into an independent site, configure separate SECRET and ARCHIVE settings "
-    "and run 'manage.py raftctl clone' on each of its machines."
+    f"and run '{MANAGE} raftctl clone' on each of its machines."
 )
 
 
@@ -177,7 +178,7 @@ class ProblemKind(Enum):
         Severity.NOT_READY,
         Blocks.READINESS,
         next_step="Check the machine's disk and CPU. If the machine remains slow and the other "
-        "members form a majority, stop the slow raftnode and run 'manage.py raftctl replace "
+        f"members form a majority, stop the slow raftnode and run '{MANAGE} raftctl replace "
         "{machine}' on another machine.",
     )
     SQLITE_LOCKED = Row(Severity.NOT_READY, Blocks.READINESS, next_step=_CHECK_LOG_ADVICE)
@@ -246,7 +247,7 @@ class ProblemKind(Enum):
     OTHER_HISTORY = Row(
         Severity.DATA_AT_RISK,
         text="{machine} and {peer} each have writes that are missing on the other machine.",
-        next_step="Do not wipe either machine. Start all raftnodes, and then run 'manage.py "
+        next_step=f"Do not wipe either machine. Start all raftnodes, and then run '{MANAGE} "
         "raftctl status' for instructions on saving the writes.",
     )
     NO_STATUS = Row(Severity.OUTAGE, text=_DETAIL_ONLY)
@@ -254,7 +255,7 @@ class ProblemKind(Enum):
         Severity.OUTAGE,
         text=_DETAIL_ONLY,
         next_step="Start the missing raftnodes or repair the network. If those machines are "
-        "permanently lost, stop the remaining raftnodes and run 'manage.py raftctl recover'.",
+        f"permanently lost, stop the remaining raftnodes and run '{MANAGE} raftctl recover'.",
     )
     DISKS_HANG = Row(
         Severity.OUTAGE, text=_DETAIL_ONLY, next_step="Check the disks of the affected machines."
@@ -279,7 +280,7 @@ class ProblemKind(Enum):
         Severity.NOTICE,
         text="{peer} has not joined the cluster yet.",
         next_step="Start the machine's raftnode. If the machine is no longer needed, run "
-        "'manage.py raftctl remove {peer}'.",
+        f"'{MANAGE} raftctl remove {{peer}}'.",
     )
 
     # -- Notes. `ops/health/status.py` derives them from the status. ----------------------------

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from raftcore.quorum import majority
 from raftdjango.node.problems import Problem, ProblemKind, Severity, describe_not_ready
+from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.status import Health, MemberState, healthy_status
 
 if TYPE_CHECKING:
@@ -323,7 +324,7 @@ class _Cluster:
             problem,
             text=f"{name} will not become a voter while {down[0]} is down.",
             next_step=f"If {name} is meant to replace {down[0]}, run "
-            f"'manage.py raftctl remove {down[0]}'.",
+            f"'{MANAGE} raftctl remove {down[0]}'.",
         )
 
     def _replication_problems(self, member: MemberStatus) -> Iterator[Problem]:
@@ -360,7 +361,7 @@ class _Cluster:
             return problem
         subcommand = "remove" if member.get("wanted") == "observer" else "replace"
         last_resort = (
-            f"If the machine is permanently lost, run 'manage.py raftctl {subcommand} {name}'."
+            f"If the machine is permanently lost, run '{MANAGE} raftctl {subcommand} {name}'."
         )
         return replace(problem, next_step=f"{problem.next_step} {last_resort}")
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from django.db import connections
-from django.utils.translation import gettext, ngettext
+from django.utils.translation import ngettext
 
 from raftdjango.applier import copy_database, open_for_editing, remove_database
 from raftdjango.applier.restoring import match_page_size
@@ -41,6 +41,7 @@ from raftdjango.sql.schema import objects
 from raftdjango.sql.virtual_tables import DETERMINISTIC_MODULES, shadow_tables, virtual_tables
 from raftdjango.system_tables.schema import PREFIX, STATE, reserved_names_in_use
 from raftdjango.system_tables.transient import existing_transient_tables
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.conf import get_settings
 from raftdjango.ops.alerts.policy import Condition
+from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def _format_body(site: Site, overdue_backups: Mapping[str, float | None]) -> str
     paragraphs.append(
         f"This is the view from machine {get_settings().node_id}. Machines that cannot reach each "
         "other send separate emails, and their views may differ. For the current state, run: "
-        "manage.py raftctl status"
+        f"{MANAGE} raftctl status"
     )
     return "\n\n".join(paragraphs) + "\n"
 
@@ -88,7 +89,7 @@ def _describe_overdue_backups(overdue_backups: Mapping[str, float | None]) -> st
             )
     lines.append(
         "Next step: Check that the backup timer is enabled on every machine. To make a backup now "
-        "and see any errors, run: manage.py raftctl autobackup --force"
+        f"and see any errors, run: {MANAGE} raftctl autobackup --force"
     )
     lines.append("Documentation: docs/guides/backups.md#daily-backups")
     return "\n".join(lines)

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from django.db import Error, connections
-from django.utils.translation import gettext
 
 from raftdjango.applier import copy_database, open_for_editing, open_snapshot, remove_database
 from raftdjango.client.local_database import local_state
@@ -32,6 +31,7 @@ from raftdjango.ops.health.status import Unreachable, get_status
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.schema import read_state
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

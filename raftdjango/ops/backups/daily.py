@@ -57,6 +57,7 @@ from raftdjango.ops.restore.nightly_files import (
 from raftdjango.ops.restore.pending import begin_restore
 from raftdjango.ops.restore.source import database_backup_path, scratch_directory
 from raftdjango.sql.integrity import may_be_corruption
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from raftdjango.fileio.locations import StorageLocation
@@ -118,7 +119,7 @@ def local_series(writer: Writer) -> str:
     if state is None or not state.cluster_id:
         raise OperationAborted(
             f"No backup was made, because {path} cannot be read or does not belong to a cluster "
-            "yet. To see whether this machine's raftnode is ready, run: manage.py raftctl status"
+            f"yet. To see whether this machine's raftnode is ready, run: {MANAGE} raftctl status"
         )
     return format_series(writer, state.cluster_id)
 

@@ -10,10 +10,9 @@ import zlib
 from contextlib import contextmanager
 from typing import IO, TYPE_CHECKING, Any
 
-from django.utils.translation import gettext, gettext_lazy
-
 from raftdjango.fileio.transfer import CHUNK_BYTES
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.wire.advice import gettext, gettext_lazy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from django.utils.translation import gettext
-
 from raftdjango.backends.sqlite3.replication import catch_up
 from raftdjango.conf import database_path, get_settings, group_of
 from raftdjango.data_dir.boot_marker import must_reapply_log
@@ -17,6 +15,7 @@ from raftdjango.exceptions import ReplicationError
 from raftdjango.node.database.stored_state import read_stored_state
 from raftdjango.ops.backups.backup import check_not_diverged
 from raftdjango.ops.local_node import node_client
+from raftdjango.wire.advice import gettext
 
 
 def catch_up_for_backup(alias: str, *, timeout_s: float) -> str | None:

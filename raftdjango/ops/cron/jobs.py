@@ -26,6 +26,7 @@ from raftdjango.exceptions import CommitUncertain, LockLost, LockNotAcquired, Re
 from raftdjango.locks import LEASE_S, lock, lock_database_alias
 from raftdjango.models import JobRun
 from raftdjango.transaction import atomic_retry
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -118,7 +119,7 @@ class Job:
                 raise JobNotRun(
                     f"The job {self._name!r} was not started on this machine, because the cluster "
                     "did not confirm this machine's claim to run it. The job might not run on any "
-                    "machine until its next scheduled time. Check 'manage.py raftctl status'."
+                    f"machine until its next scheduled time. Check '{MANAGE} raftctl status'."
                 ) from error
         except ReplicationError as error:
             raise JobNotRun(

@@ -6,12 +6,12 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from django.utils.translation import gettext, ngettext
+from django.utils.translation import ngettext
 
 from raftdjango.client.interface import failure_reason
 from raftdjango.client.socket import NotRunning
 from raftdjango.client.starter import starter_for
-from raftdjango.conf import get_settings, quoted_start_command
+from raftdjango.conf import get_settings
 from raftdjango.data_dir.lock import last_exit_reason
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.members.versions import mixed_releases_warning
@@ -19,6 +19,13 @@ from raftdjango.node.problems import Problem, ProblemKind, with_reason
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.replicas import replica_problem, with_cluster_status
 from raftdjango.ops.local_node import node_client
+from raftdjango.wire.advice import (
+    MANAGE,
+    PLAIN_START,
+    START_RAFTNODE,
+    gettext,
+    quoted_start_command,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -29,7 +36,7 @@ if TYPE_CHECKING:
 POLL_INTERVAL_S = 0.1
 MEMBER_TIMEOUT_S = 2.0
 """Maximum time that a replica waits for a member's status."""
-START_COMMAND = "manage.py raftnode"
+START_COMMANDS = (PLAIN_START, START_RAFTNODE, f"{MANAGE} raftnode")
 
 
 class Unreachable(Exception):
@@ -82,7 +89,7 @@ def _describe_unreachable(error: Exception) -> str:
         text = gettext("The raftnode on this machine exited with an error: %(reason)s") % {
             "reason": exit_reason
         }
-        has_remedy = START_COMMAND in exit_reason
+        has_remedy = any(command in exit_reason for command in START_COMMANDS)
     else:
         reason, has_remedy = failure_reason(error)
         text = with_reason(gettext("The raftnode on this machine did not return a status."), reason)

@@ -13,7 +13,6 @@ from django.apps import apps
 from django.core.exceptions import SuspiciousFileOperation
 from django.core.files.storage import FileSystemStorage
 from django.db import Error, models
-from django.utils.translation import gettext
 
 from raftdjango.applier import open_database
 from raftdjango.ops.missing_rows.scratch_tables import TO_RESTORE
@@ -22,6 +21,7 @@ from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import fold_case, has_table
 from raftdjango.storage.backend import bucket_of
 from raftdjango.storage.tables import FILE_TABLE, display_name
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

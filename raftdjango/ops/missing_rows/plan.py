@@ -18,7 +18,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.apps import apps
-from django.utils.translation import gettext, ngettext
+from django.utils.translation import ngettext
 
 from raftdjango.applier.key_leases import highest_key, next_key
 from raftdjango.applier.schema_cache import SchemaCache
@@ -39,6 +39,7 @@ from raftdjango.sql.schema import fold_case, objects
 from raftdjango.storage.tables import CHUNK_TABLE, FILE_TABLE, UNUSED_TABLE
 from raftdjango.system_tables.cache import is_cache_table
 from raftdjango.system_tables.transient import CHANNEL_TABLE
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence

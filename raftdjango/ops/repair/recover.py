@@ -16,8 +16,6 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from django.utils.translation import gettext
-
 from raftcore import align
 from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
@@ -44,6 +42,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.sql.integrity import describe_corruption, may_be_corruption
 from raftdjango.system_tables.members import read_members
 from raftdjango.system_tables.schema import MEMBER, STATE, AppliedState, read_state
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -17,6 +17,7 @@ from raftdjango.node.raft.stuck.rejection import PROMISE_DURATION_MS, REPORT_AGE
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import Unreachable, get_status, is_open, polling, wait_for_leader
+from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ def find_stuck_entry(
     if entry is None:
         raise OperationAborted(
             "Nothing was changed, because this machine is not stuck on any entry. To check the "
-            "other machines, run 'manage.py raftctl status'."
+            f"other machines, run '{MANAGE} raftctl status'."
         )
     if index not in {0, entry["index"]}:
         raise OperationAborted(
@@ -158,5 +159,5 @@ def reject(
     raise OperationAborted(
         f"The members have not agreed to reject entry {index}. A member may have applied the "
         "entry in the meantime or stopped responding. To check the members' progress, run "
-        "'manage.py raftctl status'."
+        f"'{MANAGE} raftctl status'."
     )

@@ -8,8 +8,6 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from django.utils.translation import gettext
-
 from raftdjango.conf import get_settings, group_of
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.link.calls import Resync
@@ -19,6 +17,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.overview import get_member_status, get_overview
 from raftdjango.ops.health.status import Unreachable, get_status
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback

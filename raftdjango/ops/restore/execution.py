@@ -22,6 +22,7 @@ from raftdjango.ops.restore.plan import (
 from raftdjango.ops.restore.undo import UndoPoint, create_undo_point, find_archive_undo
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.wire.advice import START_RAFTNODE
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -126,7 +127,7 @@ def _await_cluster(plan: AwaitClusterPlan) -> None:
     raise Unreachable(
         f"The site will not be restored until you run this command on {plan.first_node_id}. "
         f"This machine ({plan.node_id}) will wait for the data from that machine, "
-        "so you can start the raftnode here now: manage.py raftnode"
+        f"so you can start the raftnode here now: {START_RAFTNODE}"
     )
 
 

@@ -17,8 +17,6 @@ import sys
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
-from django.utils.translation import gettext
-
 from raftdjango.applier import remove_database
 from raftdjango.backends.sqlite3.apply_errors import raise_apply_error
 from raftdjango.client import proposal_ids
@@ -40,6 +38,7 @@ from raftdjango.ops.parallel import map_in_threads
 from raftdjango.ops.restore.shard_files import check_shard_keys_preserved, check_source_shard
 from raftdjango.ops.restore.undo import BackgroundIntegrityCheck
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,8 +7,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from django.utils.translation import gettext
-
 from raftdjango.applier import open_database, remove_database
 from raftdjango.applier.digests import project_tables, tables_digest
 from raftdjango.archive import ArchiveError, open_archive
@@ -18,6 +16,7 @@ from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups.replay import Replay, back_up_as_of, describe_skipped_files, replay_to
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.local_cluster import own_timeline, wait_for_archive
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, Timeline

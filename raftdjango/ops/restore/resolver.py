@@ -103,7 +103,6 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from django.db import DEFAULT_DB_ALIAS
-from django.utils.translation import gettext
 
 from raftdjango.archive import ArchiveError
 from raftdjango.archive.reader import TimelineSelector, describe_timelines, has_writes, is_blank
@@ -111,6 +110,7 @@ from raftdjango.conf import backed_up_aliases
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.restore.sites import Site, SiteCatalog
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, Timeline

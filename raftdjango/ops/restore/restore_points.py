@@ -6,14 +6,13 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from django.utils.translation import gettext
-
 from raftdjango.archive import PointInTimeUnreachable
 from raftdjango.archive.reader import describe_timelines
 from raftdjango.archive.time_index import LocalClock
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, PointInTime, Timeline

@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from django.utils.translation import gettext
-
 from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.shard_limits import auto_increment_range
 from raftdjango.conf import database_path
@@ -14,6 +12,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.preview import table_changes
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, all_shards
 from raftdjango.sql.schema import has_table
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from pathlib import Path

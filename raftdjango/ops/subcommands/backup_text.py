@@ -9,6 +9,7 @@ from raftdjango.ops.history.summary import describe_change, tables_to_restore
 from raftdjango.ops.subcommands.formatting import format_number, format_table, shell_quote
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import format_time, local_time
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -33,7 +34,7 @@ def restore_command(*arguments: object, **options: object) -> str:
         if value:
             words += [f"--{name}", value]
     words += arguments
-    return " ".join(["manage.py raftctl restore", *(shell_quote(str(word)) for word in words)])
+    return " ".join([f"{MANAGE} raftctl restore", *(shell_quote(str(word)) for word in words)])
 
 
 def restore_point_json(point: RestorePoint) -> dict[str, Any]:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from django.template.defaultfilters import filesizeformat
-from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.archive import ArchiveError, open_archive
@@ -59,6 +58,7 @@ from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import local_time, parse_index
 from raftdjango.sql.schema import fold_case
+from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

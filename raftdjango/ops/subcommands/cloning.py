@@ -26,6 +26,7 @@ from raftdjango.ops.subcommands.backups import (
 from raftdjango.ops.subcommands.operation import YES, Argument
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.text.times import parse_index
+from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -106,9 +107,9 @@ class Clone(FileOperation):
 
     def _print_next_steps(self, first_node: str) -> None:
         settings = get_settings()
-        command = "manage.py raftnode"
+        command = START_RAFTNODE
         if settings.node_id not in settings.nodes:
-            command += f" --follow {settings.nodes[first_node]}"
+            command = f"{MANAGE} raftnode --follow {settings.nodes[first_node]}"
         self.dialog.say(
             "Make sure that this site has its own SECRET, ARCHIVE, broker and email settings. If "
             "both sites use the same SECRET, anyone with access to this site could join the "
@@ -136,7 +137,7 @@ class Clone(FileOperation):
                 "A backup file, a timeline or a log index applies to a single database, but the "
                 "project has several. Specify a time, or a directory that contains an "
                 "ALIAS.sqlite3 file for each database. To create such a directory, run: "
-                "manage.py raftctl backup DIRECTORY --all"
+                f"{MANAGE} raftctl backup DIRECTORY --all"
             )
         # This subcommand has no `--all` option, but `check_usage()` reads its value.
         options.all = False

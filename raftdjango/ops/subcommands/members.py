@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
-from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from raftdjango.checks.validators import NAME_PATTERN, NAME_RULE, url_problem
@@ -33,6 +32,7 @@ from raftdjango.ops.subcommands.operation import (
     Field,
     Operation,
 )
+from raftdjango.wire.advice import gettext
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:

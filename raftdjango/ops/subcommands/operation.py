@@ -16,6 +16,7 @@ from raftdjango.conf import backed_up_aliases, replicated_aliases
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.site_databases import omits_uploads
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from argparse import Action
@@ -178,7 +179,7 @@ class Operation:
     needs_settings: ClassVar[bool] = True
     """Whether the operation requires complete settings. If False, system checks are skipped."""
     interrupt_message: ClassVar[str] = (
-        "The operation may still complete. To check, run 'manage.py raftctl status'."
+        f"The operation may still complete. To check, run '{MANAGE} raftctl status'."
     )
     """The message to display if the operator interrupts the operation with Ctrl-C."""
     button: ClassVar[Button | None] = None
@@ -237,7 +238,7 @@ class Operation:
         if len(self.aliases) == 1 or command is None or self.options.verbosity < 1:
             return
         if command:
-            advice = f"To include all databases, run: manage.py raftctl {command}"
+            advice = f"To include all databases, run: {MANAGE} raftctl {command}"
         else:
             advice = "Use --database to select a different database."
         if omits_uploads(self.alias):

@@ -32,6 +32,7 @@ from raftdjango.ops.subcommands.operation import (
     Field,
     Operation,
 )
+from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 from raftdjango.wire.status import MemberState
 
 if TYPE_CHECKING:
@@ -95,7 +96,7 @@ class Verify(Operation):
             )
         if any(comparison.error for comparison in comparisons):
             raise OperationAborted(
-                "Some members could not be compared. Try again when 'manage.py raftctl status' "
+                f"Some members could not be compared. Try again when '{MANAGE} raftctl status' "
                 "shows that all members are in sync."
             )
 
@@ -290,8 +291,8 @@ class Recover(Operation):
                 f"The old log was moved to {path}. Delete it once you have verified the recovery."
             )
         self.dialog.say(
-            "Now start the raftnode with 'manage.py raftnode'. To add another machine, make sure "
-            "that it has an empty DATA_DIR and no database file, and run 'manage.py raftnode "
+            f"Now start the raftnode with '{START_RAFTNODE}'. To add another machine, make sure "
+            f"that it has an empty DATA_DIR and no database file, and run '{MANAGE} raftnode "
             "--join' on that machine."
         )
 

@@ -11,6 +11,7 @@ from raftdjango.ops.restore.undo import UNDO_BACKUPS_MAX
 from raftdjango.ops.subcommands import backup_text
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.shards.databases import KEYS_ALIAS
+from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -204,7 +205,7 @@ class RestorePrinter(SourcePrinter):
         self._dialog.warn(
             f"The cache in database {alias} could not be emptied, so it may contain values from "
             f"before the restore. {sentence(error)} When that database accepts writes again, "
-            'run:\n    manage.py shell -c "from django.core.cache import caches; '
+            f'run:\n    {MANAGE} shell -c "from django.core.cache import caches; '
             '[cache.clear() for cache in caches.all()]"',
             is_error=True,
         )
@@ -212,7 +213,7 @@ class RestorePrinter(SourcePrinter):
     def undo_point_archived(self, alias: str, undo: ArchiveUndo) -> None:
         if not undo.is_archived:
             self._dialog.say(
-                "The most recent entries have not been archived yet. For details, run 'manage.py "
+                f"The most recent entries have not been archived yet. For details, run '{MANAGE} "
                 "raftctl status'."
             )
         self._print_undo_command(alias, "--as-of", undo.index, timeline=undo.timeline_name)
@@ -237,7 +238,7 @@ class RestorePrinter(SourcePrinter):
             return
         self._dialog.say(
             f"The site has been restored on {plan.node_id}. Start its raftnode with: "
-            "manage.py raftnode"
+            f"{START_RAFTNODE}"
         )
         if plan.has_other_nodes:
             self._dialog.say(

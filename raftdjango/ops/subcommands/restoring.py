@@ -22,6 +22,7 @@ from raftdjango.ops.subcommands.backups import (
 from raftdjango.ops.subcommands.formatting import shell_quote
 from raftdjango.ops.subcommands.operation import YES, Argument, Operation
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
+from raftdjango.wire.advice import MANAGE
 
 HOLD_TASKS = Argument(
     "--hold-tasks",
@@ -167,7 +168,7 @@ class Adopt(Operation):
             self._adopt_in_place([self.alias])
         else:
             restore.run(is_adoption=True)
-        command = "manage.py migrate"
+        command = f"{MANAGE} migrate"
         if self.options.database:
             command += f" --database {shell_quote(self.alias)}"
         self.dialog.say(
@@ -196,5 +197,5 @@ class Adopt(Operation):
             files = ", ".join(str(database_path(alias)) for alias in aliases)
             dialog.say(
                 f"There is nothing to adopt in {files}. The database is empty or has already been "
-                "adopted. To adopt a different file, run 'manage.py raftctl adopt FILE'."
+                f"adopted. To adopt a different file, run '{MANAGE} raftctl adopt FILE'."
             )

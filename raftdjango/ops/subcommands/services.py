@@ -27,6 +27,7 @@ from raftdjango.ops.backups.daily import (
 from raftdjango.ops.cron.jobs import Job, JobNotRun
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Argument, Operation
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -194,7 +195,7 @@ class AutoBackup(Operation):
         except DatabaseError as error:
             raise OperationAborted(
                 f"The backup run could not be recorded: {error}. If a table is missing, run: "
-                f"manage.py migrate raftdjango --database {alias}"
+                f"{MANAGE} migrate raftdjango --database {alias}"
             ) from error
         if failures:
             raise failures[0]

@@ -34,6 +34,7 @@ from raftdjango.ops.systemd.celery_needs import (
 )
 from raftdjango.ops.systemd.commands import find_program, resolve_command
 from raftdjango.web.command import server_command
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -224,7 +225,7 @@ def _default_user() -> str:
 def _node_ids(raft_settings: LenientSettings) -> list[str]:
     is_valid = not raft_settings.raw.get("NODES") or "NODES" in raft_settings.valid
     if not is_valid or not all(NAME_PATTERN.fullmatch(str(node)) for node in raft_settings.nodes):
-        raise OperationAborted("RAFTDJANGO['NODES'] is invalid. Run 'manage.py check' for details.")
+        raise OperationAborted(f"RAFTDJANGO['NODES'] is invalid. Run '{MANAGE} check' for details.")
     return [str(node) for node in raft_settings.nodes]
 
 
@@ -237,7 +238,7 @@ def _data_directories(raft_settings: LenientSettings) -> list[Path]:
     data_dir = raft_settings.data_dir()
     if data_dir is None or not all(map(database_name_setting, replicated_aliases())):
         raise OperationAborted(
-            "DATA_DIR or the NAME of a database is invalid. Run 'manage.py check' for details."
+            f"DATA_DIR or the NAME of a database is invalid. Run '{MANAGE} check' for details."
         )
     directories = {database_path(alias).resolve().parent for alias in replicated_aliases()}
     directories.add(data_dir.resolve())

@@ -11,6 +11,8 @@ from __future__ import annotations
 import logging
 from functools import cache
 
+from raftdjango.wire.advice import MANAGE
+
 logger = logging.getLogger("raftdjango.backends")
 
 _READ_ONLY_PRAGMAS = frozenset(
@@ -69,7 +71,7 @@ _CURRENT_VALUES = {
     "temp_store": frozenset({"2", "memory"}),
     "writable_schema": _OFF,
 }
-_VACUUM_HINT = "To reclaim free pages, run 'manage.py raftctl vacuum' on each machine."
+_VACUUM_HINT = f"To reclaim free pages, run '{MANAGE} raftctl vacuum' on each machine."
 _HINT_BY_IGNORED_PRAGMA = {
     "auto_vacuum": _VACUUM_HINT,
     "cache_spill": "Connections keep a transaction's modified pages in memory.",

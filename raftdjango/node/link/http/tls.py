@@ -19,6 +19,7 @@ import certifi
 
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.direct import create_default_context
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from raftdjango.conf import Settings
@@ -41,7 +42,7 @@ _REMEDIES = {
 }
 """Advice for each certificate verification error, keyed by OpenSSL's `X509_V_ERR_` code."""
 _DEFAULT_REMEDY = (
-    "Create a new certificate authority and new certificates, for example with 'manage.py "
+    f"Create a new certificate authority and new certificates, for example with '{MANAGE} "
     "raftcerts'."
 )
 _PLAINTEXT_ERRORS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"}

@@ -5,7 +5,8 @@ from __future__ import annotations
 from django.core.management.commands import showmigrations
 
 from raftdjango.shards.commands import OneDatabaseCommand
+from raftdjango.wire.advice import MANAGE
 
 
 class Command(OneDatabaseCommand, showmigrations.Command):
-    shards_hint = "To list the shards' unapplied migrations, run: manage.py migrate --plan"
+    shards_hint = f"To list the shards' unapplied migrations, run: {MANAGE} migrate --plan"

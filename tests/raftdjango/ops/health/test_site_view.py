@@ -242,6 +242,7 @@ class PageTests(OperatorTestCase):
         order = [
             "n3 is down.",
             "Start the raftnode on n3",
+            "manage.py raftnode",
             "check its log",
             "<details>",
             "=replace",

@@ -1,0 +1,53 @@
+"""How messages spell the commands that they recommend, so that the commands work on this machine.
+
+A machine that `raftctl deploy` has set up has `NAME-manage` instead of a usable `manage.py`. The
+spelling goes into a message's template. Finished messages are never rewritten, because they may
+quote the user's data. Don't use this module for a text that nodes compare, such as an apply result.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+
+from django.utils import translation
+from django.utils.functional import lazy
+
+SERVICE_VARIABLE = "RAFTDJANGO_SERVICE"
+"""The environment variable that names the raftnode's systemd service, for use in messages."""
+PLAIN_MANAGE = "manage.py"
+PLAIN_START = "manage.py raftnode"
+
+
+def find_commands() -> tuple[str, str]:
+    """Return the program that runs management commands, and the command that starts a raftnode."""
+    service = os.environ.get(SERVICE_VARIABLE, "")
+    match = re.fullmatch(r"([a-z0-9_-]+)-raftnode", service)
+    # cron's PATH omits the script's directory.
+    path = os.pathsep.join([*os.get_exec_path(), "/usr/local/bin"])
+    # A site that was set up by hand has the service, but not the script.
+    if match is None or not shutil.which(f"{match[1]}-manage", path=path):
+        return PLAIN_MANAGE, PLAIN_START
+    sudo = "sudo " if shutil.which("sudo") else ""
+    return f"{sudo}{match[1]}-manage", f"{sudo}systemctl start {service}"
+
+
+MANAGE, START_RAFTNODE = find_commands()
+
+
+def quoted_start_command() -> str:
+    """Return `START_RAFTNODE` in quotes, or name the service of a site that was set up by hand."""
+    service = os.environ.get(SERVICE_VARIABLE)
+    if service and START_RAFTNODE == PLAIN_START:
+        return f"'systemctl start {service}' (the service runs '{PLAIN_START}')"
+    return f"'{START_RAFTNODE}'"
+
+
+def gettext(template: str) -> str:
+    """Translate a template, which cannot be an f-string, and adapt the commands in it."""
+    text = re.sub(r"manage\.py raftnode(?! --)", START_RAFTNODE, translation.gettext(template))
+    return text.replace(PLAIN_MANAGE, MANAGE)
+
+
+gettext_lazy = lazy(gettext, str)

@@ -292,6 +292,27 @@ class ProblemKind(Enum):
     LONG_ENTRY = Row(Severity.NOTE, text=_DETAIL_ONLY)
     HEALED = Row(Severity.NOTE, text=_DETAIL_ONLY)
 
+    # -- Problems of the site's other services, which `ops/health/services.py` detects. They do
+    # not affect the health that a raftnode reports, but `raftctl status` counts them as problems.
+
+    MAINTENANCE = Row(Severity.NOTE, text="{machine} is showing the maintenance page.")
+    CUTOVER = Row(
+        Severity.NOTE,
+        text="{machine} serves no visitors, because a deploy is in the middle of a cutover.",
+        next_step="Wait for the deploy to finish.",
+    )
+    WEB_SERVER = Row(
+        Severity.NOTE,
+        text="The web server on {machine} is stopped or keeps crashing.",
+        next_step=_DETAIL_ONLY,
+    )
+    UNTAKEN_TASKS = Row(
+        Severity.NOTE,
+        text=_DETAIL_ONLY,
+        next_step="Start a Celery worker for that queue, or cancel the tasks on the admin's page "
+        "'Queued tasks'.",
+    )
+
     UNKNOWN = Row(Severity.NOTICE)
     """The fallback for any code that is not defined here, such as a code from a newer release."""
 

@@ -11,8 +11,9 @@ from raftdjango.wire.advice import MANAGE
 from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
+    from raftdjango.node.problems import Problem
     from raftdjango.ops.health.site_view import Site
 
 SUBJECTS: dict[str, str] = {
@@ -57,7 +58,7 @@ def _format_body(site: Site, overdue_backups: Mapping[str, float | None]) -> str
     if len({overview.status["health"]["state"] for overview in site.databases}) > 1:
         lines = [f"  {item.alias}: {item.status['health']['state']}" for item in site.databases]
         paragraphs.append("\n".join(["Not all databases are affected equally:", *lines]))
-    paragraphs.extend(_describe_problems(site))
+    paragraphs.extend(describe_problems(site.problems))
     if overdue_backups:
         paragraphs.append(_describe_overdue_backups(overdue_backups))
     paragraphs.append(
@@ -68,8 +69,9 @@ def _format_body(site: Site, overdue_backups: Mapping[str, float | None]) -> str
     return "\n\n".join(paragraphs) + "\n"
 
 
-def _describe_problems(site: Site) -> Iterator[str]:
-    for problem in site.problems:
+def describe_problems(problems: Iterable[Problem]) -> Iterator[str]:
+    """Yield a paragraph for each problem."""
+    for problem in problems:
         lines = [f"Problem: {problem.text} {problem.scope}".rstrip()]
         if problem.next_step:
             lines.append(f"Next step: {problem.next_step}")

@@ -22,9 +22,11 @@ from raftdjango.ops.alerts.policy import Action, Condition, History, Observation
 from raftdjango.ops.alerts.proxy_messages import compose_proxy_email
 from raftdjango.ops.alerts.proxy_probes import State
 from raftdjango.ops.alerts.proxy_watch import ProxyWatch, find_targets
+from raftdjango.ops.alerts.service_watch import TASK_EVENT, WEB_EVENT, ServiceWatch
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.health.overview import Overview, get_overview, run_concurrently
+from raftdjango.ops.health.services import check_tasks, check_web_server
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.wire.status import Health, MemberState
 
@@ -38,6 +40,8 @@ if TYPE_CHECKING:
 
 BACKUP_AGE_MAX_S = 26 * 3600
 """The age at which a daily backup is overdue. This allows two hours for the backup to finish."""
+TASK_CHECK_INTERVAL_S = 30
+"""Counting a long queue is too slow to repeat at every poll."""
 BACKUPS_EXPECTED = "backups-expected"
 """The kind and key of the event that records when `BACKUPS` was first seen to be set."""
 
@@ -58,6 +62,9 @@ class Monitor:
         self._history = History()
         self._last_alert: AlertStatus = {"time": 0.0, "key": ""}
         """The newest known event. It is kept in memory too, because the disk may be full."""
+        self._web_server = ServiceWatch(WEB_EVENT)
+        self._tasks = ServiceWatch(TASK_EVENT)
+        self._next_task_check_at = 0.0
         self._proxies: list[ProxyWatch] = []
         try:
             self._proxies = [ProxyWatch(target) for target in find_targets()]
@@ -72,6 +79,29 @@ class Monitor:
         if self._proxies:
             # Without its raftnode, this machine cannot learn what the others have reported.
             self._poll_proxies(_running_machines(site) if overviews[0].is_local else set())
+        self._poll_services(site)
+
+    def _poll_services(self, site: Site) -> None:
+        self._web_server.observe(check_web_server(), time.monotonic())
+        events = read_audit_trail(self._alias)
+        for watch in (self._web_server, self._tasks):
+            watch.read_reports(events)
+            if watch.is_due and (watch.is_urgent or self.schedule.may_act(wall_time())):
+                self._report_service(watch)
+        # This check comes last, because it may take up the rest of this machine's turn.
+        if time.monotonic() >= self._next_task_check_at:
+            self._next_task_check_at = time.monotonic() + TASK_CHECK_INTERVAL_S
+            try:
+                self._tasks.observe(check_tasks(site), time.monotonic())
+            except Exception as error:  # A service that exits alerts nobody.
+                self._log(f"The task queues could not be checked: {error!r}.")
+
+    def _report_service(self, watch: ServiceWatch) -> None:
+        email = watch.compose_email()
+        if self._send(email):
+            text = f"An email was sent to ADMINS: {email.subject}."
+            _submit(self._alias, watch.mark_reported(text))
+            self._log(text)
 
     def _poll_cluster(self, site: Site, overviews: list[Overview]) -> None:
         overdue_backups = _find_overdue_backups(overviews)

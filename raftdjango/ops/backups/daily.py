@@ -61,6 +61,7 @@ from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from raftdjango.fileio.locations import StorageLocation
+    from raftdjango.ops.backups.retry import Retry
     from raftdjango.ops.restore.nightly_files import Writer
 
 logger = logging.getLogger("raftdjango")
@@ -142,22 +143,29 @@ def backups_of_other_series(destination: Path | StorageLocation, series: str) ->
 
 
 def back_up_site(
-    destination: Path | StorageLocation, keep: int, *, asked_by: str, series: str
+    destination: Path | StorageLocation,
+    keep: int,
+    *,
+    asked_by: str,
+    series: str,
+    retry: Retry | None = None,
 ) -> list[str]:
     """Back up each database, delete all but its newest `keep` backups, and return the new names.
 
     `series` is included in the names. Only backups with the same value are counted and deleted.
 
-    If `keep` is 0, delete nothing.
+    If `keep` is 0, delete nothing. With `retry`, skip the databases that it does not include.
 
     If a database fails, continue with the others and raise `OperationAborted` at the end.
     """
     if keep < 0:
         raise ValueError(f"The number of backups to keep cannot be negative: {keep}.")
-    run_name = format_run_name(datetime.now(UTC), series)
+    run_name = _choose_run_name(destination, series, retry)
     names = []
     failures = []
     for alias in backup_order():
+        if retry and not retry.includes(alias):
+            continue
         try:
             if isinstance(destination, Path):
                 names.append(_back_up_to_directory(alias, destination, series, keep, asked_by))
@@ -168,6 +176,20 @@ def back_up_site(
     if failures:
         raise OperationAborted("\n".join(failures))
     return names
+
+
+def _choose_run_name(destination: Path | StorageLocation, series: str, retry: Retry | None) -> str:
+    """Return a new name, or the run that a retry completes, so that `restore RUN --all` works."""
+    new_name = format_run_name(datetime.now(UTC), series)
+    if retry is None or isinstance(destination, Path):
+        return new_name
+    try:
+        runs, _ = destination.list("")
+    except LocationError as error:
+        raise OperationAborted(f"No backup was made. {error}") from None
+    earliest = format_run_name(datetime.fromtimestamp(retry.since, UTC), series)
+    recent = [run for run in runs if series_of_run(run) == series and earliest <= run <= new_name]
+    return max(recent, default=new_name)
 
 
 def _write_restorable_backup(alias: str, target: Path) -> int:
@@ -210,6 +232,9 @@ def _back_up_to_storage(
         path = directory / "backup.sqlite3"
         index = _write_restorable_backup(alias, path)
         current_times = migration_times(path)
+        # A retry may find an upload that was never verified, or shard keys that are outdated now.
+        if storage.exists(name_in(run_name)):
+            storage.delete(name_in(run_name))
         name = upload(storage, name_in(run_name), path, no_progress, no_progress)
     record_backup(alias, index, f"{name} in {storage.label}", asked_by=asked_by)
     directories, _ = storage.list("")

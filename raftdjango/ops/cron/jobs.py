@@ -46,6 +46,11 @@ Older runs are kept so that a machine whose clock is far behind does not execute
 """
 
 
+def lock_name(job: str) -> str:
+    """Return the name of the lock that is held while a job runs."""
+    return f"raftonce {job}"
+
+
 class JobNotRun(Exception):
     """The job was due, but could not be started on this machine."""
 
@@ -69,9 +74,7 @@ class Job:
             return None
         with ExitStack() as stack:
             try:
-                held_lock = stack.enter_context(
-                    lock(f"raftonce {self._name}", timeout=LOCK_TIMEOUT_S)
-                )
+                held_lock = stack.enter_context(lock(lock_name(self._name), timeout=LOCK_TIMEOUT_S))
             except LockNotAcquired:
                 self._record_exit_status(run, NOT_RUN_EXIT_STATUS)
                 raise JobNotRun(

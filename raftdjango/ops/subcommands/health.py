@@ -9,6 +9,7 @@ from raftdjango.node.problems import ProblemKind
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.overview import get_command_overview, run_concurrently
 from raftdjango.ops.health.replicas import describe_location, replica_problem
+from raftdjango.ops.health.services import check_tasks, check_web_server, with_problems
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.ops.health.status import Unreachable, wait_until_open
 from raftdjango.ops.subcommands.operation import (
@@ -38,8 +39,9 @@ class ShowStatus(Operation):
         Argument(
             "--check",
             action="store_true",
-            help="Exit with status 1 if any replicated database is unhealthy. With --database, "
-            "check only that database.",
+            help="Exit with status 1 if any replicated database is unhealthy, or if the local web "
+            "server or the Celery workers are not working. With --database, check only that "
+            "database.",
         ),
         Argument(
             "--all",
@@ -58,6 +60,7 @@ class ShowStatus(Operation):
         unreachable_reason = self._find_unreachable_reason(overviews)
         self._report_json(overviews, is_reachable=unreachable_reason is None)
         site = build_site_view(list(overviews.values()))
+        site = self._add_service_problems(site)
         self._print_site(site, is_reachable=unreachable_reason is None)
         if unreachable_reason is not None:
             raise Unreachable(unreachable_reason)
@@ -77,6 +80,12 @@ class ShowStatus(Operation):
         aliases = self.aliases if self._shows_all_databases or options.check else [self.alias]
         overviews = run_concurrently((fetch, alias) for alias in aliases)
         return dict(zip(aliases, overviews, strict=True))
+
+    def _add_service_problems(self, site: Site) -> Site:
+        # The JSON output is the raftnode's own status, and `--database` asks about one database.
+        if self.options.database or (self.options.json and not self.options.check):
+            return site
+        return with_problems(site, [*(check_web_server() or ()), *(check_tasks(site) or ())])
 
     def _find_unreachable_reason(self, overviews: dict[str, Overview]) -> str | None:
         """Return an error message if the local raftnode gave no status for a required database.

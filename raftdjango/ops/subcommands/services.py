@@ -10,12 +10,13 @@ from django.db import DatabaseError
 
 from raftdjango.checks.email_settings import DEVELOPMENT_BACKENDS
 from raftdjango.conf import get_settings, replicated_aliases
+from raftdjango.exceptions import LockNotAcquired
 from raftdjango.fileio.locations import LocationError
-from raftdjango.locks import lock_database_alias
+from raftdjango.locks import lock, lock_database_alias
 from raftdjango.node.status.audit_trail.files import wall_time
 from raftdjango.ops.alerts.mail import admin_addresses, send_to_admins
 from raftdjango.ops.alerts.monitor import Monitor
-from raftdjango.ops.backups.backup import check_not_diverged
+from raftdjango.ops.backups.backup import backup_order, check_not_diverged
 from raftdjango.ops.backups.daily import (
     back_up_site,
     backups_of_other_series,
@@ -24,7 +25,8 @@ from raftdjango.ops.backups.daily import (
     local_series,
     open_destination,
 )
-from raftdjango.ops.cron.jobs import Job, JobNotRun
+from raftdjango.ops.backups.retry import ASKED_BY, BACKUP_JOB, Retry
+from raftdjango.ops.cron.jobs import Job, JobNotRun, lock_name
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Argument, Operation
 from raftdjango.wire.advice import MANAGE
@@ -35,7 +37,7 @@ if TYPE_CHECKING:
 
     from raftdjango.fileio.locations import StorageLocation
 
-BACKUP_JOB = "raftdjango-backup"
+RETRY_JOB = "raftdjango-backup-retry"
 BACKUP_JOB_INTERVAL_S = 20 * 60
 """Starts that are less than half of this interval apart count as one run. It is much shorter than a
 day, so that an operator can repeat a failed backup by starting the service again."""
@@ -95,6 +97,11 @@ class AutoBackup(Operation):
             help="Make a backup even if another backup was started in the last ten minutes.",
         ),
         Argument(
+            "--retry",
+            action="store_true",
+            help="Back up only the databases whose last daily backup failed or was missed.",
+        ),
+        Argument(
             "--test",
             action="store_true",
             help="Only check that the BACKUPS and ARCHIVE locations accept a file.",
@@ -137,27 +144,47 @@ class AutoBackup(Operation):
 
         files: list[str] = []
 
-        def back_up() -> None:
+        def back_up(retry: Retry | None = None) -> None:
             series = local_series("cluster")
             self._warn_about_other_series(destination, series)
             files.extend(
                 back_up_site(
-                    destination, settings.backups_keep, asked_by="the daily backup", series=series
+                    destination,
+                    settings.backups_keep,
+                    asked_by=ASKED_BY,
+                    series=series,
+                    retry=retry,
                 )
             )
 
-        if self.options.force:
+        if self.options.retry:
+            self._retry(started_at, back_up)
+        elif self.options.force:
             back_up()
         else:
-            self._run_once(started_at, back_up)
+            self._run_once(BACKUP_JOB, started_at, back_up)
         self.dialog.report({"files": files})
         for file in files:
             self.dialog.say(f"{file}: Saved and verified a backup.")
-        if not files:
+        if not files and not self.options.retry:
             self.dialog.say(
                 "No backup was made, because one was started in the last ten minutes. To make "
                 "another backup, add --force."
             )
+
+    def _retry(self, started_at: float, back_up: Callable[[Retry], None]) -> None:
+        def work() -> None:
+            try:
+                with lock(lock_name(BACKUP_JOB), timeout=0):
+                    back_up(Retry(_job_database()))
+            except LockNotAcquired:
+                self.dialog.say("No backup was made, because the daily backup is still running.")
+
+        if any(map(Retry(_job_database()).includes, backup_order())):
+            # A retry has claims of its own, so that it never suppresses a complete backup.
+            self._run_once(RETRY_JOB, started_at, work)
+        else:
+            self.dialog.say("No daily backup has failed or been missed.")
 
     def _warn_about_other_series(self, destination: Path | StorageLocation, series: str) -> None:
         with suppress(LocationError, OSError):  # The backup itself reports an unusable location.
@@ -169,7 +196,7 @@ class AutoBackup(Operation):
                     "them. If another site writes them, give that site its own location."
                 )
 
-    def _run_once(self, started_at: float, back_up: Callable[[], None]) -> None:
+    def _run_once(self, job: str, started_at: float, back_up: Callable[[], None]) -> None:
         """Call `back_up`, unless another machine has claimed this run."""
         failures: list[OperationAborted] = []
 
@@ -181,15 +208,9 @@ class AutoBackup(Operation):
                 return 1
             return 0
 
+        alias = _job_database()
         try:
-            alias = lock_database_alias()
-        except ValueError:
-            raise OperationAborted(
-                "autobackup records its runs in a replicated database. If 'default' is not "
-                "replicated, add 'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS."
-            ) from None
-        try:
-            Job(BACKUP_JOB, BACKUP_JOB_INTERVAL_S, self.dialog.warn).run_once(started_at, work)
+            Job(job, BACKUP_JOB_INTERVAL_S, self.dialog.warn).run_once(started_at, work)
         except JobNotRun as error:
             raise OperationAborted(str(error)) from error
         except DatabaseError as error:
@@ -199,3 +220,13 @@ class AutoBackup(Operation):
             ) from error
         if failures:
             raise failures[0]
+
+
+def _job_database() -> str:
+    try:
+        return lock_database_alias()
+    except ValueError:
+        raise OperationAborted(
+            "autobackup records its runs in a replicated database. If 'default' is not "
+            "replicated, add 'raftdjango.routers.ReplicatedRouter' to DATABASE_ROUTERS."
+        ) from None

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.ops.deploy.remote.site import ownership_line
 from raftdjango.ops.systemd.quoting import escape_line_value, format_command_line, quote_word
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ WantedBy=multi-user.target
 """
 BACKUP_TEMPLATE = """\
 [Unit]
-Description=Backup of {name}
+Description={description} of {name}
 After={name}-raftnode.service
 {mounts}
 [Service]
@@ -51,18 +52,30 @@ TimeoutStartSec=12h
 """
 TIMER_TEMPLATE = """\
 [Unit]
-Description=Daily backup of {name}
+Description={description} of {name}
 
 [Timer]
 # The timer fires on every machine, and the first machine makes the backup. The random delay
-# prevents a machine whose backups fail from being the first every day.
-OnCalendar=*-*-* 03:00:00 UTC
+# prevents a machine whose backups fail from being the first every time.
+OnCalendar=*-*-* {time} UTC
 RandomizedDelaySec=120
 AccuracySec=1
 
 [Install]
 WantedBy=timers.target
 """
+
+
+class Timer(NamedTuple):
+    """The values that differ between the two backup timers."""
+
+    suffix: str
+    description: str
+    time: str
+
+
+DAILY_BACKUP = Timer("backup", "Daily backup", "03:00:00")
+BACKUP_RETRY = Timer("backup-retry", "Retry of failed backups", "*:30:00")
 
 
 def process_directives(project: Project, env_file: str, protection: str) -> str:
@@ -84,14 +97,24 @@ def render_backup_and_alert_units(project: Project, process: str) -> dict[str, s
             name=name, command=format_command_line(project.alerts_command), process=process
         )
     if project.backup_command:
-        mounts = "".join(
-            f"RequiresMountsFor={quote_word(str(path))}\n" for path in project.backup_directories
-        )
-        units[f"{name}-backup.service"] = BACKUP_TEMPLATE.format(
-            name=name,
-            mounts=mounts,
-            command=format_command_line(project.backup_command),
-            process=process,
-        )
-        units[f"{name}-backup.timer"] = TIMER_TEMPLATE.format(name=name)
+        command = project.backup_command
+        units |= _render_backup(project, process, DAILY_BACKUP, command)
+        retry = _render_backup(project, process, BACKUP_RETRY, [*command, "--retry"])
+        units |= {unit: ownership_line(name, unit) + text for unit, text in retry.items()}
     return units
+
+
+def _render_backup(
+    project: Project, process: str, timer: Timer, command: list[str]
+) -> dict[str, str]:
+    mounts = "".join(
+        f"RequiresMountsFor={quote_word(str(path))}\n" for path in project.backup_directories
+    )
+    values = {"name": project.name, "description": timer.description}
+    unit = f"{project.name}-{timer.suffix}"
+    return {
+        f"{unit}.service": BACKUP_TEMPLATE.format(
+            **values, mounts=mounts, command=format_command_line(command), process=process
+        ),
+        f"{unit}.timer": TIMER_TEMPLATE.format(**values, time=timer.time),
+    }

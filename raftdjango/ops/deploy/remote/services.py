@@ -28,9 +28,8 @@ def installed_units(site: Site) -> list[str]:
     """Return the names of the site's units that are installed at present."""
     units = [unit for unit in site.units if (UNIT_DIRECTORY / unit).exists()]
     for path in sorted(UNIT_DIRECTORY.glob(f"{site.name}-*")):
-        if path.is_file() and installed_unit(path.name).startswith(
-            ownership_line(site.name, path.name)
-        ):
+        text = installed_unit(path.name) if path.is_file() else ""
+        if text.startswith(ownership_line(site.name, path.name)):
             units.append(path.name)
     return list(dict.fromkeys(units))
 
@@ -44,7 +43,6 @@ def check_can_install(site: Site, units: Iterable[str]) -> None:
                 "this site. Disable and delete that unit, or rename the entry in DEPLOY['JOBS'] "
                 "or DEPLOY['PROCESSES']."
             )
-    return units
 
 
 def installed_files(site: Site) -> Files:

@@ -7,11 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.conf import get_settings
+from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail import files
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts import monitor
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health import services
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.overview import Overview
 
@@ -106,3 +108,58 @@ def test_missing_and_overdue_backups_are_reported(site, settings):
     site.now += 2 * DAY_S
     assert site.run_new_service() == ["Backups are overdue"]
     assert "default was last backed up at 2027-01-17" in site.emails[0][1]
+
+
+@pytest.fixture
+def web_unit(site, monkeypatch, tmp_path):
+    """The properties of a web server that has always just started."""
+    unit = {"UnitFileState": "enabled", "ActiveState": "active", "NRestarts": "0"}
+    unit["ActiveEnterTimestampMonotonic"] = "0"
+    monkeypatch.setenv("RAFTDJANGO_SERVICE", "shop-raftnode")
+    monkeypatch.setattr(services, "MAINTENANCE_DIRECTORY", tmp_path)
+    monkeypatch.setattr(services, "time", SimpleNamespace(monotonic=lambda: 1))
+    monkeypatch.setattr(services, "_show_unit", lambda service: unit)
+    return unit
+
+
+@pytest.mark.parametrize("failure", [{"ActiveState": "inactive"}, {"NRestarts": "9"}])
+def test_stopped_or_crashing_web_server_is_reported_daily(site, web_unit, failure):
+    node = get_settings().node_id
+    assert site.run_new_service() == []
+    web_unit.update(failure)
+    for _ in range(2):
+        assert site.run_new_service() == [f"The web server is not running on {node}"]
+        assert site.run_new_service() == []
+        site.now += DAY_S
+    web_unit.update(ActiveState="active", NRestarts="0")
+    assert site.run_new_service() == [f"The web server has recovered on {node}"]
+    web_unit.update(failure, UnitFileState="disabled")
+    assert site.run_new_service() == []
+
+
+def test_maintenance_page_is_reported_as_soon_as_it_is_explained(site, web_unit, tmp_path):
+    service = monitor.Monitor(log=print)
+    file = tmp_path / "shop.maintenance"
+    file.touch()
+    for _ in range(10):
+        site.now += 10
+        service.poll()
+    assert not site.emails
+    file.write_text("The migration failed. Run: recover now\n")
+    service.poll()
+    assert "Run: recover now\n" in site.emails[0][1]
+    assert site.run_new_service() == []
+    file.unlink()
+    assert "has recovered" in site.run_new_service()[0]
+
+
+def test_machines_share_the_report_about_tasks(site, settings, monkeypatch):
+    findings = [Problem.create(ProblemKind.UNTAKEN_TASKS, "Tasks wait.")]
+    monkeypatch.setattr(monitor, "check_tasks", lambda site: findings)
+    assert site.run_new_service() == ["No worker is taking tasks"]
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"NODE_ID": "another"}
+    assert site.run_new_service() == []
+    findings = None
+    assert site.run_new_service() == []
+    findings = []
+    assert site.run_new_service() == ["Tasks are no longer waiting for a worker"]

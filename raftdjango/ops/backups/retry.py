@@ -1,0 +1,53 @@
+"""Decide which databases need another attempt at their daily backup.
+
+Retention counts backups, so repeating a backup that has succeeded would delete an older one. A
+database that fails every hour would soon leave the others with only a few hours of history.
+"""
+
+from __future__ import annotations
+
+from raftdjango.conf import is_shard, replicated_aliases
+from raftdjango.models import JobRun
+from raftdjango.node.status.audit_trail.files import EVENTS_PER_KIND_MAX, wall_time
+from raftdjango.ops.health.audit_trail import read_audit_trail
+from raftdjango.shards.databases import KEYS_ALIAS
+
+BACKUP_JOB = "raftdjango-backup"
+ASKED_BY = "the daily backup"
+"""Distinguishes daily backups from other backups in the audit trail."""
+MISSED_AFTER_S = 24 * 3600 + 20 * 60
+"""A backup of this age means that no machine has even started the next run."""
+
+
+class Retry:
+    """An attempt to complete the most recent daily backup. `job_alias` has the `JobRun` table."""
+
+    def __init__(self, job_alias: str) -> None:
+        runs = JobRun.objects.using(job_alias).filter(job=BACKUP_JOB)
+        last_run = runs.filter(started_ms__lte=wall_time() * 1000).order_by("pk").last()
+        self.since = max(
+            wall_time() - MISSED_AFTER_S, last_run.started_ms / 1000 if last_run else 0
+        )
+        """The Unix time after which every database should have been backed up."""
+
+    def includes(self, alias: str) -> bool:
+        """Return whether a database needs a backup now."""
+        times = [self.since]
+        if alias == KEYS_ALIAS:
+            # The backup of the shard keys must not be older than the backup of any shard.
+            times += [_backed_up_at(shard) for shard in replicated_aliases() if is_shard(shard)]
+        return (_backed_up_at(alias) or _created_at(alias)) < max(times)
+
+
+def _backed_up_at(alias: str) -> float:
+    """Return the time of a database's last daily backup, or 0 if there is none."""
+    backups = [event for event in read_audit_trail(alias) if event.kind == "backup"]
+    times = [event.time for event in backups if event.asked_by == ASKED_BY]
+    if len(backups) >= EVENTS_PER_KIND_MAX:
+        # Frequent backups of another origin may have displaced the event.
+        times.append(backups[-1].time)
+    return max(times, default=0)
+
+
+def _created_at(alias: str) -> float:
+    return min((event.time for event in read_audit_trail(alias)), default=wall_time())

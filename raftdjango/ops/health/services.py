@@ -1,0 +1,161 @@
+"""Find the problems of the local web server and of Celery, which no raftnode knows of."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from contextlib import closing, suppress
+from dataclasses import replace
+from itertools import filterfalse
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from django.apps import apps
+from django.conf import settings
+from django.db import Error, connections
+
+from raftdjango.conf import SERVICE_VARIABLE, get_settings, is_shard, replicated_aliases
+from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.ops.health.queues import format_age
+from raftdjango.ops.health.untaken_tasks import find_untaken_tasks
+from raftdjango.wire.status import Health
+
+if TYPE_CHECKING:
+    from raftdjango.ops.health.queues import Queue
+    from raftdjango.ops.health.site_view import Site
+
+MAINTENANCE_DIRECTORY = Path("/var/lib")
+SYSTEMCTL_TIMEOUT_S = 5
+UNIT_PROPERTIES = (
+    "ActiveEnterTimestampMonotonic,ActiveState,LoadState,NRestarts,StatusText,UnitFileState"
+)
+STABLE_AFTER_S = 60
+"""A web server that keeps crashing is "active" most of the time, but never for this long."""
+
+Findings = list[Problem] | None
+"""The problems that a check has found, or None if the check cannot tell at present."""
+
+
+def with_problems(site: Site, problems: list[Problem]) -> Site:
+    """Return a view that lists the given problems after those of the cluster."""
+    if problems and site.state == Health.HEALTHY:
+        site = site._replace(state=Health.DEGRADED, headline=f"Degraded: {problems[0].text}")
+    return site._replace(problems=[*site.problems, *problems])
+
+
+def _site_name() -> str:
+    """Return the prefix of the site's units, or "" if systemd does not run the site here."""
+    return os.environ.get(SERVICE_VARIABLE, "").rpartition("-raftnode")[0]
+
+
+def _show_unit(service: str) -> dict[str, str]:
+    """Return the properties of one of the site's services, or nothing if they are unavailable."""
+    if not (name := _site_name()):
+        return {}
+    command = ["systemctl", "show", f"--property={UNIT_PROPERTIES}", f"{name}-{service}.service"]
+    try:
+        output = subprocess.check_output(  # noqa: S603
+            command, errors="replace", stderr=subprocess.DEVNULL, timeout=SYSTEMCTL_TIMEOUT_S
+        )
+    except (OSError, subprocess.SubprocessError):
+        return {}
+    return dict(line.split("=", 1) for line in output.splitlines() if "=" in line)
+
+
+def _read_maintenance_file() -> str | None:
+    if not (name := _site_name()):
+        return None
+    path = MAINTENANCE_DIRECTORY / f"{name}.maintenance"
+    try:
+        return path.read_text(encoding="utf-8", errors="replace").strip()
+    except FileNotFoundError:
+        return None
+    except OSError:
+        return f"For the reason, read {path} as root."
+
+
+# -- The web server --------------------------------------------------------------------------------
+
+
+def check_web_server() -> Findings:
+    """Return the reason why this machine's web server serves no visitors, if there is one."""
+    node = get_settings().node_id
+    if (explanation := _read_maintenance_file()) is not None:
+        if not explanation:
+            return [Problem.create(ProblemKind.CUTOVER, machine=node)]
+        # The explanation may end with a command, to which no period must be added.
+        problem = Problem.create(ProblemKind.MAINTENANCE, machine=node)
+        return [replace(problem, next_step=explanation)]
+    unit = _show_unit("web")
+    if not unit:
+        return None
+    name = f"{_site_name()}-web"
+    # A unit that is not enabled has not been set up yet, or was taken out of service on purpose.
+    if unit.get("UnitFileState") != "enabled" or _is_stable(unit):
+        return []
+    advice = (
+        f"To see the reason, run 'sudo journalctl -u {name}' on {node}. Fix the cause, and run "
+        f"'sudo systemctl restart {name}' there."
+    )
+    return [Problem.create(ProblemKind.WEB_SERVER, advice, machine=node)]
+
+
+def _is_stable(unit: dict[str, str]) -> bool:
+    uptime_s = time.monotonic() - int(unit["ActiveEnterTimestampMonotonic"]) / 1e6
+    keeps_crashing = int(unit["NRestarts"]) > 1 and uptime_s < STABLE_AFTER_S
+    return unit["ActiveState"] == "active" and not keeps_crashing
+
+
+# -- Celery ----------------------------------------------------------------------------------------
+
+
+def check_tasks(site: Site) -> Findings:
+    """Return a problem for each queue whose due tasks no worker takes."""
+    if not _expects_workers():
+        return []
+    if not _can_write(site):
+        return None
+    problems: list[Problem] = []
+    for alias in filterfalse(is_shard, replicated_aliases()):
+        # A database may not have the broker's tables.
+        with suppress(Error), closing(connections[alias]):
+            queues, has_busy_worker = find_untaken_tasks(alias)
+            if queues and (has_busy_worker or _is_deploying()):
+                return None
+            problems += map(_describe_queue, queues)
+    return problems
+
+
+def _expects_workers() -> bool:
+    # A developer often runs no worker.
+    has_nodes = bool(getattr(settings, "RAFTDJANGO", {}).get("NODES"))
+    is_production = not settings.DEBUG and (has_nodes or bool(_site_name()))
+    # The broker may also be configured on the Celery app.
+    url = str(getattr(settings, "CELERY_BROKER_URL", "raftdjango://"))
+    return (
+        is_production and apps.is_installed("raftdjango.celery") and url.startswith("raftdjango:")
+    )
+
+
+def _can_write(site: Site) -> bool:
+    """Return whether workers could take tasks, and this machine would see them do so."""
+    is_ready = all(item.is_local and item.status.get("ready") for item in site.databases)
+    return is_ready and site.state in {Health.HEALTHY, Health.DEGRADED}
+
+
+def _is_deploying() -> bool:
+    """Return whether a deploy has stopped the workers, or is waiting for this machine's worker."""
+    if _read_maintenance_file() is not None or _show_unit("cutover").get("LoadState") == "loaded":
+        return True
+    worker = _show_unit("celery")
+    is_running = worker.get("ActiveState") in {"active", "deactivating"}
+    return is_running and worker.get("StatusText", "").startswith("Finishing ")
+
+
+def _describe_queue(queue: Queue) -> Problem:
+    return Problem.create(
+        ProblemKind.UNTAKEN_TASKS,
+        f"No worker takes the tasks in the queue {queue.name!r} ({queue.depth} due, longest wait: "
+        f"{format_age(queue.age_s)}).",
+    )

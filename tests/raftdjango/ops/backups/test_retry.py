@@ -1,0 +1,86 @@
+"""`autobackup --retry` completes a daily backup without repeating what has succeeded."""
+
+from types import SimpleNamespace
+
+import pytest
+from django.core.files.storage import storages
+from django.core.management import CommandError, call_command
+
+from raftdjango.models import JobRun
+from raftdjango.node.status.audit_trail.files import new_event, wall_time
+from raftdjango.ops.backups import daily, retry
+from raftdjango.ops.subcommands import services
+from raftdjango.shards.databases import KEYS_ALIAS
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+ALIASES = ["default", "shard", KEYS_ALIAS]
+
+
+@pytest.fixture
+def site(monkeypatch, settings):
+    def write(alias, target):
+        if alias in site.failing:
+            raise OSError("The disk is full.")
+        target.touch()
+        site.written.append(alias)
+
+    def record(alias, index, target, asked_by):
+        events[alias].insert(0, new_event("backup", "n1", "", asked_by=asked_by))
+
+    site = SimpleNamespace(failing=set(), written=[])
+    events = {alias: [new_event("join", "n1", "", at=wall_time() - 60)] for alias in ALIASES}
+    backend = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
+    settings.STORAGES = settings.STORAGES | {"bucket": backend}
+    options = SimpleNamespace(backups="bucket", archive=None, backups_keep=7)
+    monkeypatch.setattr(services, "get_settings", lambda: options)
+    monkeypatch.setattr(services, "open_destination", daily.open_location)
+    monkeypatch.setattr(services, "replicated_aliases", list)
+    monkeypatch.setattr(services, "local_series", lambda writer: "cluster-0123abcd")
+    monkeypatch.setattr(services, "backup_order", lambda: ALIASES)
+    monkeypatch.setattr(daily, "backup_order", lambda: ALIASES)
+    monkeypatch.setattr(daily, "_write_restorable_backup", write)
+    monkeypatch.setattr(daily, "record_backup", record)
+    monkeypatch.setattr(retry, "read_audit_trail", events.get)
+    monkeypatch.setattr(retry, "replicated_aliases", lambda: ALIASES)
+    monkeypatch.setattr(retry, "is_shard", lambda alias: alias == "shard")
+    return site
+
+
+def autobackup(site, *options):
+    """Run the command as if the previous retry were long ago, and return what it backs up."""
+    site.written.clear()
+    JobRun.objects.filter(job=services.RETRY_JOB).delete()
+    call_command("raftctl", "autobackup", *options)
+    return site.written
+
+
+def test_retry_completes_the_failed_run(site):
+    site.failing = {"shard"}
+    for options in ([], ["--retry"]):
+        with pytest.raises(CommandError, match="disk is full"):
+            autobackup(site, *options)
+    assert site.written == []
+    site.failing = set()
+    assert autobackup(site, "--retry") == ["shard", KEYS_ALIAS]
+    assert autobackup(site, "--retry") == []
+    (run,), _ = storages["bucket"].listdir("")
+    assert len(storages["bucket"].listdir(run)[1]) == len(ALIASES)
+
+
+def test_missed_run_is_made_up_without_suppressing_a_manual_run(site, monkeypatch):
+    assert autobackup(site, "--retry") == []
+    monkeypatch.setattr(retry, "MISSED_AFTER_S", 30)
+    assert autobackup(site, "--retry") == ALIASES
+    assert autobackup(site) == ALIASES
+
+
+def test_location_must_accept_a_file(site, monkeypatch):
+    def deny(name, file):
+        raise OSError("Access denied")
+
+    autobackup(site, "--test")
+    assert storages["bucket"].listdir("") == ([], [])
+    monkeypatch.setattr(storages["bucket"], "save", deny)
+    with pytest.raises(CommandError, match=r"does not accept a file.*Access denied"):
+        autobackup(site, "--test")

@@ -1,0 +1,85 @@
+"""Tasks that no worker takes are a problem, but tasks that wait for a busy worker are not."""
+
+from datetime import timedelta
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db.models import F
+from django.utils import timezone
+
+from raftdjango.celery.models import QueuedTask, WorkerLease
+from raftdjango.ops.health import services, untaken_tasks
+from raftdjango.ops.health.overview import Overview
+from raftdjango.ops.health.site_view import build_site_view
+from raftdjango.ops.subcommands import health
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+State = QueuedTask.State
+HEALTHY = {"state": "healthy", "survives": 1, "summary": "Healthy.", "problems": []}
+OVERVIEW = Overview("default", {"members": [], "health": HEALTHY, "ready": True}, source="n1")
+
+
+@pytest.fixture(autouse=True)
+def units(monkeypatch, settings, tmp_path):
+    def polling(seconds):
+        WorkerLease.objects.filter(pk="alive").update(renewals=F("renewals") + 1)
+        yield
+
+    units = {}
+    settings.CELERY_BROKER_URL = "raftdjango://"
+    monkeypatch.setenv("RAFTDJANGO_SERVICE", "shop-raftnode")
+    monkeypatch.setattr(services, "MAINTENANCE_DIRECTORY", tmp_path)
+    monkeypatch.setattr(services, "replicated_aliases", lambda: ["default"])
+    monkeypatch.setattr(services, "_show_unit", lambda service: units.get(service, {}))
+    monkeypatch.setattr(untaken_tasks, "polling", polling)
+    return units
+
+
+def add(minutes, queue="mail", state=State.READY):
+    due_at = timezone.now() - timedelta(minutes=minutes)
+    QueuedTask.objects.create(queue=queue, state=state, due_at=due_at)
+
+
+def check():
+    return services.check_tasks(build_site_view([OVERVIEW]))
+
+
+def test_status_fails_until_the_overdue_task_is_gone(monkeypatch):
+    monkeypatch.setattr(health, "get_command_overview", lambda alias, **options: OVERVIEW)
+    add(0)
+    add(-60, state=State.SCHEDULED)
+    add(60, state=State.ASIDE)
+    add(60, "lost", State.SCHEDULED)
+    with pytest.raises(CommandError, match=r"Degraded: No worker takes .* 'lost' \(1 due"):
+        call_command("raftctl", "status", "--check", "--json")
+    QueuedTask.objects.filter(queue="lost").delete()
+    call_command("raftctl", "status", "--check", "--json")
+
+
+@pytest.mark.parametrize(
+    ("worker", "queue", "minutes", "is_problem"),
+    [
+        ("alive", "mail", 0, False),
+        ("alive", "other", 60, False),
+        ("alive", "other", 0, True),
+        ("dead", "mail", 60, True),
+    ],
+)
+def test_only_a_busy_worker_explains_the_wait(worker, queue, minutes, is_problem):
+    add(60)
+    add(minutes, queue, State.TAKEN)
+    WorkerLease.objects.create(holder=worker)
+    assert bool(check()) == is_problem
+
+
+def test_no_alarm_during_a_deploy_or_in_development(units, monkeypatch):
+    add(60)
+    units["celery"] = {"ActiveState": "active", "StatusText": "Finishing export[1]"}
+    assert check() is None
+    units["celery"]["ActiveState"] = "inactive"
+    assert check()
+    units["cutover"] = {"LoadState": "loaded"}
+    assert check() is None
+    monkeypatch.delenv("RAFTDJANGO_SERVICE")
+    assert check() == []

@@ -17,6 +17,10 @@ environment.py    decides on the environment variables and secrets
 staging.py        builds the release on every machine, beside the running one
 live_data.py      compares where the installed code and the release store data
 tls.py            decides which node certificates to issue
+migration_plan.py decides which migrations to apply or reverse
+extra_migrations.py  finds the applied migrations that the code is missing
+release_analysis.py  runs `raftdjango.migration_analysis` in a machine's releases
+plan_text.py      lists the migrations of a plan
 rollout.py        starts the raftnodes, migrates, and switches one machine at a time
 background.py     checks that backups can be stored, and that Celery works
 cluster.py        decides from the cluster's status whether a step is safe

@@ -43,7 +43,7 @@ class Plan:
     """Why the backward steps cannot be carried out."""
     warnings: list[str] = field(default_factory=list)
     tolerated: Keys = field(default_factory=list)
-    """The migrations that stay applied because the code tolerates them, although it lacks them."""
+    """The applied migrations that are missing from the code, but that it tolerates."""
     kept: dict[str, Keys] | None = None
     """The migrations that the operator has chosen to keep, or None if there is nothing to store."""
 
@@ -164,15 +164,24 @@ class _Planner:
         steps = self._target["steps"]
         unused = self._releases.unused_aliases() if steps else set()
         for step in steps:
-            kept = self._kept_for(step) - to_set(self._kept_earlier.get(step["alias"], []))
             if step["alias"] in unused:
                 step["hazard"] = None
-            elif kept and not step["hazard"]:
-                step["hazard"] = (
-                    "If the migration rebuilds a table, it drops any columns that were added by "
-                    f"{format_keys(kept)}."
-                )
+            elif not step["hazard"]:
+                step["hazard"] = self._rebuild_hazard(step)
         self._plan.steps += steps
+
+    def _rebuild_hazard(self, step: Step) -> str | None:
+        """Return the hazard of the first migrations that follow an app's kept migrations."""
+        kept = self._kept_for(step)
+        if not kept:
+            return None
+        newly_kept = kept - to_set(self._kept_earlier.get(step["alias"], []))
+        if newly_kept or extra_migrations.latest_of(kept, self._target, step["alias"]):
+            return (
+                "If the migration rebuilds a table, it drops any columns that were added by "
+                f"{format_keys(kept)}."
+            )
+        return None
 
     def _check_gaps(self) -> None:
         if certain := [

@@ -17,6 +17,7 @@ ports.py          whether the ports for visitors are free, and temporary listene
 network.py        where a domain or an address leads
 installed.py      the code that the installed units run, and whether a path has data
 layout.py         a script for a release's own Python, which prints where the settings store data
+analysis.py       analyzes migrations in the retained releases, with `analysis_script.py`
 apt.py            installs Debian packages
 provisioning.py   the user, directories and certificates
 caddy_package.py  keeps the package of Caddy from starting a service of its own

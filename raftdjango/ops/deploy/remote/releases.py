@@ -293,7 +293,10 @@ def finish(site: Site, release: Release, result: Build) -> str:
             # It may be on a network file system, where root has no privileges.
             durable.sync_file_systems(static_root, user=site.name)
     progress("Running check --deploy.")
-    check = _run_python(site, release, ["manage.py", "check", "--deploy"])
+    # This omits the warnings about pending migrations, which the deploy handles itself.
+    variables = {**release["environment"], "RAFTDJANGO_DEPLOYING": "1"}
+    checked: Release = {**release, "environment": variables}
+    check = _run_python(site, checked, ["manage.py", "check", "--deploy"])
     proxy.validate(site, result["files"])
     directory = site.releases / release["id"]
     # The site cannot cache bytecode later. A file that does not compile may be a template.

@@ -2,9 +2,13 @@ import re
 
 import pytest
 
+from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
 from raftdjango.ops.deploy.migration_plan import Plan, record_kept
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.deploy.tiny_site import TinySite, migration, model
+from tests.support.harness import free_ports, releases
+from tests.support.postgresql import running_postgresql
+from tests.support.waiting import wait_until
 
 ID = "('id', AutoField(primary_key=True))"
 CREATE = f"CreateModel('Order', [{ID}, ('total', IntegerField())])"
@@ -106,6 +110,8 @@ def test_kept_migrations_are_remembered_until_the_code_has_them_again(site):
     record_kept([site], plan)
     assert site.plan(old) == plan
     assert site.process_count == 1
+    later = site.build(V2 | migration("shop.later", after=["shop.0002"]))
+    assert "added by shop.0003" in site.plan(later).steps[0]["hazard"]
     record_kept([site], site.plan(new))
     assert summary(site.plan(old)) == ["-0003"]
 
@@ -304,3 +310,77 @@ def test_long_plan_is_abbreviated_but_shows_hazards_and_all_dropped_data():
         "  ... and 190 more",
         "This drops the data in the column x.",
     ]
+
+
+def replicated(port, shard_count):
+    return f"""
+from raftdjango.shards import shard_databases
+DATABASES["default"]["ENGINE"] = "raftdjango.backends.sqlite3"
+DATABASES |= shard_databases({shard_count}, DATA, apps=["shop"])
+DATABASE_ROUTERS = ["raftdjango.shards.ShardRouter"]
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS += ["django.contrib.contenttypes", "django.contrib.auth", "raftdjango", "raftdjango.shards"]
+RAFTDJANGO = dict(NODE_ID="n1", NODES=dict(n1="http://127.0.0.1:{port}"), SECRET="s" * 50)
+"""
+
+
+@pytest.mark.cluster
+@pytest.mark.needs("git")
+def test_sharded_site_that_runs_release_0_5(site, tmp_path_factory):
+    (port,) = free_ports(1)
+    groups = {alias: alias for alias in ("default", "shard_keys", "shard_0")}
+    library = releases.unpack("0.5", tmp_path_factory.mktemp("release"))
+    site.running = site.build(V3, settings=replicated(port, 1), library=library, groups=groups)
+    target = site.build(V2, settings=replicated(port, 2))
+    with site.raftnode(site.running):
+        wait_until(lambda: len(list(site.root.rglob("*.sock"))) >= len(groups), "the raftnode")
+        site.manage(site.running, "migrate")
+        plan = site.plan(target)
+        assert [(step["alias"], step["drops"]) for step in plan.steps if step["hazard"]] == [
+            ("shard_0", ["the column shop.Order.paid"]),
+            ("shard_keys", []),
+            ("default", []),
+        ]
+        assert {step["alias"] for step in plan.steps[3:]} == {"shard_1"}
+        assert not plan.warnings
+        assert not (site.root / "shard_1.sqlite3").exists()
+        reverse(site, plan)
+        assert summary(site.plan(site.running)) == ["0003", "0003", "!0003"]
+
+
+@pytest.mark.needs("initdb")
+def test_postgresql(site):
+    with running_postgresql() as port:
+        server = {
+            "ENGINE": "django.db.backends.postgresql",
+            "NAME": "postgres",
+            "USER": "site",
+            "HOST": "127.0.0.1",
+            "PORT": port,
+        }
+        settings = f"DATABASES['default'] = {server}"
+        new = site.deploy(V3, settings=settings)
+        reverse(site, site.plan(site.build(V2, settings=settings)))
+        assert summary(site.plan(new)) == ["!0003"]
+
+
+def test_check_for_manual_deploys(site, monkeypatch):
+    settings = """
+DATABASES["default"]["ENGINE"] = "raftdjango.backends.sqlite3"
+INSTALLED_APPS += ["django.contrib.contenttypes", "raftdjango"]
+"""
+    release = site.build(V3, settings=settings)
+
+    def warnings():
+        output = site.manage(release, "check", "--deploy")
+        return re.findall(r"W037\) The pending migration (shop\.\w+)", output)
+
+    assert warnings() == []
+    assert {path.name for path in site.root.iterdir()} == {"records", "releases"}
+    site.deploy(V1)
+    assert warnings() == ["shop.0003"]
+    with monkeypatch.context() as patch:
+        patch.setenv(DEPLOYING_VARIABLE, "1")
+        assert warnings() == []
+    site.deploy(V3)
+    assert warnings() == []

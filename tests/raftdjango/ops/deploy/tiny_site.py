@@ -6,7 +6,7 @@ import shlex
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, contextmanager
 from types import SimpleNamespace
 
 from raftdjango.ops.deploy.migration_plan import make_plan
@@ -142,6 +142,18 @@ class TinySite:
         )
         assert result.returncode == 0, result.stderr
         return result.stdout + result.stderr
+
+    @contextmanager
+    def raftnode(self, release):
+        with subprocess.Popen(
+            [sys.executable, "manage.py", "raftnode"],
+            cwd=self.directory(release),
+            env={**os.environ, **self._environments[release]},
+        ) as process:
+            try:
+                yield
+            finally:
+                process.terminate()
 
     def plan(self, release, migrate=("default",), **options):
         self.process_count = 0

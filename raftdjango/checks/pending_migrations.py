@@ -1,0 +1,57 @@
+"""Warns those who deploy by hand about pending migrations that would break the running code."""
+
+from __future__ import annotations
+
+import os
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
+
+from django.core.checks import register
+
+from raftdjango.checks.messages import warning
+from raftdjango.conf import replicated_aliases
+
+if TYPE_CHECKING:
+    from django.core.checks import CheckMessage
+
+DEPLOYING_VARIABLE = "RAFTDJANGO_DEPLOYING"
+"""Set by `raftctl deploy` while it runs the checks, because it handles such migrations itself."""
+
+
+@register("raftdjango", deploy=True)
+def check_pending_migrations(**kwargs: Any) -> list[CheckMessage]:
+    """Warn about each pending migration that older code does not tolerate (W037)."""
+    if os.environ.get(DEPLOYING_VARIABLE):
+        return []
+    try:
+        hazards = _find_hazards()
+    except Exception:
+        # Other checks report unusable settings and files, and `migrate` reports broken migrations.
+        return []
+    return [
+        warning(
+            "W037",
+            f"The pending migration {name} may break the code that is running. {hazard}",
+            "Stop the web servers and workers on all machines, but not the raftnodes. Then run "
+            "'manage.py migrate', and start the new code. 'raftctl deploy' does this for you. To "
+            "avoid the pause, see 'Migrations that running code tolerates' in docs/ref/sql.md.",
+        )
+        for name, hazard in hazards.items()
+    ]
+
+
+def _find_hazards() -> dict[str, str]:
+    # Every process imports the checks, but few need Django's migration framework.
+    from raftdjango.migration_analysis.databases import migrated_aliases, read_states
+    from raftdjango.migration_analysis.history import load_files
+    from raftdjango.migration_analysis.pending import Pending
+    from raftdjango.migration_analysis.reports import to_set
+
+    pending_after = cache(partial(Pending, load_files()))
+    hazards = {}
+    # Only local files are read, because a database server may be unreachable.
+    for alias, state in read_states(migrated_aliases(replicated_aliases()), tables=()).items():
+        for step in pending_after(frozenset(to_set(state["applied"]))).steps(alias):
+            if step["hazard"]:
+                hazards[f"{step['app']}.{step['name']}"] = step["hazard"]
+    return hazards

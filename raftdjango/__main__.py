@@ -20,6 +20,7 @@ from django.core.management.base import CommandParser, handle_default_options
 
 from raftdjango.management.isolation import isolation
 from raftdjango.patches.commands import OPERATOR_COMMANDS, command_class
+from raftdjango.settings import missing_variables
 
 
 def main() -> None:
@@ -46,7 +47,8 @@ def main() -> None:
         installed_apps = settings.INSTALLED_APPS
     except ImproperlyConfigured as error:
         sys.exit(
-            f"{error}\nSpecify the project's settings module, for example: "
+            missing_variables.explain(error)
+            or f"{error}\nSpecify the project's settings module, for example: "
             "--settings mysite.settings"
         )
     apps.populate([entry for entry in installed_apps if _can_import(entry)])

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import os
 import textwrap
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.init.errors import InitError
@@ -276,9 +277,13 @@ class SettingsEditor:
         }
         import_line = f"from raftdjango.settings import {', '.join(sorted(functions))}"
         original = self._originals.setdefault(module, Edit.of(path))
-        if original.old is not None:
-            import_line += "  # noqa: E402"
-        self.edits[module] = original.append([import_line, "", *all_statements])
+        if original.old is None:
+            # The import comes first, so that it can explain a variable that the base requires.
+            header = replace(original, new=f"{import_line}\n\n".encode() + original.new)
+            self.edits[module] = header.append(all_statements)
+        else:
+            lines = [f"{import_line}  # noqa: E402", "", *all_statements]
+            self.edits[module] = original.append(lines)
 
     def _load(self, module: str) -> SettingsInfo:
         try:

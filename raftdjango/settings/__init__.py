@@ -13,9 +13,14 @@ once. They run before Django is set up, so they must not read `django.conf.setti
     mail.py         the mail server and the recipients of alerts
     arguments.py    errors for invalid arguments
     namespace.py    edits the variables of a settings module
+
+`missing_variables.py` explains why the settings don't load on the developer's computer.
 """
 
+from raftdjango.settings import missing_variables
 from raftdjango.settings.features import configure
 from raftdjango.settings.production import configure_production
 
 __all__ = ["configure", "configure_production"]
+
+missing_variables.install_hook()

@@ -41,6 +41,7 @@ from raftdjango.ops.deploy.config import (
 from raftdjango.ops.deploy.console import Console, on_each
 from raftdjango.ops.deploy.rollout import Rollout, check_has_safe_order
 from raftdjango.ops.errors import OperationAborted, UsageError
+from raftdjango.settings.missing_variables import add_machine_advice
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -75,7 +76,7 @@ def deploy(request: DeployRequest, dialog: Dialog) -> dict[str, object]:
         with ExitStack() as cleanup:
             return _Deployment(request, console, cleanup).run()
     except OperationAborted as error:
-        raise OperationAborted(console.redact(str(error))) from None
+        raise OperationAborted(console.redact(add_machine_advice(str(error)))) from None
 
 
 class _Deployment:

@@ -132,6 +132,11 @@ def test_modules_with_the_same_data_get_their_own_call(site):
     assert "Write mysite/settings.py, mysite/production.py, mysite/test_settings.py." in output
 
 
+def test_new_production_settings_import_raftdjango_before_any_variable_is_read(site):
+    lines = "+from raftdjango.settings import configure_production + +from .settings import *"
+    assert lines in site.plan(*PRODUCTION)
+
+
 def test_module_that_selects_the_environment_is_not_edited(site):
     site.append("mysite/live.py", POSTGRESQL)
     site.add_settings('if "LIVE" in os.environ:', "    from .live import *")

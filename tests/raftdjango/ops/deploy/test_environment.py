@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdjango.ops.deploy.environment import format_env_file, merge, parse_env_file
+from raftdjango.ops.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
 
 VALUES = st.text(
@@ -68,3 +69,20 @@ def test_new_machines_get_the_variables_of_a_saved_file(new_fleet, tmp_path):
     lines = fleet.hosts["n1"].site.env_file.read_text().splitlines()
     assert {"RAFTDJANGO_NODE_ID=n1", "SECRET_KEY=saved-key"} <= set(lines)
     assert "UNUSED=1" not in lines
+
+
+def test_a_variable_that_only_this_computer_has_is_named(new_fleet, monkeypatch):
+    fleet = new_fleet(1)
+    host = fleet.hosts["n1"]
+    install = host.install
+
+    def load_settings(release, *args):
+        if "SHOP_TOKEN" not in release["environment"]:
+            raise StepFailed("ImproperlyConfigured: Set the SHOP_TOKEN environment variable")
+        return install(release, *args)
+
+    monkeypatch.setattr(host, "install", load_settings)
+    monkeypatch.setenv("SHOP_TOKEN", "token")
+    with pytest.raises(OperationAborted, match="again with: --env SHOP_TOKEN"):
+        fleet.deploy(1)
+    fleet.deploy(1, copied_variables=["SHOP_TOKEN"])

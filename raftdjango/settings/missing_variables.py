@@ -1,0 +1,91 @@
+"""Explain a required environment variable that keeps the production settings from loading.
+
+`manage.py` loads the settings before it looks for a command, so no command can catch that error.
+Importing this package therefore installs an exception hook, but only for `raftctl deploy` and
+`raftsite`. No value is ever made up, because a variable may select the machines to deploy to.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import traceback
+from typing import TYPE_CHECKING
+
+from django.conf import settings
+
+if TYPE_CHECKING:
+    from types import TracebackType
+
+PATTERNS = (
+    # The frame distinguishes `os.environ` from any other dictionary.
+    r"""(?:<frozen os>|/os\.py)", line \d+, in __getitem__\n(?: *raise .*\n)?(?:[ ^~]+\n)?"""
+    r" *KeyError: '(\w+)'",
+    r"ImproperlyConfigured: Set the (\w+) environment variable",  # django-environ
+    r"UndefinedValueError: (\w+) not found\. Declare it as envvar",  # python-decouple
+)
+
+
+def find_variable(output: str) -> str | None:
+    """Return the missing variable that has caused the last traceback in the output, if any."""
+    last_traceback = output.rpartition("Traceback (most recent call last):")[2]
+    names: list[str] = [name for pattern in PATTERNS for name in re.findall(pattern, output)]
+    # An earlier error in a chain counts only if the project's own exception repeats the name.
+    return next(
+        (name for name in reversed(names) if re.search(rf"\b{name}\b", last_traceback)), None
+    )
+
+
+def add_machine_advice(message: str) -> str:
+    """Add advice to a deploy's error if it quotes a traceback about a missing variable."""
+    name = find_variable(message)
+    if name is None:
+        return message
+    return (
+        f"{message}\nThe project requires the environment variable {name}, which the machines "
+        "don't have. Export its production value on your computer, and run the command again "
+        f"with: --env {name}"
+    )
+
+
+def explain(error: BaseException) -> str | None:
+    """Return the message to show instead of the traceback, or None to show the traceback."""
+    if settings.configured or not _is_for_remote_site():
+        return None
+    name = find_variable("".join(traceback.format_exception(error)))
+    if name is None:
+        return None
+    return (
+        f"The settings require the environment variable {name}, which is not set on your "
+        f"computer. Set it, and run the command again:\n    export {name}=VALUE\n"
+        f"The value reaches the machines only if you deploy with --env {name}. If they already "
+        "have a secret, or the first deploy generates it, a placeholder is enough here. To set "
+        "all variables from a file that 'raftsite secrets' has written, run:\n"
+        "    set -a; . /path/to/FILE; set +a\n"
+        "To see which line requires the variable, add --traceback."
+    )
+
+
+def _is_for_remote_site() -> bool:
+    match sys.argv[1:]:
+        case words if "--traceback" in words:
+            return False
+        case ["raftsite", *_]:
+            return True
+        case ["raftctl", *words]:
+            return "deploy" in words
+    return False
+
+
+def install_hook() -> None:
+    """Show the result of `explain()` for an uncaught error. The exit status is still 1."""
+    previous_hook = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, frames: TracebackType | None) -> None:
+        if message := explain(error):
+            sys.stderr.write(f"{message}\n")
+        else:
+            previous_hook(kind, error, frames)
+
+    if _is_for_remote_site():
+        sys.excepthook = hook

@@ -11,6 +11,7 @@ implement the operations and are grouped by subject:
     health/          status, and the data on the admin page
     history/         history
     missing_rows/    restore --missing-rows
+    packages/        the files that list a project's packages, for init and deploy
     proxy/           the configuration of Caddy, which `raftctl systemd` writes
     raftsite/        raftsite
     repair/          verify, resync, reject, vacuum and recover

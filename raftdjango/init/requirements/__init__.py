@@ -3,7 +3,6 @@
 * `discovery` finds out how the project manages its packages.
 * `with_pip`, `with_uv` and `with_other_tools` plan the changes for each kind of project.
 * `plan` defines the result, and `needs` the packages that the project must list.
-* `files` reads and edits requirements files.
 * `wheels` builds the wheels in `vendor/`, and `__main__` does so for manual setups.
 * `environment` inspects the running Python environment and installs packages into it.
 """

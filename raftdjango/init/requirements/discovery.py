@@ -8,8 +8,10 @@ from packaging.requirements import Requirement
 
 from raftdjango.init.requirements import environment, with_other_tools, with_pip
 from raftdjango.init.requirements.needs import Needs
-from raftdjango.init.requirements.plan import RequirementsPlan
-from raftdjango.init.requirements.with_uv import UvProject, read_toml
+from raftdjango.init.requirements.plan import RequirementsError, RequirementsPlan
+from raftdjango.init.requirements.with_uv import UvProject
+from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.packages.uv_projects import is_project
 
 DEPLOY_FILES = [
     "requirements/production.txt",
@@ -40,9 +42,16 @@ def plan_requirements(
         packages=[Requirement(package) for package in sorted(packages)],
         production=production,
     )
-    path = _find_package_list(root)
+    try:
+        return _plan(needs)
+    except OperationAborted as error:
+        raise RequirementsError(str(error)) from None
+
+
+def _plan(needs: Needs) -> RequirementsPlan:
+    path = _find_package_list(needs.root)
     if path:
-        needs = replace(needs, directory=_installer_directory(root, path))
+        needs = replace(needs, directory=_installer_directory(needs.root, path))
     if not environment.is_virtual() and (missing := needs.missing()):
         return needs.manual_plan(
             [
@@ -81,11 +90,6 @@ def _installer_directory(root: Path, package_list: Path) -> Path:
     for directory in _project_directories(root):
         if package_list.is_relative_to(directory):
             break
-        pyproject = directory / "pyproject.toml"
-        if (
-            package_list.name == "uv.lock"
-            and pyproject.exists()
-            and "project" in read_toml(pyproject)
-        ):
+        if package_list.name == "uv.lock" and is_project(directory):
             break  # The project is a member of a workspace.
     return directory

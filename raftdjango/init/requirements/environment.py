@@ -5,7 +5,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -22,6 +21,7 @@ from packaging.utils import canonicalize_name
 
 from raftdjango.fileio import unsynced
 from raftdjango.init.requirements.plan import RequirementsError
+from raftdjango.ops.packages.uv_projects import find_uv
 
 NOT_PINNED = {"pip", "setuptools", "wheel", "uv", "raftdjango", "uvloop", "pywin32", "appnope"}
 """Installers, raftdjango itself, and dependencies that exist only for some operating systems."""
@@ -87,12 +87,6 @@ def _pin(package: metadata.Distribution, directory: Path) -> str:
     if subdirectory := origin.get("subdirectory"):
         url += f"#subdirectory={subdirectory}"
     return f"{package.name} @ {url}"
-
-
-def find_uv() -> str | None:
-    # `uv run` sets $UV to the path of its own executable.
-    beside_python = shutil.which("uv", path=Path(sys.executable).parent)
-    return shutil.which(os.environ.get("UV", "uv")) or beside_python
 
 
 def install(arguments: list[str], directory: Path) -> None:

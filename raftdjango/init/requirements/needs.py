@@ -58,13 +58,13 @@ class Needs:
         missing = [package for package in wanted if not environment.is_installed(package)]
         return sorted({paths.get(package.name, str(package)) for package in missing})
 
-    def vendor_actions(self) -> list[Action]:
+    def vendor_actions(self, *, deploys_lock_file: bool = False) -> list[Action]:
         actions = []
         for wheel in self.vendored:
             reasons = {self.directory: wheel.reason}
-            if self.production:
-                # pip resolves a path from the working directory, not from the requirements file.
-                reasons.setdefault(self.root, "The deploy runs pip in the directory of manage.py.")
+            if self.production and not deploys_lock_file:
+                # A path is relative to the working directory, not to the requirements file.
+                reasons.setdefault(self.root, "The deploy runs uv in the directory of manage.py.")
             for directory, reason in reasons.items():
                 path = directory / wheel.path
                 if not path.exists():

@@ -6,16 +6,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftdjango.init.requirements import environment, wheels
-from raftdjango.init.requirements.files import read_with_includes
 from raftdjango.init.requirements.needs import Needs
 from raftdjango.init.requirements.plan import RequirementsPlan
 from raftdjango.init.requirements.with_pip import is_complete
+from raftdjango.ops.packages.requirements_files import read_with_includes
 
 
 @dataclass(frozen=True)
 class Tool:
     add: str
     export: str
+    """The command that writes requirements.txt, unless the deploy can read the lock file."""
 
 
 TOOLS = {
@@ -23,9 +24,7 @@ TOOLS = {
     "pdm.lock": Tool("pdm add", "pdm export --prod --without-hashes -o requirements.txt"),
     "Pipfile.lock": Tool("pipenv install", "pipenv requirements > requirements.txt"),
     # Only for a member of a workspace, whose lock file belongs to other projects too.
-    "uv.lock": Tool(
-        "uv add", "uv export --no-hashes --no-dev --no-emit-project -o requirements.txt"
-    ),
+    "uv.lock": Tool("uv add", export=""),
 }
 
 
@@ -38,7 +37,7 @@ def plan(needs: Needs, lock_path: Path) -> RequirementsPlan:
             f"Add these packages to {needs.relative(lock_path)}:",
             f"    {tool.add} {shlex.join(needs.lines())}",
         ]
-    if needs.production and not _is_exported(needs, export_path):
+    if needs.production and tool.export and not _is_exported(needs, export_path):
         lines += [
             "The deploy installs requirements.txt, so export the packages to that file:",
             f"    {tool.export}",
@@ -47,8 +46,10 @@ def plan(needs: Needs, lock_path: Path) -> RequirementsPlan:
         ]
     if lines:
         return needs.manual_plan(lines)
-    actions = [*needs.vendor_actions(), *needs.install_actions()]
-    return RequirementsPlan(needs.relative(export_path), actions=actions)
+    actions = [*needs.vendor_actions(deploys_lock_file=not tool.export), *needs.install_actions()]
+    return RequirementsPlan(
+        needs.relative(export_path if tool.export else lock_path), actions=actions
+    )
 
 
 def _is_locked(needs: Needs, path: Path) -> bool:

@@ -7,9 +7,14 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from raftdjango.init.requirements import environment, wheels
-from raftdjango.init.requirements.files import RequirementsFile, find, listed, read_with_includes
 from raftdjango.init.requirements.needs import Needs, with_extras
 from raftdjango.init.requirements.plan import RequirementsPlan
+from raftdjango.ops.packages.requirements_files import (
+    RequirementsFile,
+    find,
+    listed,
+    read_with_includes,
+)
 
 
 def plan_new_file(needs: Needs) -> RequirementsPlan:

@@ -2,29 +2,17 @@
 
 import shlex
 import sys
-import tomllib
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from raftdjango.init.requirements import environment, wheels
 from raftdjango.init.requirements.needs import Needs, with_extras
-from raftdjango.init.requirements.plan import Action, RequirementsError, RequirementsPlan
-
-EXPORT = ["export", "--frozen", "--no-hashes", "--no-default-groups"]
-
-
-def read_toml(path: Path) -> dict[str, Any]:
-    try:
-        return tomllib.loads(path.read_text("utf-8-sig"))
-    except (OSError, ValueError) as error:
-        raise RequirementsError(
-            f"Could not read {path}: {error}. Fix the file, and run this command again."
-        ) from None
+from raftdjango.init.requirements.plan import Action, RequirementsPlan
+from raftdjango.ops.packages.uv_projects import UV_NOT_FOUND, find_uv, read_toml
 
 
 def _lists(requirements: Iterable[object], name: str, extras: set[str]) -> bool:
@@ -34,10 +22,6 @@ def _lists(requirements: Iterable[object], name: str, extras: set[str]) -> bool:
         and extras <= requirement.extras
         for requirement in parsed
     )
-
-
-def _without_comments(text: str) -> list[str]:
-    return [line for line in text.splitlines() if not line.lstrip().startswith("#")]
 
 
 class UvProject:
@@ -51,8 +35,7 @@ class UvProject:
 
     def plan(self) -> RequirementsPlan:
         needs = self._needs
-        export_path = self._export_path()
-        plan = RequirementsPlan(needs.relative(export_path))
+        plan = RequirementsPlan(needs.relative(needs.directory / "uv.lock"))
         if obstacle := self._obstacle():
             plan.manual_lines = [obstacle]
             return plan
@@ -61,16 +44,14 @@ class UvProject:
             for arguments in (self._additions(), self._development_additions())
             if arguments
         ]
-        plan.actions = [*needs.vendor_actions(), *additions]
+        plan.actions = [*needs.vendor_actions(deploys_lock_file=True), *additions]
         if needs.missing():
             plan.actions.append(Action("Install the new packages with uv sync.", self._sync))
-        if needs.production and (plan.actions or not self._is_exported(export_path)):
-            self._plan_export(plan, export_path)
         return plan
 
     def _obstacle(self) -> str | None:
-        if not environment.find_uv():
-            return "The project has a uv.lock, but uv was not found. Install uv, or add it to PATH."
+        if not find_uv():
+            return UV_NOT_FOUND
         running = environment.django_version()
         locked = [package["version"] for package in self._locked if package["name"] == "django"]
         if locked and running not in locked:
@@ -105,44 +86,6 @@ class UvProject:
             return ["--dev", f"{wheels.RAFTDJANGO.path}[deploy]"]
         return []
 
-    def _export_path(self) -> Path:
-        """Return the file for the deploy. A requirements.txt of the project's own is kept."""
-        path = self._needs.directory / "requirements.txt"
-        alternative = path.with_name("requirements-deploy.txt")
-        is_taken = path.exists() and shlex.join(EXPORT).encode() not in path.read_bytes()
-        return alternative if is_taken or alternative.exists() else path
-
-    def _export_arguments(self) -> list[str]:
-        arguments = list(EXPORT)
-        if self._needs.root != self._needs.directory:
-            # The deploy runs pip next to manage.py, where "-e ." would name the wrong directory.
-            arguments.append("--no-emit-project")
-        for name in ("production", "prod"):
-            if name in self._groups:
-                arguments += ["--group", name]
-            if name in self._project.get("optional-dependencies", {}):
-                arguments += ["--extra", name]
-        return arguments
-
-    def _is_exported(self, path: Path) -> bool:
-        if not path.exists():
-            return False
-        current = self._uv(*self._export_arguments())
-        return _without_comments(path.read_text("utf-8", "replace")) == _without_comments(current)
-
-    def _plan_export(self, plan: RequirementsPlan, path: Path) -> None:
-        arguments = [*self._export_arguments(), "-o", path.name]
-        description = f"Export uv.lock to {plan.deploy_file}, which the deploy installs."
-        plan.actions.append(Action(description, partial(self._uv, *arguments)))
-        plan.reminders.append(
-            f"Whenever uv.lock changes, export it again: uv {shlex.join(arguments)}"
-        )
-        if self._options.keys() & {"index", "index-url", "extra-index-url"}:
-            plan.reminders.append(
-                "The exported file does not name your package index. Configure the index in "
-                "/etc/pip.conf on each machine before you deploy, or pip will use PyPI."
-            )
-
     def _add(self, arguments: list[str]) -> None:
         with environment.keeping_django() as options:
             self._uv("add", "--no-sync", "--python", sys.executable, *options, *arguments)
@@ -153,4 +96,4 @@ class UvProject:
         self._uv("sync", "--frozen", "--inexact", "--python", sys.executable, *group)
 
     def _uv(self, *arguments: str) -> str:
-        return environment.run([str(environment.find_uv()), *arguments], self._needs.directory)
+        return environment.run([str(find_uv()), *arguments], self._needs.directory)

@@ -8,6 +8,8 @@ deployment.py     the steps of a deploy, in order; start reading here
 config.py         reads and validates `RAFTDJANGO["DEPLOY"]`
 declared.py       validates the jobs and processes in that setting
 source.py         packs the files of the Git checkout
+dependencies.py   decides which Python and which packages the machines install
+tested_versions.py  finds the developer's versions of unpinned packages
 ssh.py            runs commands on a machine through the system's `ssh`
 machine.py        calls the functions of `remote/` on a machine
 preflight.py      the checks that precede any change

@@ -36,8 +36,8 @@ from raftdjango.shards.databases import KEYS_ALIAS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-BASE_PACKAGES = ("python3-venv", "tzdata")
-PROXY_PACKAGES = ("caddy", "ca-certificates")
+BASE_PACKAGES = ("ca-certificates", "python3-venv", "tzdata")
+PROXY_PACKAGES = ("caddy",)
 LETS_ENCRYPT_URL = "https://acme-v02.api.letsencrypt.org/directory"
 
 
@@ -131,7 +131,7 @@ class Config:
     """The directories that all machines should share, by the name of their setting."""
     ssh_user: str = ""
     ssh: dict[str, str] = field(default_factory=dict)
-    requirements: str = "requirements.txt"
+    requirements: str = ""
     include: list[str] = field(default_factory=list)
     packages: list[str] = field(default_factory=list)
     web: str = ""

@@ -24,6 +24,7 @@ from raftdjango import __version__
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
 from raftdjango.ops.deploy import (
     background,
+    dependencies,
     domains,
     environment,
     live_data,
@@ -99,9 +100,8 @@ class _Deployment:
 
     def run(self) -> dict[str, object]:
         config = self._config
-        paths = source.list_files(
-            self._checkout, requirements=config.requirements, include=config.include
-        )
+        paths = source.list_files(self._checkout, include=config.include)
+        self._dependencies = dependencies.read(self._checkout, config, paths, self._console.warn)
         code_digest = source.write_archive(self._checkout, paths, self._archive)
 
         self._console.say(f"Checking {', '.join(self._nodes)}.")
@@ -243,7 +243,7 @@ class _Deployment:
             "description": checkout.describe(),
             "version": __version__,
             "project_directory": checkout.project_directory.relative_to(checkout.root).as_posix(),
-            "requirements": self._config.requirements,
+            "dependencies": self._dependencies,
             "environment": variables,
             "env_file": environment.format_env_file(variables),
             "systemd_options": self._config.systemd_options,

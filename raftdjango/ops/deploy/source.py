@@ -76,19 +76,12 @@ def find_checkout() -> Checkout:
     return Checkout(Path(root).resolve(), directory)
 
 
-def list_files(checkout: Checkout, *, requirements: str, include: Sequence[str]) -> list[Path]:
+def list_files(checkout: Checkout, *, include: Sequence[str]) -> list[Path]:
     """Return the paths of the files to upload, in a stable order."""
     included = {path for name in include for path in _included_files(checkout, name)}
     _reject_untracked_files(checkout, included)
     tracked = _tracked_files(checkout)
-    paths = {path for path in tracked | included if path.is_symlink() or path.is_file()}
-    if _normalize(checkout.project_directory / requirements) not in paths:
-        raise OperationAborted(
-            f"The file {requirements} does not exist or is not tracked by Git. List the project's "
-            "Python packages in that file, including raftdjango and gunicorn, or set "
-            "DEPLOY['REQUIREMENTS'] to the path of another file."
-        )
-    return sorted(paths)
+    return sorted(path for path in tracked | included if path.is_symlink() or path.is_file())
 
 
 def _reject_untracked_files(checkout: Checkout, included: set[Path]) -> None:

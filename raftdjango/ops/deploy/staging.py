@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.ops.deploy.console import on_each
 from raftdjango.ops.deploy.remote import apt, caddy_package, provisioning, releases
+from raftdjango.ops.deploy.remote.virtualenvs import parse_versions
 from raftdjango.ops.deploy.tls import install_certificates
 from raftdjango.ops.errors import OperationAborted
 
@@ -39,18 +40,45 @@ def install(
 ) -> dict[str, Installation]:
     """Install the release's code and requirements on the machines that don't have them."""
     done: dict[str, Installation] = dict(_find_builds(machines, release_by_node))
+    pending = [machine for machine in machines if machine.node not in done]
+    if not pending:
+        return done
+
+    def unpack(machine: Machine) -> str:
+        _upload(machine, archive)
+        machine.call(releases.unpack, release_by_node[machine.node])
+        return machine.call(releases.current_packages)
+
+    def resolve(machine: Machine) -> str:
+        return machine.call(releases.resolve, release_by_node[machine.node], earlier_packages)
 
     def install_on(machine: Machine) -> Installation:
-        _upload(machine, archive)
-        packages = next((other["packages"] for other in done.values()), "")
         return machine.call(releases.install, release_by_node[machine.node], packages)
 
-    # The first machine resolves the requirements. The others install exactly the same versions,
+    first = pending[0]
+    earlier_packages = next(filter(None, on_each(pending, unpack).values()), "")
+    # One machine resolves the requirements, and all machines install exactly those versions,
     # because nodes with different versions of Django could execute different SQL.
-    if not done:
-        done.update(on_each(machines[:1], install_on))
-    done.update(on_each([machine for machine in machines if machine.node not in done], install_on))
+    if done:
+        packages = next(iter(done.values()))["packages"]
+    else:
+        packages = on_each([first], resolve)[first.node]
+    done.update(on_each(pending, install_on))
+    versions = parse_versions(done[first.node]["packages"])
+    if changes := _differences(versions, parse_versions(earlier_packages)):
+        first.say(f"These versions differ from the previous release: {changes}.")
+    tested_versions = release_by_node[first.node]["dependencies"]["tested_versions"]
+    if changes := _differences(versions, tested_versions):
+        first.say(f"These versions differ from those on your computer: {changes}.")
     return done
+
+
+def _differences(versions: Mapping[str, str], others: Mapping[str, str]) -> str:
+    return ", ".join(
+        f"{name} {version} instead of {others[name]}"
+        for name, version in versions.items()
+        if others.get(name, version) != version
+    )
 
 
 def stage(

@@ -26,7 +26,7 @@ from tests.system.hosts.deployment import BalancedSite, DnsSite, EarlierSite, Si
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.plugin import SitePlugin
 
-PROGRAMS = ["chromium", "debootstrap", "git", "haproxy", "ip", "pebble", "ssh"]
+PROGRAMS = ["chromium", "debootstrap", "git", "haproxy", "ip", "pebble", "python3.14", "ssh"]
 ALL_SCENARIOS = ["--scenario=dns", "--scenario=balancer", f"--upgrade={OLDEST_SUPPORTED}"]
 
 

@@ -177,6 +177,7 @@ class Host:
                 "[Match]\nName=eth0\n"
                 f"[Network]\nAddress={self.address}/24\nLinkLocalAddressing=no\nIPv6AcceptRA=no\n"
             ),
+            "etc/uv/uv.toml": image.UV_CONFIG,
             f"home/{SSH_USER}/.ssh/authorized_keys": self._authorized_keys,
         }
         # Installing the package ca-certificates adds these files to the system's trust store.

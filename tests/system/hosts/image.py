@@ -16,13 +16,21 @@ import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
+from raftdjango.init.requirements.wheels import BEAT_RELEASE
+from raftdjango.ops.deploy.dependencies import UV_VERSION
 from tests import ROOT
-from tests.support import sources
+from tests.support import python_mirror, sources
 from tests.support.needs import find
+from tests.system.hosts import network
 
 CACHE = sources.CACHE / "hosts"
 DEBIAN_RELEASE = "bookworm"
 PYTHON_VERSION = "3.11"
+NEWER_PYTHON_VERSION = python_mirror.VERSION
+NEWER_PACKAGES = ["django~=6.1.0", "django-allauth", "django-environ", "psycopg[binary]"]
+"""What is available for the newer Python, in addition to the packages for the hosts' own Python."""
+OTHER_PLATFORMS_PACKAGES = ["colorama", "typing-extensions", "tzdata"]
+"""`uv lock` also resolves the dependencies for Windows and for other versions of Python."""
 GLIBC_MINOR_VERSION = 36
 INSTALLED_PACKAGES = [
     "dbus",
@@ -49,6 +57,10 @@ AVAILABLE_PACKAGES = [
 APT_REPOSITORY = "/mnt/apt"
 WHEELHOUSE = "/mnt/wheels"
 """Where `boot.sh` mounts the cached packages on a host."""
+MIRROR_PORT = 8900
+MIRROR_URL = f"http://{network.ADDRESS}:{MIRROR_PORT}"
+"""The wheelhouse's URL, which is valid on both the laptops and the hosts, as a lock file needs."""
+UV_CONFIG = f'python-downloads-json-url = "{MIRROR_URL}/python.json"\n'
 
 
 def debian() -> Path:
@@ -58,8 +70,9 @@ def debian() -> Path:
 
 
 def wheelhouse() -> Path:
-    """Return a directory with the wheels that the hosts and the laptops can install."""
-    return _cached("wheels", [PYTHON_VERSION, *_requirements()], _download_wheels)
+    """Return a directory with the wheels and the Python that hosts and laptops can install."""
+    inputs = [PYTHON_VERSION, *_requirements(), NEWER_PYTHON_VERSION, *NEWER_PACKAGES, MIRROR_URL]
+    return _cached("wheels", inputs, _build_wheelhouse)
 
 
 def build_wheel(directory: Path, root: Path = ROOT) -> Path:
@@ -145,6 +158,8 @@ def _build_apt_repository(tree: Path, repository: Path) -> None:
 def _requirements() -> list[str]:
     pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
     requirements = ["gunicorn", "pip", "uvicorn", "websockets", "whitenoise"]
+    requirements += [f"uv=={UV_VERSION}", f"django-celery-beat=={BEAT_RELEASE}"]
+    requirements += OTHER_PLATFORMS_PACKAGES
     requirements += pyproject["build-system"]["requires"]
     requirements += pyproject["project"]["dependencies"]
     for extra, packages in pyproject["project"]["optional-dependencies"].items():
@@ -153,12 +168,20 @@ def _requirements() -> list[str]:
     return requirements
 
 
-def _download_wheels(directory: Path) -> None:
+def _build_wheelhouse(directory: Path) -> None:
+    _download_wheels(directory, PYTHON_VERSION, _requirements())
+    # django-celery-beat excludes the newer Django, and its wheels work with any Python.
+    requirements = [name for name in _requirements() if not name.startswith("django-celery-beat")]
+    _download_wheels(directory, NEWER_PYTHON_VERSION, [*requirements, *NEWER_PACKAGES])
+    python_mirror.create(directory, MIRROR_URL)
+
+
+def _download_wheels(directory: Path, python_version: str, requirements: list[str]) -> None:
     """Download wheels for the hosts' Python and C library, which can differ from this machine's."""
     tags = [f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR_VERSION, 16, -1)]
     options = [f"--platform={tag}_{platform.machine()}" for tag in [*tags, "manylinux2014"]]
-    options += [f"--python-version={PYTHON_VERSION}", "--only-binary=:all:", f"--dest={directory}"]
-    _run(sys.executable, "-m", "pip", "download", *options, *_requirements())
+    options += [f"--python-version={python_version}", "--only-binary=:all:", f"--dest={directory}"]
+    _run(sys.executable, "-m", "pip", "download", *options, *requirements)
 
 
 def _run(*command: str | Path) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 from tests.system.hosts import image, network, sandbox
@@ -19,6 +21,11 @@ class Lab:
         self.logs = logs
         network.create()
         NAS.mkdir()
+        with (logs / "mirror.log").open("w") as log:
+            server = ["-m", "http.server", f"--bind={network.ADDRESS}", str(image.MIRROR_PORT)]
+            self._mirror = subprocess.Popen(
+                [sys.executable, *server], cwd=image.wheelhouse(), stdout=log, stderr=log
+            )
         self.name_server = NameServer()
         self.authority = Authority(logs)
         self.laptop = Laptop("alice")
@@ -61,3 +68,5 @@ class Lab:
         self.mail_server.close()
         self.load_balancer.close()
         self.authority.close()
+        self._mirror.kill()
+        self._mirror.wait()

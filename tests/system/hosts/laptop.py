@@ -36,6 +36,10 @@ class Laptop:
         (self.home / ".gitconfig").write_text(
             f"[user]\nname = {user}\nemail = {user}@mysite.test\n[init]\ndefaultBranch = main\n"
         )
+        (self.home / ".config/uv").mkdir(parents=True)
+        (self.home / ".config/uv/uv.toml").write_text(
+            f'{image.UV_CONFIG}no-index = true\nfind-links = ["{image.MIRROR_URL}/"]\n'
+        )
         passwd = directory / "passwd"
         passwd.write_text(f"root:x:0:0:{user}:{self.home}:/bin/bash\n")
         variables = {

@@ -22,6 +22,11 @@ apt.py            installs Debian packages
 provisioning.py   the user, directories and certificates
 caddy_package.py  keeps the package of Caddy from starting a service of its own
 releases.py       builds a release beside the running one, and runs its management commands
+toolchain.py      installs uv and the project's version of Python
+virtualenvs.py    installs a release's packages with uv
+pip_settings.py   translates pip's configuration for uv
+package_links.py  reuses the unchanged packages of an earlier release
+bytecode.py       a script for a release's own Python, which compiles the files that have changed
 services.py       the systemd units, and the files that define them
 workers.py        stops and starts Celery and the other processes beside the web server
 backups.py        checks that the directories of backups and the archive accept a file

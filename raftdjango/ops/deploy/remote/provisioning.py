@@ -47,6 +47,13 @@ def create_directory(site: Site, directory: Path) -> None:
         )
 
 
+def make_read_only(site: Site, directory: Path) -> None:
+    """Give root a directory that the site's user has filled, and make its contents durable."""
+    run(["chown", "-R", "--no-dereference", f"root:{site.name}", directory])
+    run(["chmod", "-R", "g+rX,go-w", directory])
+    durable.sync_file_systems(directory)
+
+
 def _is_writable(site: Site, directory: Path) -> bool:
     return try_run(["test", "-w", directory], user=site.name).returncode == 0
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import base64
 import json
-import platform
 import re
 import shlex
 import shutil
@@ -21,10 +20,11 @@ from importlib.resources import files as package_files
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, cast
 
-from . import durable, probes, proxy, services
-from .provisioning import create_directory
+from . import durable, package_links, probes, proxy, services, toolchain
+from .provisioning import create_directory, make_read_only
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, progress, quote_output, read_text, run, try_run
+from .virtualenvs import Virtualenv
 
 if TYPE_CHECKING:
     from subprocess import CompletedProcess
@@ -50,6 +50,9 @@ cd {directory}
 exec {python} manage.py "$@"
 """
 
+_virtualenvs: dict[Path, Virtualenv] = {}
+"""The environment of each release between `unpack()` and `install()`."""
+
 
 class Release(TypedDict):
     """The input from which a release is built on one machine."""
@@ -61,7 +64,7 @@ class Release(TypedDict):
     """The version of raftdjango that runs the deploy."""
     project_directory: str
     """The directory of manage.py, relative to the root of the repository."""
-    requirements: str
+    dependencies: toolchain.Dependencies
     environment: dict[str, str]
     env_file: str
     """The same variables in the format of systemd's environment files."""
@@ -75,7 +78,10 @@ class Installation(TypedDict):
     packages: str
     """The versions of the installed packages, in the format of a pip constraints file."""
     layout: Layout
-    """This key is missing from the records of release 0.5."""
+    """The records of release 0.5 have neither this key nor the following keys."""
+    tools: list[str]
+    """The directories in `site.toolchain` that the release uses."""
+    reuse_key: str
 
 
 class Build(Installation):
@@ -99,6 +105,12 @@ def files_of(site: Site, release_id: str) -> Files:
     record = find_build(site, release_id)
     assert record is not None
     return record["files"]
+
+
+def _builds(site: Site) -> dict[str, Build]:
+    """Return the records of the complete releases by id, starting with the release in service."""
+    records = {release_id: find_build(site, release_id) for release_id in by_importance(site)}
+    return {release_id: record for release_id, record in records.items() if record}
 
 
 def _record_path(site: Site, release_id: str) -> Path:
@@ -127,28 +139,65 @@ def upload(site: Site, offset: int, data: str) -> None:
         file.write(base64.b64decode(data))
 
 
-def install(site: Site, release: Release, packages: str) -> Installation:
-    """Unpack the uploaded code and install its requirements, without touching the site's data.
+def unpack(site: Site, release: Release) -> None:
+    """Unpack the uploaded code, and add the tools and the reusable packages for the release."""
+    directory = site.releases / release["id"]
+    _delete(site, release["id"])
+    durable.make_directory(directory)
+    shutil.chown(directory, site.name)
+    with _archive_path(site).open("rb") as archive:
+        run(
+            ["tar", "-xzmf", "-", "--anchored", "--exclude=.venv"],
+            user=site.name,
+            cwd=directory,
+            stdin=archive,
+        )
+    durable.remove(_archive_path(site))
+    virtualenv = Virtualenv(site, release, toolchain.provide(site, release))
+    _virtualenvs[directory] = virtualenv
+    for other_id, record in _builds(site).items():
+        if record.get("reuse_key") == virtualenv.reuse_key:
+            package_links.link(site.releases / other_id / ".venv", virtualenv.directory, site.name)
+            break
 
-    `packages` lists the versions that another machine has installed for this release, if any.
-    """
-    _unpack(site, release["id"])
+
+def current_packages(site: Site) -> str:
+    """Return the versions of the packages that were last in service, if any."""
+    record = next(filter(None, (find_build(site, name) for name in history(site))), None)
+    return record["packages"] if record else ""
+
+
+def resolve(site: Site, release: Release, earlier_packages: str) -> str:
+    """Return the versions that all machines should install for an unpacked release."""
+    return _virtualenvs[site.releases / release["id"]].resolve(earlier_packages)
+
+
+def install(site: Site, release: Release, packages: str) -> Installation:
+    """Install the given versions for an unpacked release, without touching the site's data."""
+    directory = site.releases / release["id"]
+    virtualenv = _virtualenvs.pop(directory)
     progress("Installing the requirements.")
-    installed_packages = _install_requirements(site, release, packages)
+    installed_packages = virtualenv.install(packages)
     _check_version(release, installed_packages)
-    layout = load_layout(
-        _python(site, release),
-        user=site.name,
-        cwd=_project_directory(site, release),
-        environment=release["environment"],
-    )
-    return {"packages": installed_packages, "layout": layout}
+    python = _python(site, release)
+    earlier = [site.releases / release_id for release_id in _builds(site)]
+    try_run([python, "-I", "-c", _script("bytecode.py"), directory, *earlier[:1]], user=site.name)
+    cwd = _project_directory(site, release)
+    return {
+        "packages": installed_packages,
+        "layout": load_layout(python, user=site.name, cwd=cwd, environment=release["environment"]),
+        "tools": virtualenv.tools.directory_names(site),
+        "reuse_key": virtualenv.reuse_key,
+    }
+
+
+def _script(name: str) -> str:
+    return package_files(__package__).joinpath(name).read_text(encoding="utf-8")
 
 
 def load_layout(python: str | Path, *, cwd: str | Path, **options: Any) -> Layout:
     """Return where the project in `cwd` stores data. The options are those of `try_run()`."""
-    script = package_files(__package__).joinpath("layout.py").read_text(encoding="utf-8")
-    result = try_run([python, "-c", script], cwd=cwd, **options)
+    result = try_run([python, "-c", _script("layout.py")], cwd=cwd, **options)
     if result.returncode:
         raise StepFailed(f"The settings in {cwd} cannot be loaded:\n{quote_output(result.stderr)}")
     return cast("Layout", parse_json(result.stdout))
@@ -177,39 +226,11 @@ def log_directories(layout: Layout) -> list[Path]:
     return sorted(directories | (parents & data_directories))
 
 
-def _unpack(site: Site, release_id: str) -> None:
-    directory = site.releases / release_id
-    _delete(site, release_id)
-    durable.make_directory(directory)
-    shutil.chown(directory, site.name)
-    with _archive_path(site).open("rb") as archive:
-        run(["tar", "-xzmf", "-"], user=site.name, cwd=directory, stdin=archive)
-    durable.remove(_archive_path(site))
-
-
-def _install_requirements(site: Site, release: Release, packages: str) -> str:
-    environment_directory = _python(site, release).parents[1]
-    run(["/usr/bin/python3", "-m", "venv", environment_directory], user=site.name)
-    constraints = environment_directory / "constraints.txt"
-    durable.write_text(constraints, packages)
-    pip = ["-m", "pip", "--disable-pip-version-check", "--no-input"]
-    _run_python(
-        site,
-        release,
-        [*pip, "install", "--quiet", "-r", release["requirements"], "-c", str(constraints)],
-        advice=f"The requirements must support this machine's Python {platform.python_version()}. "
-        "If a package needs a compiler or a library, add its Debian package to "
-        f"DEPLOY['PACKAGES']. {RETRY_ADVICE}",
-    )
-    # pip and setuptools come with the machine's Python, so their versions may differ.
-    options = ["--format=freeze", "--exclude=pip", "--exclude=setuptools", "--exclude-editable"]
-    return _run_python(site, release, [*pip, "list", *options]).stdout
-
-
 def _check_version(release: Release, packages: str) -> None:
     if f"raftdjango=={release['version']}" not in packages.splitlines():
+        file = release["dependencies"]["file"]
         raise StepFailed(
-            f"{release['requirements']} does not install raftdjango {release['version']}, the "
+            f"{file} does not install raftdjango {release['version']}, the "
             "version that is running this command. Add that version to the file, or install the "
             "file's version on your computer."
         )
@@ -225,7 +246,7 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
         proxy_text = read_text(Path(output, f"{site.node}.proxy.json"))
     if site.web_unit not in units:
         raise StepFailed(
-            f"The release has no web server. Add gunicorn to {release['requirements']}, or "
+            f"The release has no web server. Add gunicorn to {release['dependencies']['file']}, or "
             "uvicorn[standard] if your settings have ASGI_APPLICATION. To run another server "
             "without the proxy, set DEPLOY['WEB'] to its command."
         )
@@ -298,13 +319,7 @@ def finish(site: Site, release: Release, result: Build) -> str:
     checked: Release = {**release, "environment": variables}
     check = _run_python(site, checked, ["manage.py", "check", "--deploy"])
     proxy.validate(site, result["files"])
-    directory = site.releases / release["id"]
-    # The site cannot cache bytecode later. A file that does not compile may be a template.
-    compile_all = ["-m", "compileall", "-qq", "-x", r"/\.venv/", str(directory)]
-    try_run([_python(site, release), *compile_all], user=site.name)
-    run(["chown", "-R", "--no-dereference", f"root:{site.name}", directory])
-    run(["chmod", "-R", "g+rX,go-w", directory])
-    durable.sync_file_systems(directory)
+    make_read_only(site, site.releases / release["id"])
     durable.write_text(_record_path(site, release["id"]), json.dumps(result), mode=0o600)
     return check.stderr.strip()
 
@@ -392,6 +407,8 @@ def prune(site: Site) -> None:
     """Delete old releases, but not the last ones in service, whose pages may still be open."""
     for release_id in by_importance(site)[RELEASES_KEPT:]:
         _delete(site, release_id)
+    builds = _builds(site).values()
+    toolchain.prune(site, {name for record in builds for name in record.get("tools", [])})
 
 
 def _delete(site: Site, release_id: str) -> None:

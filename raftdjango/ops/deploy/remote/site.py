@@ -53,13 +53,18 @@ class Site:
         return Path("/srv", self.name, "releases")
 
     @property
+    def toolchain(self) -> Path:
+        """The directory with uv, and with the versions of Python that uv has downloaded."""
+        return self.releases.with_name("toolchain")
+
+    @property
     def current_link(self) -> Path:
         """The link to the last release that started successfully."""
         return Path("/srv", self.name, "current")
 
     @property
     def home(self) -> Path:
-        """The home directory of the site's user, which holds pip's cache."""
+        """The home directory of the site's user."""
         return Path("/var/lib", self.name)
 
     @property

@@ -1,8 +1,6 @@
-"""Real pip and uv accept the result. They work offline, with empty stand-ins for other packages."""
+"""The real uv accepts the result. It works offline, with empty stand-ins for other packages."""
 
-import json
 import os
-import subprocess
 import sys
 import venv
 from importlib import metadata
@@ -10,8 +8,6 @@ from importlib import metadata
 import pytest
 
 from raftdjango.init.requirements import RequirementsError, environment, plan_requirements, wheels
-
-PYTHON = sys.executable
 
 
 def publish(directory, name, version, *requirements):
@@ -80,9 +76,7 @@ def set_up(root, package):
     return plan
 
 
-def test_celery_is_installed_and_deployed_with_a_django_that_beat_excludes(
-    project, installed, index
-):
+def test_celery_is_installed_and_deployed_with_a_django_that_beat_excludes(project, installed):
     root = project / "src"
     root.mkdir()
     set_up(root, "server[standard]")
@@ -92,11 +86,13 @@ def test_celery_is_installed_and_deployed_with_a_django_that_beat_excludes(
     plan = set_up(root, "server[standard]")
     assert (plan.edits, plan.steps) == ({}, [])
 
-    pip = [PYTHON, "-m", "pip", "install", "--no-index", "--find-links", index, "--quiet"]
-    options = ["--dry-run", "--ignore-installed", "--report=-", "-r", plan.deploy_file]
     moved = project.rename(project.with_name("release"))
-    report = json.loads(subprocess.check_output([*pip, *options], cwd=moved / "src"))
-    deployed = {item["metadata"]["name"]: item["metadata"]["version"] for item in report["install"]}
+    if plan.deploy_file == "../uv.lock":
+        command = ["sync", "--locked", "--no-default-groups"]
+    else:
+        command = ["pip", "install", "--exact", "--reinstall", "-r", plan.deploy_file]
+    environment.run([environment.find_uv(), *command, "--python", sys.executable], moved / "src")
+    deployed = installed()
     assert expected.items() <= deployed.items()
     assert {"raftdjango", "celery"} <= deployed.keys()
     assert "cryptography" not in deployed
@@ -109,10 +105,6 @@ def test_package_that_would_downgrade_django_is_an_error(project, installed):
 
 
 @pytest.mark.parametrize("installed", ["uv.lock"], indirect=True)
-def test_export_follows_the_lock_file_and_keeps_the_projects_own_file(project, installed):
-    (project / "requirements.txt").write_text("sphinx\n")
-    set_up(project, "server")
-    environment.run([environment.find_uv(), "add", "server==2"], project)
-    plan = set_up(project, "server")
-    assert "server==2" in (project / plan.deploy_file).read_text()
-    assert (project / "requirements.txt").read_text() == "sphinx\n"
+def test_lock_file_is_deployed_without_an_export(project, installed):
+    assert set_up(project, "server").deploy_file == "uv.lock"
+    assert not list(project.glob("*.txt"))

@@ -13,7 +13,7 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from types import SimpleNamespace
 
-from raftdjango.ops.deploy import console, deployment, preflight, rollout, source, ssh
+from raftdjango.ops.deploy import console, dependencies, deployment, preflight, rollout, source, ssh
 from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.remote import (
     acme,
@@ -56,6 +56,7 @@ REAL_CALLS = {
     installed.find_other_sites,
     ports.check_are_free,
     proxy.reload_if_outdated,
+    releases.current_packages,
     releases.find_build,
     static.link_releases,
     survey.get_state,
@@ -174,6 +175,12 @@ class Host:
 
     def upload(self, offset, data):
         self._upload = base64.b64decode(data)
+
+    def unpack(self, release):
+        pass
+
+    def resolve(self, release, earlier_packages):
+        return ""
 
     def install(self, release, packages):
         (self.site.releases / release["id"]).mkdir(parents=True, exist_ok=True)
@@ -643,6 +650,7 @@ class Fleet:
             console: {"start_threads": _run_in_turn},
             ssh: {"Connection": self._connect},
             preflight: {"Machine": lambda site, host, say: host},
+            dependencies: {"read": lambda *args: {"tested_versions": {}}},
             source: {
                 "find_checkout": lambda: checkout,
                 "list_files": lambda checkout, **options: [],

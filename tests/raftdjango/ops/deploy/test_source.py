@@ -27,7 +27,7 @@ def checkout(tmp_path, monkeypatch):
 
 
 def list_files(checkout, include=()):
-    return source.list_files(checkout, requirements="requirements.txt", include=include)
+    return source.list_files(checkout, include=include)
 
 
 def names(checkout, include=()):
@@ -73,12 +73,6 @@ def test_untracked_file_must_be_added(checkout):
         names(checkout)
     checkout.git("add", ".")
     assert "0002_migration.py" in names(checkout)
-
-
-def test_requirements_are_required(checkout):
-    (checkout.project_directory / "requirements.txt").unlink()
-    with pytest.raises(OperationAborted, match="REQUIREMENTS"):
-        names(checkout)
 
 
 def commit(checkout):

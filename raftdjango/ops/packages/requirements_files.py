@@ -8,7 +8,7 @@ from pathlib import Path
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 
-from raftdjango.init.requirements.plan import RequirementsError
+from raftdjango.ops.errors import OperationAborted
 
 # `pip freeze > requirements.txt` writes UTF-16 in Windows PowerShell.
 ENCODINGS = {
@@ -98,7 +98,7 @@ def read_with_includes(path: Path) -> list[RequirementsFile]:
         try:
             files[path] = RequirementsFile(path, path.read_bytes())
         except (OSError, UnicodeError) as error:
-            raise RequirementsError(
+            raise OperationAborted(
                 f"Could not read the requirements in {path}: {error}. Fix the file or the line "
                 "that includes it, and run this command again."
             ) from None

@@ -1,0 +1,48 @@
+"""A script that compiles a release, because the site cannot write bytecode there later.
+
+The script runs in the release's Python. Its arguments are the release's directory and, optionally,
+the directory of an earlier release, from which it copies the bytecode of identical files. Python
+corrects the file name in the bytecode when it imports the module.
+"""
+
+from __future__ import annotations
+
+import compileall
+import os
+import shutil
+import sys
+from contextlib import suppress
+from importlib.util import cache_from_source
+from pathlib import Path
+
+
+def compile_release(root: str, earlier_root: str = "") -> None:
+    """Create the missing bytecode below `root`."""
+    for directory, _, names in os.walk(root):
+        for name in names:
+            if not name.endswith(".py"):
+                continue
+            path = f"{directory}/{name}"
+            if os.lstat(path).st_uid == 0:
+                continue  # The file was linked from an earlier release, along with its bytecode.
+            if earlier_root:
+                with suppress(OSError):
+                    _copy_bytecode(Path(earlier_root + path.removeprefix(root)), Path(path))
+            # This skips a file with valid bytecode. A file that does not compile may be a template.
+            compileall.compile_file(path, quiet=2)
+
+
+def _copy_bytecode(earlier: Path, source: Path) -> None:
+    if source.is_symlink() or earlier.read_bytes() != source.read_bytes():
+        return
+    target = Path(cache_from_source(source))
+    target.parent.mkdir(exist_ok=True)
+    shutil.copyfile(cache_from_source(earlier), target)
+    shutil.copymode(source, target)
+    # Bytecode is valid only for a source file with the recorded modification time.
+    status = earlier.stat()
+    os.utime(source, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+if __name__ == "__main__":
+    compile_release(*sys.argv[1:])

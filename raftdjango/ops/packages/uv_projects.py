@@ -1,0 +1,35 @@
+"""Find uv, and read the files of a project that uses it."""
+
+import os
+import shutil
+import sys
+import tomllib
+from pathlib import Path
+from typing import Any
+
+from raftdjango.ops.errors import OperationAborted
+
+UV_NOT_FOUND = "The project has a uv.lock, but uv was not found. Install uv, or add it to PATH."
+
+
+def find_uv() -> str | None:
+    """Return the path of the developer's uv, or None if it is not installed."""
+    # `uv run` sets $UV to the path of its own executable.
+    beside_python = shutil.which("uv", path=Path(sys.executable).parent)
+    return shutil.which(os.environ.get("UV", "uv")) or beside_python
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Return the contents of a file such as `pyproject.toml` or `uv.lock`."""
+    try:
+        return tomllib.loads(path.read_text("utf-8-sig"))
+    except (OSError, ValueError) as error:
+        raise OperationAborted(
+            f"Could not read {path}: {error}. Fix the file, and run this command again."
+        ) from None
+
+
+def is_project(directory: Path) -> bool:
+    """Return whether the directory has a `pyproject.toml` that does more than configure tools."""
+    path = directory / "pyproject.toml"
+    return path.exists() and "project" in read_toml(path)

@@ -10,6 +10,7 @@ from django.core.checks import register
 
 from raftdjango.checks.messages import warning
 from raftdjango.conf import replicated_aliases
+from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from django.core.checks import CheckMessage
@@ -33,7 +34,7 @@ def check_pending_migrations(**kwargs: Any) -> list[CheckMessage]:
             "W037",
             f"The pending migration {name} may break the code that is running. {hazard}",
             "Stop the web servers and workers on all machines, but not the raftnodes. Then run "
-            "'manage.py migrate', and start the new code. 'raftctl deploy' does this for you. To "
+            f"'{MANAGE} migrate', and start the new code. 'raftctl deploy' does this for you. To "
             "avoid the pause, see 'Migrations that running code tolerates' in docs/ref/sql.md.",
         )
         for name, hazard in hazards.items()

@@ -27,6 +27,8 @@ from raftdjango.wire import advice
 ENGINE = "raftdjango.backends.sqlite3"
 NODE_ID_VARIABLE = "RAFTDJANGO_NODE_ID"
 SERVICE_VARIABLE = advice.SERVICE_VARIABLE
+RELEASE_VARIABLE = "RAFTDJANGO_RELEASE"
+"""Holds the id of the release that `raftctl deploy` has installed for this process."""
 DRAIN_DIR_VARIABLE = "RAFTDJANGO_DRAIN_DIR"
 """The environment variable that names a directory. The machine drains while it is not empty."""
 SHARDED_APPS = "SHARDED_APPS"
@@ -163,6 +165,12 @@ def replicated_aliases() -> list[str]:
         for alias, config in django_settings.DATABASES.items()
         if config.get("ENGINE") == ENGINE
     ]
+
+
+def main_alias() -> str:
+    """Return the default database if it is replicated, or else the first replicated database."""
+    aliases = replicated_aliases()
+    return "default" if "default" in aliases else aliases[0]
 
 
 def model_aliases() -> list[str]:

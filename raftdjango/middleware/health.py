@@ -19,6 +19,8 @@ A machine whose raftnode does not respond cannot know how stale its data is, so 
 The strict URL, `/raft/health/writable`, reports `not_ready` instead of `read_only`, so it never
 probes a peer. A machine cannot tell a partition from dead peers, but a proxy that asks every
 machine can.
+
+Code that a cutover has retired reports `retired`, and sends visitors the maintenance page.
 """
 
 from __future__ import annotations
@@ -32,11 +34,12 @@ from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 from django.db import DatabaseError
-from django.http import JsonResponse
+from django.http import HttpResponse, JsonResponse
 from django.urls import get_resolver
 from django.utils.log import log_response
 
 from raftdjango.backends.sqlite3.replication import component_overrides
+from raftdjango.client import retirement
 from raftdjango.client.local_database import local_state
 from raftdjango.client.peer_probes import PeerProbes
 from raftdjango.client.socket import SocketClient
@@ -53,6 +56,7 @@ from raftdjango.data_dir.corruption_report import is_corruption_reported
 from raftdjango.data_dir.divergence_marker import read_marker
 from raftdjango.data_dir.known_addresses import clone_reason
 from raftdjango.middleware.base import Middleware
+from raftdjango.middleware.maintenance_page import MAINTENANCE_HEADERS, MAINTENANCE_PAGE
 from raftdjango.wire.status import established_groups
 
 if TYPE_CHECKING:
@@ -70,6 +74,8 @@ WRITABLE_PATH = "/raft/health/writable"
 METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 STATUS_TIMEOUT_S = 2.0
 """Time after which the raftnode is not asked for the status of any further database."""
+RETIREMENT_CACHE_S = 1.0
+"""How long pages are served without checking again. The backend checks every write."""
 
 
 class MachineStatus(StrEnum):
@@ -79,6 +85,9 @@ class MachineStatus(StrEnum):
     READ_ONLY = "read_only"
     NOT_READY = "not_ready"
     DRAINING = "draining"
+    RETIRED = "retired"
+    MAINTENANCE = "maintenance"
+    """Only the proxy reports this status."""
 
 
 class HealthCheckMiddleware(Middleware):
@@ -88,14 +97,25 @@ class HealthCheckMiddleware(Middleware):
         super().__init__(get_response)
         self._peers = PeerProbes()
         self._has_logged_urlconf_error = False
+        self._release = retirement.current_release()
+        self._next_retirement_check_at = 0.0
 
     def __call__(self, request: HttpRequest) -> Any:
         """Respond to a health check, and pass any other request on."""
-        if request.path_info not in {HEALTH_PATH, WRITABLE_PATH} or request.method not in METHODS:
+        if request.path_info in {HEALTH_PATH, WRITABLE_PATH} and request.method in METHODS:
+            respond = self._respond
+        elif time.monotonic() >= self._next_retirement_check_at and self._is_retired():
+            respond = _maintenance_page
+        else:
             return self.get_response(request)
         if self._async:
-            return sync_to_async(self._respond, thread_sensitive=False)(request)
-        return self._respond(request)
+            return sync_to_async(respond, thread_sensitive=False)(request)
+        return respond(request)
+
+    def _is_retired(self) -> bool:
+        is_retired = self._release is not None and retirement.is_retired(self._release)
+        self._next_retirement_check_at = 0 if is_retired else time.monotonic() + RETIREMENT_CACHE_S
+        return is_retired
 
     def _respond(self, request: HttpRequest) -> HttpResponseBase:
         status = self._machine_status(needs_writes=request.path_info == WRITABLE_PATH)
@@ -105,22 +125,16 @@ class HealthCheckMiddleware(Middleware):
             status=200 if is_in_service else 503,
             headers={"Cache-Control": "no-store"},
         )
-        # Django logs a response only once. Without this call, it would log every 503 response as
-        # an error, and email it to ADMINS.
-        log_response(
-            "Health check: %s",
-            status.value,
-            response=response,
-            request=request,
-            logger=logger,
-            level="debug",
-        )
+        _log_quietly(request, response, status)
         return response
 
     def _machine_status(self, *, needs_writes: bool) -> MachineStatus:
         if not self._urlconf_loads():
             return MachineStatus.NOT_READY
         status = self._database_status(needs_writes=needs_writes)
+        # Check this last, because a raftnode that has just caught up may have applied a cutover.
+        if self._is_retired():
+            return MachineStatus.RETIRED
         # A deploy waits for `draining` to learn that the machine can be put back into service.
         if status is not MachineStatus.NOT_READY and _is_draining():
             return MachineStatus.DRAINING
@@ -158,6 +172,25 @@ class HealthCheckMiddleware(Middleware):
         if self._peers.any_peer_passes("reads", get_settings()):
             return MachineStatus.NOT_READY
         return MachineStatus.READ_ONLY
+
+
+def _maintenance_page(request: HttpRequest) -> HttpResponseBase:
+    response = HttpResponse(MAINTENANCE_PAGE, status=503, headers=MAINTENANCE_HEADERS)
+    _log_quietly(request, response, MachineStatus.RETIRED)
+    return response
+
+
+def _log_quietly(request: HttpRequest, response: HttpResponse, status: MachineStatus) -> None:
+    # Django logs a response only once. Without this call, it would log every 503 response as an
+    # error, and email it to ADMINS.
+    log_response(
+        "Health check: %s",
+        status.value,
+        response=response,
+        request=request,
+        logger=logger,
+        level="debug",
+    )
 
 
 def _can_write(statuses: list[Status] | None) -> bool:

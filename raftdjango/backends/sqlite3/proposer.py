@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftdjango.backends.sqlite3.consistent_reads import record_sync_point
-from raftdjango.client import proposal_ids
+from raftdjango.client import proposal_ids, retirement
 from raftdjango.client.own_writes import proposing, record_commit, record_write
 from raftdjango.conf import get_settings
 from raftdjango.entries import ApplyResultKind, Command, WriteSet, encode_command
@@ -75,6 +75,10 @@ class Proposer:
         If `fail_if_locked` is set, raise `LockedOut` when another transaction's lock blocks the
         command. If `timeout_s` is None, keep waiting as long as the local applier makes progress.
         """
+        if isinstance(body, WriteSet) and (release := retirement.current_release()):
+            # A retirement that this check misses is newer than the write-set, and so voids it.
+            self._django.wrapper.ensure_connection()
+            retirement.check_can_write(release, self._django.wrapper.connection.rows)
         proposal_id = proposal_id or proposal_ids.next()
         command = self.encode(body, proposal_id)
         requested_at = time.monotonic()

@@ -8,14 +8,14 @@ invalid or the raftnode is unreachable. Error messages should tell the operator 
 
 from __future__ import annotations
 
+import os
 from argparse import ArgumentTypeError
 from typing import Any
 
 from django.core.management.base import CommandError, CommandParser
-from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.archive import ArchiveError
-from raftdjango.conf import ENGINE, replicated_aliases
+from raftdjango.conf import ENGINE, RELEASE_VARIABLE, main_alias, replicated_aliases
 from raftdjango.exceptions import ReplicationError
 from raftdjango.management.isolation import isolation
 from raftdjango.management.operator_command import CommandWithSubcommands
@@ -67,6 +67,11 @@ class Command(CommandWithSubcommands):
         )
         self.repeat_base_arguments(parser)
         return parser
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Run the command, which must back up and restore even if its release is retired."""
+        os.environ.pop(RELEASE_VARIABLE, None)
+        super().run_from_argv(argv)
 
     def execute(self, *args: Any, **options: Any) -> str | None:
         """Run the subcommand, with system checks only if it requires complete settings."""
@@ -140,7 +145,7 @@ def _resolve_alias(database: str | None) -> str:
             "DATABASES."
         )
     if database is None:
-        return DEFAULT_DB_ALIAS if DEFAULT_DB_ALIAS in aliases else aliases[0]
+        return main_alias()
     if database not in aliases:
         raise UsageError(
             f"{database!r} is not a replicated database. Choose from: {', '.join(aliases)}."

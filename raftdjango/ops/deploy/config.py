@@ -111,6 +111,8 @@ VALIDATORS = {
     "MAX_UPLOAD_MB": Validator(_is_integer_between(1, 10**9), "a whole number of megabytes"),
     "READMIT_S": Validator(_is_integer_between(0, 3600), "a whole number of seconds up to 3600"),
     "DRAIN_S": Validator(_is_integer_between(0, 600), "a whole number of seconds up to 600"),
+    "HOLD_S": Validator(_is_integer_between(1, 600), "a whole number of seconds from 1 to 600"),
+    "FINISH_S": Validator(_is_integer_between(1, 60), "a whole number of seconds from 1 to 60"),
     "TIMEOUT_S": Validator(_is_integer_between(1, 86400), "a whole number of seconds up to 86400"),
     "CHECK_PATH": Validator(_matches(r"/[!-~]*"), "a percent-encoded path that begins with /"),
     "MIGRATE": Validator(
@@ -149,6 +151,8 @@ class Config:
     max_upload_mb: int | None = None
     readmit_s: int = 180
     drain_s: int = 10
+    hold_s: int = 20
+    finish_s: int = 10
     timeout_s: int = 300
     check_path: str = "/"
     migrate: list[str] = field(default_factory=lambda: ["default"])

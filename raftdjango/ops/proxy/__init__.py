@@ -3,6 +3,7 @@
 options.py       reads what the configuration depends on from the project's settings
 servers.py       assembles the configuration, with one server for each port; start reading here
 routing.py       chooses the web server that gets a request, and answers health checks
+cutover.py       holds requests during a cutover, and shows the maintenance page
 headers.py       decides which forwarded headers are trusted
 static_files.py  serves the static files
 certificates.py  obtains the certificates, and forwards ACME challenges

@@ -19,6 +19,8 @@ RERAISE = {
     "error": "The request got no response. For the reason, read the web servers' journals.",
 }
 """A handler that fails with the status of the error that is being handled."""
+DISCONNECT = {"handler": "static_response", "abort": True}
+"""A handler that sends no response at all. Only then does Caddy retry a probe."""
 
 
 def route(*handlers: JSON, when: JSON | None = None, unless: JSON | None = None) -> JSON:
@@ -37,8 +39,8 @@ def subroute(*routes: JSON) -> JSON:
 def attempt(handler: JSON, *on_error: JSON) -> JSON:
     """Return a handler that continues with the routes in `on_error` if `handler` fails.
 
-    `handler` must either respond or fail. If it continued with the next route, Caddy would catch
-    the errors of that route too, and then run the route a second time.
+    If `handler` continues with the next route, Caddy catches the errors of that route too. Unless
+    `on_error` then responds or fails, Caddy runs that route a second time.
     """
     return {**subroute(route(handler)), "errors": {"routes": list(on_error)}}
 

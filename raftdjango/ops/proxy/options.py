@@ -56,6 +56,8 @@ class Proxy:
     allowed_host: str = "localhost"
     static_url: str = "/static/"
     static_directories: list[str] = field(default_factory=list)
+    hold_s: int = Config.hold_s
+    loopback_address: str = "127.0.0.1"
     http_port: int = 80
     https_port: int = 443
     runtime_root: str = "/run"
@@ -107,6 +109,7 @@ def read_proxy(
         balancer=_networks(deploy["BALANCER"]) if "BALANCER" in deploy else None,
         forwarding=forwarding,
         max_upload_mb=deploy.get("MAX_UPLOAD_MB", default_limit),
+        hold_s=deploy.get("HOLD_S", Config.hold_s),
         ssl_header=_ssl_header(),
         allowed_host=_allowed_host(),
         static_url=unquote(urlsplit(settings.STATIC_URL or "").path),

@@ -6,6 +6,9 @@ A visitor's request goes to the first of these that is available:
 2. A peer that can write. The peer never passes the request on again.
 3. This machine's web server in any state. If it is stopped, the request waits in its socket.
 
+During a cutover, the request first waits for the end of the hold. A machine that is in maintenance
+skips choice 1, and sends the maintenance page instead of choice 3 (see `cutover.py`).
+
 A request is sent only once, because the application may have acted on it even if no response
 arrives. So each choice is made before anything is sent. In particular, a peer must answer an empty
 probe first, because its last health check may be from just before it lost power.
@@ -16,8 +19,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftdjango.middleware.health import HEALTH_PATH, WRITABLE_PATH, MachineStatus
-from raftdjango.ops.proxy import headers
+from raftdjango.ops.proxy import cutover, headers
 from raftdjango.ops.proxy.handlers import (
+    DISCONNECT,
     JSON,
     RERAISE,
     attempt,
@@ -54,6 +58,7 @@ def status_routes(proxy: Proxy, node: str) -> list[JSON]:
         route(
             subroute(*peer_routes), when={"path": [PEER_PATH], "remote_ip": {"ranges": LOOPBACK}}
         ),
+        cutover.probe_route(proxy),
     ]
 
 
@@ -63,8 +68,15 @@ def health_route(proxy: Proxy) -> JSON:
     # balancer, which might need minutes to readmit it.
     in_service = respond_with_json(200, {"status": MachineStatus.OK})
     not_ready = respond_with_json(503, {"status": MachineStatus.NOT_READY})
+    maintenance = {"status": MachineStatus.MAINTENANCE}
+    in_maintenance = subroute(
+        route(respond_with_json(200, maintenance), when={"path": [HEALTH_PATH]}),
+        route(respond_with_json(503, maintenance)),
+    )
     return route(
         subroute(
+            route(in_service, when=cutover.is_holding(proxy)),
+            route(in_maintenance, when=cutover.is_in_maintenance(proxy)),
             route(in_service, when=_is_switching(proxy)),
             route(attempt(_web_server(proxy, timeout=HEALTH_TIMEOUT), route(not_ready))),
         ),
@@ -74,36 +86,47 @@ def health_route(proxy: Proxy) -> JSON:
 
 def visitor_routes(proxy: Proxy, node: str) -> list[JSON]:
     """Return the routes that send a request to this machine's web server or to a peer."""
-    last_resort = route(_web_server(proxy))
+    last_resort = _local_routes(proxy)
     if proxy.forwarding is None:
-        return [last_resort]
+        return last_resort
     if_healthy = _web_server(proxy, health_checks={"active": _health_check(proxy, HEALTH_PATH, {})})
     forward = reverse_proxy(
         "{http.vars.peer}",
         transport=_peer_transport(proxy.forwarding, _response_timeout(proxy)),
         **headers.upstream_options(_credentials(proxy.forwarding)),
     )
+    first_choice = route(
+        attempt(if_healthy, route(RERAISE, unless=FAILED_HEALTH_CHECK)), unless=_is_switching(proxy)
+    )
     return [
-        route(
-            attempt(if_healthy, route(RERAISE, unless=FAILED_HEALTH_CHECK)),
-            unless=_is_switching(proxy),
-        ),
+        cutover.hold_route(proxy),
+        route(subroute(first_choice), unless=cutover.is_in_maintenance(proxy)),
         *_with_peer(proxy, node, forward),
-        last_resort,
+        *last_resort,
     ]
 
 
 def peer_routes(proxy: Proxy, forwarding: Forwarding) -> list[JSON]:
     """Return the routes for the requests of other machines' proxies."""
-    # Caddy tries the next peer only if a probe gets no response at all.
-    disconnect = {"handler": "static_response", "abort": True}
+    is_probe = {"path": [IDENTITY_PATH, WRITABLE_PATH]}
     return [
-        route(disconnect, unless={"header": {TOKEN_HEADER: forwarding.tokens}}),
-        route(disconnect, when={"path": [IDENTITY_PATH, WRITABLE_PATH], **_is_switching(proxy)}),
+        route(DISCONNECT, unless={"header": {TOKEN_HEADER: forwarding.tokens}}),
+        route(DISCONNECT, when=is_probe | _is_switching(proxy)),
+        route(DISCONNECT, when=is_probe | cutover.is_in_maintenance(proxy)),
         route(respond(204), when={"path": [IDENTITY_PATH]}),
         *headers.from_peer(),
-        route(_web_server(proxy)),
+        *_local_routes(proxy),
     ]
+
+
+def _local_routes(proxy: Proxy) -> list[JSON]:
+    # A hold creates its marker before the maintenance marker, and deletes it afterwards. Checking
+    # in this order never mistakes the beginning or the end of a hold for maintenance.
+    in_maintenance = cutover.is_in_maintenance(proxy)
+    closed = subroute(
+        cutover.hold_route(proxy), route(cutover.maintenance_page(), when=in_maintenance)
+    )
+    return [route(closed, when=in_maintenance), route(_web_server(proxy))]
 
 
 def _with_peer(proxy: Proxy, node: str, handler: JSON) -> list[JSON]:

@@ -19,6 +19,7 @@ from django.utils.translation import gettext
 
 from raftdjango.checks.storages import storage_databases
 from raftdjango.client.local_database import connect_read_only
+from raftdjango.client.retirement import RETIRED_TABLE
 from raftdjango.conf import database_path, group_of, replicated_aliases
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.system_tables.schema import project_tables_and_views
@@ -55,7 +56,7 @@ def check_source_database(alias: str, path: Path) -> None:
     source_aliases = [name for name in aliases if _group_mark(group_of(name)) == application_id]
     if not source_aliases and len(aliases) > 1:
         # Any database may contain these tables, so they do not identify the source.
-        tables -= {"django_migrations", *TRANSIENT_TABLES}
+        tables -= {"django_migrations", RETIRED_TABLE, *TRANSIENT_TABLES}
         source_aliases = [name for name in aliases if tables & _possible_tables(name)]
     if source_aliases and alias not in source_aliases:
         raise OperationAborted(

@@ -141,11 +141,18 @@ class Machine:
         directory.mkdir()
         self.node = node
         self.host = proxy.hosts[node]
-        self.proxy = replace(proxy, runtime_root=str(directory), state_root=str(directory))
+        self.proxy = replace(
+            proxy,
+            runtime_root=str(directory),
+            state_root=str(directory),
+            loopback_address=self.host,
+        )
         self.status = "ok"
         self.paths = []
         """The requests that the application has seen, apart from health checks."""
         self.switching = directory / f"{proxy.name}.switching"
+        self.holding = directory / f"{proxy.name}.holding"
+        self.maintenance = directory / f"{proxy.name}.maintenance"
         self.caddy = Caddy(program, self.proxy, node, authority)
         self._server = WebServer(self.proxy.web_socket, Application)
         self._server.machine = self

@@ -1,0 +1,57 @@
+"""Find out whether this process runs a release that no longer fits the database.
+
+Before a cutover migrates, it records all other releases as retired (see `management/cutover/`). A
+machine that missed the cutover applies that record before the migration, and its old code then
+neither writes nor serves pages. Only `raftctl deploy` gives a process a release.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from contextlib import closing
+from typing import TYPE_CHECKING
+
+from raftdjango.client.local_database import connect_read_only
+from raftdjango.conf import RELEASE_VARIABLE, database_path, main_alias
+from raftdjango.exceptions import ClusterUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    Query = Callable[[str, Sequence[str]], Sequence[object]]
+
+RETIRED_TABLE = "raft_retired_release"
+CUTOVER_TABLE = "raft_cutover"
+
+
+def current_release() -> str | None:
+    """Return the id of the release that this process runs, if a deploy has installed it."""
+    return os.environ.get(RELEASE_VARIABLE) or None
+
+
+def check_can_write(release: str, query: Query) -> None:
+    """Raise `ClusterUnavailable` if the database that `query` reads has retired the release."""
+    if _is_listed(release, query):
+        raise ClusterUnavailable(
+            f"Nothing was written, because this process runs release {release}, which does not fit "
+            "the database's migrations any more. Deploy again, and include this machine."
+        )
+
+
+def is_retired(release: str) -> bool:
+    """Return whether the main database has retired the release. If it is unreadable, it has not."""
+    try:
+        with closing(connect_read_only(database_path(main_alias()))) as connection:
+            return _is_listed(release, lambda *query: connection.execute(*query).fetchall())
+    except sqlite3.Error:
+        return False
+
+
+def _is_listed(release: str, query: Query) -> bool:
+    try:
+        return bool(query(f"SELECT 1 FROM main.{RETIRED_TABLE} WHERE id = ?", [release]))  # noqa: S608
+    except sqlite3.OperationalError as error:
+        if not str(error).startswith("no such table"):
+            raise
+        return False

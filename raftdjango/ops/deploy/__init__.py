@@ -5,6 +5,7 @@ whatever is missing. That is why the first installation, an update, a new machin
 of an interrupted deploy are all the same command.
 
 deployment.py     the steps of a deploy, in order; start reading here
+request.py        the command's options
 config.py         reads and validates `RAFTDJANGO["DEPLOY"]`
 declared.py       validates the jobs and processes in that setting
 source.py         packs the files of the Git checkout
@@ -25,6 +26,10 @@ release_analysis.py  runs `raftdjango.migration_analysis` in a machine's release
 plan_text.py      lists the migrations of a plan
 rollout.py        starts the raftnodes, migrates, and switches one machine at a time
 background.py     checks that backups can be stored, and that Celery works
+strategy.py       decides between a rolling deploy and a cutover
+cutover.py        migrates while requests wait, and switches all machines at once
+retained.py       finds the release for a rollback
+dry_run.py        describes what a deploy would do
 cluster.py        decides from the cluster's status whether a step is safe
 console.py        shows each machine's progress and errors, without secrets
 remote/           the code that runs on the machines

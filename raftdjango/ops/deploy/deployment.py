@@ -3,7 +3,7 @@
 1. Check the settings, and pack the code.
 2. Connect to the machines, and check their systems, their ports and the DNS records.
 3. Build and check the release on every machine. The running site is not affected up to here.
-4. Start missing raftnodes, migrate, and switch one machine at a time (see `rollout.py`).
+4. Start missing raftnodes, migrate, and switch the machines (see `rollout.py`).
 5. Obtain the missing certificates for the domains (see `remote/acme.py`).
 """
 
@@ -14,7 +14,6 @@ import json
 import os
 import tempfile
 from contextlib import ExitStack
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,12 +23,15 @@ from raftdjango import __version__
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
 from raftdjango.ops.deploy import (
     background,
+    cutover,
     dependencies,
     domains,
+    dry_run,
     environment,
     live_data,
     preflight,
     proxy_ports,
+    retained,
     source,
     staging,
 )
@@ -40,6 +42,7 @@ from raftdjango.ops.deploy.config import (
     read_config,
 )
 from raftdjango.ops.deploy.console import Console, on_each
+from raftdjango.ops.deploy.request import DeployRequest
 from raftdjango.ops.deploy.rollout import Rollout, check_has_safe_order
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.settings.missing_variables import add_machine_advice
@@ -55,19 +58,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.subcommands.operation import Dialog
 
 
-@dataclass(frozen=True)
-class DeployRequest:
-    """The options of `raftctl deploy`."""
-
-    copied_variables: Sequence[str] = ()
-    env_file: str | None = None
-    removed_variables: Sequence[str] = ()
-    skipped_nodes: Sequence[str] = ()
-    left_behind: Sequence[str] = ()
-    dry_run: bool = False
-    raftnodes_only: bool = False
-    allow_downtime: bool = False
-    trust_new_hosts: bool = False
+__all__ = ["DeployRequest", "deploy"]
 
 
 def deploy(request: DeployRequest, dialog: Dialog) -> dict[str, object]:
@@ -100,25 +91,32 @@ class _Deployment:
 
     def run(self) -> dict[str, object]:
         config = self._config
-        paths = source.list_files(self._checkout, include=config.include)
-        self._dependencies = dependencies.read(self._checkout, config, paths, self._console.warn)
-        code_digest = source.write_archive(self._checkout, paths, self._archive)
+        code_digest = None if self._request.release else self._pack()
 
         self._console.say(f"Checking {', '.join(self._nodes)}.")
         machines = self._connect()
         states = preflight.lock_and_survey(config, machines)
+        if cutover.end_interrupted(machines, self._console, is_required=False):
+            states = preflight.survey_machines(config, machines)
         new_machines = [item for item in machines if not states[item.node]["has_raftnode"]]
         on_each(new_machines, live_data.check_site_name)
         self._check_network(machines, states)
         user_id = preflight.choose_user_id(config.name, states.values())
         shared = self._merge_environment(machines, states)
-        release_id = self._release_id(code_digest, shared, states)
-        release_by_node = {node: self._release(release_id, node, shared) for node in self._nodes}
+        if code_digest:
+            release_id = self._release_id(code_digest, shared, states)
+            release_by_node = {
+                node: self._release(release_id, node, shared) for node in self._nodes
+            }
+        else:
+            release_by_node = self._retained_releases(machines, shared)
+        release = next(iter(release_by_node.values()))
         self._check_skipped_machines(machines, states, release_by_node)
 
         if self._request.dry_run:
-            return self._describe_changes(release_id, states, shared)
-        self._console.say(f"Deploying {self._checkout.describe()} as release {release_id}.")
+            preview = dry_run.DryRun(config, self._request, self._console, release, states)
+            return preview.describe(machines, shared.generated, self._missing_certificates)
+        self._console.say(f"Deploying {release['description']} as release {release['id']}.")
         on_each(machines, lambda item: staging.provision(item, states[item.node], user_id, config))
         changes = self._stage(machines, release_by_node)
         rollout = Rollout(
@@ -127,12 +125,33 @@ class _Deployment:
             machines=machines,
             states=states,
             changes=changes,
-            release_id=release_id,
+            release_id=release["id"],
             release_by_node=release_by_node,
-            allow_downtime=self._request.allow_downtime,
+            request=self._request,
         )
         self._roll_out(rollout, shared)
-        return {"release": release_id, "nodes": self._nodes}
+        return {"release": release["id"], "nodes": self._nodes}
+
+    def _pack(self) -> str:
+        """Write the archive of the checkout, and return a digest of its contents."""
+        config = self._config
+        paths = source.list_files(self._checkout, include=config.include)
+        self._dependencies = dependencies.read(self._checkout, config, paths, self._console.warn)
+        return source.write_archive(self._checkout, paths, self._archive)
+
+    def _retained_releases(
+        self, machines: Sequence[Machine], shared: Environment
+    ) -> dict[str, Release]:
+        assert self._request.release
+        builds = retained.find_builds(machines, self._request.release, self._config)
+        release_by_node = {node: build["release"] for node, build in builds.items()}
+        node, release = next(iter(release_by_node.items()))
+        self._console.hide(environment.secret_values(release["environment"]))
+        if names := retained.changed_variables(release, shared, node):
+            self._console.warn(f"This also undoes your later changes to {', '.join(names)}.")
+        if not self._request.dry_run:
+            self._console.confirm(f"Return to release {release['id']} ({release['description']})?")
+        return release_by_node
 
     def _check_network(
         self, machines: Sequence[Machine], states: Mapping[str, MachineState]
@@ -180,8 +199,8 @@ class _Deployment:
         staging.stage(
             machines, release_by_node, installations, config=self._config, console=self._console
         )
-        # A restore only has to read the backups.
-        if not self._request.raftnodes_only:
+        # A restore only has to read the backups, and a rollback may be urgent.
+        if not self._request.raftnodes_only and not self._request.release:
             background.check_backup_locations(machines, release_by_node, installations)
         return changes
 
@@ -264,6 +283,7 @@ class _Deployment:
                 "the site."
             )
             return
+        rollout.plan_migrations()
         rollout.check_can_switch()
         rollout.prepare_proxies()
         rollout.add_databases()
@@ -287,52 +307,6 @@ class _Deployment:
             f"The machines listen on port {config.port}, with health URLs such as "
             f"http://{address}:{config.port}/raft/health"
         )
-
-    def _describe_changes(
-        self, release_id: str, states: Mapping[str, MachineState], shared: Environment
-    ) -> dict[str, object]:
-        changes = {node: self._changes_on(states.get(node), release_id) for node in self._nodes}
-        for node, names in self._missing_certificates.items():
-            changes[node] += [f"request a certificate for {name}" for name in names]
-        self._console.say(f"This is a dry run for {self._checkout.describe()}.")
-        if shared.generated:
-            self._console.say(f"Would generate {', '.join(shared.generated)}.")
-        for node, steps in changes.items():
-            for step in steps:
-                self._console.say(f"{node}: Would {step}.")
-            if not steps:
-                self._console.say(f"{node}: Already running release {release_id}.")
-        self._console.say(
-            "A deploy also checks that no data would be left behind, runs 'check --deploy' and "
-            "'migrate', and issues any node certificates that are missing or due. Nothing was "
-            "changed."
-        )
-        return {"changes": changes}
-
-    def _changes_on(self, state: MachineState | None, release_id: str) -> list[str]:
-        if state is None:
-            return ["install Python, check the ports, and then set up the site from scratch"]
-        steps = []
-        if state["missing_packages"]:
-            steps.append(f"install {', '.join(state['missing_packages'])}")
-        if state["user_id"] is None:
-            steps.append(f"create the user {self._config.name}")
-        if not state["is_raftnode_running"]:
-            steps.append("start the raftnode")
-        if state["release"] != release_id:
-            steps.append("install the code and its requirements")
-            steps += self._switch_steps(state)
-        return steps
-
-    def _switch_steps(self, state: MachineState) -> list[str]:
-        if state["has_proxy"] and self._config.has_proxy:
-            return ["restart the site behind its proxy"]
-        steps = ["drain and restart the site" if state["is_serving"] else "start the site"]
-        if self._config.has_proxy:
-            steps.append("start the proxy")
-        elif state["has_proxy"]:
-            steps.append("remove the proxy")
-        return steps
 
 
 def _select_nodes(nodes: Mapping[str, str], skipped_nodes: Sequence[str]) -> list[str]:

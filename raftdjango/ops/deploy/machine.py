@@ -7,23 +7,23 @@ input, so secrets appear in no process list or sudo log, and names and paths nee
 from __future__ import annotations
 
 import base64
-import io
 import json
 import threading
-import zipfile
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
-from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
-from raftdjango.ops.deploy import remote
-from raftdjango.ops.deploy.remote import apt
-from raftdjango.ops.deploy.remote.server import HEARTBEAT_INTERVAL_S, SILENCE_TIMEOUT_S
+from raftdjango.ops.deploy.remote import apt, bundle
+from raftdjango.ops.deploy.remote.server import (
+    HEARTBEAT_INTERVAL_S,
+    HOLDING_SILENCE_TIMEOUT_S,
+    SILENCE_TIMEOUT_S,
+)
 from raftdjango.ops.deploy.remote.system import MESSAGE_PREFIX, quote_output
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from raftdjango.ops.deploy.remote.site import Site
     from raftdjango.ops.deploy.ssh import Connection
@@ -61,6 +61,20 @@ class Machine:
         """Close the connection. A call that is in progress continues on the machine."""
         self._is_closed.set()
         self._connection.close()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the connection has neither been closed nor found to be lost."""
+        return not self._is_closed.is_set()
+
+    @contextmanager
+    def while_visitors_wait(self) -> Iterator[None]:
+        """Give up on a silent machine sooner than usual."""
+        self._connection.set_timeout(HOLDING_SILENCE_TIMEOUT_S)
+        try:
+            yield
+        finally:
+            self._connection.set_timeout(SILENCE_TIMEOUT_S)
 
     # -- Before Python is available ----------------------------------------------------------------
 
@@ -101,7 +115,7 @@ class Machine:
         command = [*self._sudo, PYTHON, "-I", "-c", BOOTSTRAP]
         try:
             self._connection.replace_shell(command, SILENCE_TIMEOUT_S)
-            self._send(base64.b64encode(_zip_remote_package()))
+            self._send(base64.b64encode(bundle.pack()))
         except OSError:
             raise _connection_lost() from None
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
@@ -129,6 +143,8 @@ class Machine:
             self._send(json.dumps(request).encode())
             result: R = self._receive()
         except OSError:
+            # A late response must not be taken for the result of the next call.
+            self.close()
             raise _connection_lost() from None
         return result
 
@@ -154,6 +170,7 @@ class Machine:
                 raise OperationAborted(message["error"])
             if "progress" in message:
                 self.say(message["progress"])
+        self.close()
         raise _connection_lost("".join(other_output))
 
 
@@ -163,12 +180,3 @@ def _connection_lost(output: str = "") -> OperationAborted:
         f"The connection to this machine was lost.{details}Check that the machine is running, and "
         "run the command again."
     )
-
-
-def _zip_remote_package() -> bytes:
-    buffer = io.BytesIO()
-    with zipfile.ZipFile(buffer, "w") as archive:
-        for file in files(remote).iterdir():
-            if file.name.endswith(".py"):
-                archive.writestr(f"remote/{file.name}", file.read_bytes())
-    return buffer.getvalue()

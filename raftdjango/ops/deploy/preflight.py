@@ -105,6 +105,11 @@ def lock_and_survey(config: Config, machines: Sequence[Machine]) -> dict[str, Ma
     for machine in sorted(machines, key=lambda machine: machine.node):
         with errors_of(machine.node):
             machine.call(server.lock, deploy_id)
+    return survey_machines(config, machines)
+
+
+def survey_machines(config: Config, machines: Sequence[Machine]) -> dict[str, MachineState]:
+    """Return the state of each machine."""
     return on_each(machines, lambda machine: machine.call(survey.get_state, config.all_packages))
 
 

@@ -3,7 +3,8 @@
 1. Start the raftnodes that are not running. Machines that already belong to the site come first.
    New machines start only when those respond, because two new machines that reach nobody would
    form a second, empty cluster.
-2. Migrate once, with the new code, while the previous code keeps serving.
+2. Migrate once, with the new code, while the previous code keeps serving. If that code would fail
+   on the new schema, switch the raftnodes and perform a cutover instead (see `cutover.py`).
 3. Switch one machine at a time, and stop at the first failure. Machines that serve no visitors come
    first, because that costs nothing and makes it safer to restart the others.
 4. Obtain missing certificates. Every proxy now knows all machines, and can pass challenges on.
@@ -17,16 +18,17 @@ from __future__ import annotations
 
 import math
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS
 
-from raftdjango.ops.deploy import background, cluster
+from raftdjango.ops.deploy import background, cluster, cutover, migration_plan, strategy
 from raftdjango.ops.deploy.console import errors_of, on_each
 from raftdjango.ops.deploy.remote import (
     acme,
     activation,
+    cutover_command,
     probes,
     proxy,
     releases,
@@ -45,9 +47,11 @@ if TYPE_CHECKING:
     from raftdjango.ops.deploy.machine import Machine
     from raftdjango.ops.deploy.remote.releases import Release
     from raftdjango.ops.deploy.remote.survey import MachineState
+    from raftdjango.ops.deploy.request import DeployRequest
 
 RECOVERY_TIMEOUT_S = 30
 """How long to wait for an election, or for a restarted machine to be reported as in sync."""
+NEW_DATABASE_TIMEOUT_S = 60
 POLL_INTERVAL_S = 1
 _OUTAGE_ADVICE = (
     "A deploy needs a cluster that accepts writes. If a majority of the machines has lost its "
@@ -76,6 +80,10 @@ def check_has_safe_order(changes: Collection[DataChanges], skipped_nodes: Sequen
         )
 
 
+def _seniority(state: MachineState) -> tuple[bool, bool]:
+    return state["is_serving"], state["has_web_server"]
+
+
 @dataclass
 class Rollout:
     """The steps of a deploy that affect the running site."""
@@ -88,7 +96,10 @@ class Rollout:
     changes: Mapping[str, DataChanges]
     release_id: str
     release_by_node: Mapping[str, Release]
-    allow_downtime: bool
+    request: DeployRequest
+    _plan: migration_plan.Plan = field(init=False)
+    _migrating_machine: Machine = field(init=False)
+    _is_cutover: bool = field(init=False)
 
     # -- Step 1: the raftnodes ---------------------------------------------------------------------
 
@@ -193,7 +204,7 @@ class Rollout:
             "majority of the machines, so don't skip too many. For other causes, run 'journalctl "
             f"-u {machine.site.raftnode_unit}' on this machine. Then deploy again."
         )
-        self._wait_until(find_problem, advice)
+        self._wait_until(find_problem, advice, NEW_DATABASE_TIMEOUT_S)
 
     # -- Step 2: uploads and migrations ------------------------------------------------------------
 
@@ -206,19 +217,77 @@ class Rollout:
                     release = self.release_by_node[machine.node]
                     machine.call(releases.import_uploads, release, directories)
 
-    def migrate(self) -> None:
-        """Apply the migrations on one machine."""
+    def plan_migrations(self) -> None:
+        """Decide how to migrate, and stop if that cannot be done safely."""
         machine = self._find_ready_machine()
+        cutover.end_interrupted(self.machines, self.console, is_required=True)
+        with errors_of(machine.node):
+            plan = migration_plan.make_plan(
+                machine, self.config, self.release_id, keep_migrations=self.request.keep_migrations
+            )
+        self._plan = plan
+        self._migrating_machine = machine
+        self._is_cutover = strategy.needs_cutover(plan, self.request, self.states)
+        strategy.show(plan, self.console, is_cutover=self._is_cutover)
+        if self._is_cutover:
+            strategy.check_may_reverse(plan, self.request, machine)
+            strategy.check_can_cut_over(self.config, self.request, self.machines, self.states)
+            self.console.say("Checking that the new code loads.")
+            on_each(
+                self.machines,
+                lambda item: item.call(cutover_command.check_code_loads, self.release_id),
+            )
+
+    def migrate(self) -> None:
+        """Carry out the plan. A cutover also switches the machines that run the previous code."""
+        if self._is_cutover and not any(change.removed for change in self.changes.values()):
+            self.switch_raftnodes(self.machines)
+        machine = self._migrating_machine
         with errors_of(machine.node):
             # An interrupted deploy may have added a database that is not ready yet.
             self._wait_for_databases(machine)
+        migration_plan.record_kept(self.machines, self._plan)
+        if self._is_cutover:
+            self._check_is_restored(machine)
+            self._cut_over()
+        else:
+            self._migrate_while_serving(machine)
+            self._check_is_restored(machine)
+
+    def _migrate_while_serving(self, machine: Machine) -> None:
+        with errors_of(machine.node):
             machine.say("Migrating.")
-            for alias in self.config.migrate:
-                self._migrate_database(machine, alias)
+            for command in self._migrate_commands():
+                for line in self._manage(machine, *command).splitlines():
+                    if line.strip().startswith(("Applying", "Your models in")):
+                        machine.say(line.strip())
+            machine.call(cutover_command.reinstate, self.release_id)
+
+    def _cut_over(self) -> None:
+        commands = self._migrate_commands()
+        cutover.Cutover(
+            job=cutover.make_job(self.machines, self.release_id, self._plan, commands),
+            console=self.console,
+            machines=[item for item in self.machines if self.states[item.node]["has_web_server"]],
+            migrating_machine=self._migrating_machine,
+            release_by_node=self.release_by_node,
+            changes=self.changes,
+            finish_s=self.config.finish_s,
+        ).run()
+
+    def _migrate_commands(self) -> list[list[str]]:
+        command = ["migrate", "--no-input"]
+        # Without --database, `migrate` also covers the shards.
+        return [
+            command if alias == DEFAULT_DB_ALIAS else [*command, f"--database={alias}"]
+            for alias in self.config.migrate
+        ]
+
+    def _check_is_restored(self, machine: Machine) -> None:
+        with errors_of(machine.node):
             if advice := cluster.restore_advice(self._wait_for_statuses(machine)):
                 raise OperationAborted(
-                    f"The web servers were not started or changed. {advice} On this machine, "
-                    f"'manage.py' is '{self.config.name}-manage'. Afterwards, deploy again."
+                    f"The web servers were not started or changed. {advice} Then deploy again."
                 )
 
     def _find_ready_machine(self) -> Machine:
@@ -231,14 +300,8 @@ class Rollout:
             return None if ready else "\n".join(lines)
 
         self._wait_until(find_problem, _OUTAGE_ADVICE)
-        return ready[0]
-
-    def _migrate_database(self, machine: Machine, alias: str) -> None:
-        # Without --database, `migrate` also covers the shards.
-        options = [] if alias == DEFAULT_DB_ALIAS else [f"--database={alias}"]
-        for line in self._manage(machine, "migrate", "--no-input", *options).splitlines():
-            if line.strip().startswith(("Applying", "Your models in")):
-                machine.say(line.strip())
+        # A new machine, or one that has missed a deploy, lacks the release of the running code.
+        return max(ready, key=lambda machine: _seniority(self.states[machine.node]))
 
     # -- Step 3: one machine at a time -------------------------------------------------------------
 
@@ -294,7 +357,7 @@ class Rollout:
         def find_problem() -> str | None:
             return cluster.restart_problem(self._statuses(machine), machine.node)
 
-        if not self.allow_downtime:
+        if not self.request.allow_downtime:
             self._wait_until(find_problem, _DOWNTIME_ADVICE)
 
     def _pending_machines(self) -> list[Machine]:
@@ -339,7 +402,7 @@ class Rollout:
     def _readmission_delay_s(self, machine: Machine) -> int:
         """Return the time until the load balancer is sure to send visitors to another machine."""
         # A site without HTTPS may have a load balancer although BALANCER is empty.
-        if self.allow_downtime or "balancer" not in self.config.ports:
+        if self.request.allow_downtime or "balancer" not in self.config.ports:
             return 0
         times = on_each(self.machines, lambda item: item.call(visitors.time_in_service_s))
         if times.pop(machine.node) is None:
@@ -347,7 +410,7 @@ class Rollout:
         return math.ceil(self.config.readmit_s - max(filter(None, times.values()), default=0))
 
     def _check_can_restart(self, machine: Machine) -> None:
-        if not self.allow_downtime:
+        if not self.request.allow_downtime:
             self._wait_until(lambda: self._restart_problem(machine), _DOWNTIME_ADVICE)
 
     def _restart_problem(self, machine: Machine) -> str | None:
@@ -427,8 +490,13 @@ class Rollout:
     def _manage(self, machine: Machine, *arguments: str) -> str:
         return machine.call(releases.manage, self.release_by_node[machine.node], list(arguments))
 
-    def _wait_until(self, find_problem: Callable[[], str | None], advice: str) -> None:
-        deadline = time.monotonic() + RECOVERY_TIMEOUT_S
+    def _wait_until(
+        self,
+        find_problem: Callable[[], str | None],
+        advice: str,
+        timeout_s: int = RECOVERY_TIMEOUT_S,
+    ) -> None:
+        deadline = time.monotonic() + timeout_s
         while problem := find_problem():
             if time.monotonic() > deadline:
                 raise OperationAborted(f"{problem}\n{advice}")

@@ -106,6 +106,11 @@ class Connection:
         # The status shows that the shell has stopped reading, so it takes none of the input.
         self._send_script(f"{REPORT_STATUS}; exec {shlex.join(command)}", timeout_s)
 
+    def set_timeout(self, timeout_s: float) -> None:
+        """Change how long the last program may be silent."""
+        with suppress(OSError):  # The connection may have been closed.
+            self._socket.settimeout(timeout_s)
+
     def send(self, data: bytes) -> None:
         """Write to the standard input of the shell, or of the program that has replaced it."""
         # With `sendall()`, the timeout would limit the whole transfer instead of each pause.

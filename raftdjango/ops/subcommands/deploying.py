@@ -21,7 +21,7 @@ class Deploy(Operation):
     help = "Install or update the project on all machines over SSH, without downtime."
     description = (
         "Installs the project in this Git checkout on the machines in NODES, migrates, and "
-        "restarts one machine at a time. Use the same command for the first installation, for "
+        "switches to the new code. Use the same command for the first installation, for "
         "an update, after adding or replacing a machine, and after an interruption."
     )
     arguments = (
@@ -81,6 +81,28 @@ class Deploy(Operation):
             help="Deploy although the site will no longer use the data at this location. Can be "
             "used multiple times.",
         ),
+        Argument(
+            "--rolling",
+            action="store_true",
+            help="Keep the previous code running during the migrations, even if it may fail.",
+        ),
+        Argument(
+            "--reverse-migrations",
+            action="store_true",
+            help="Reverse the migrations that the code does not have and may not work with. This "
+            "can drop data.",
+        ),
+        Argument(
+            "--keep-migrations",
+            action="store_true",
+            help="Leave the migrations that the code does not have applied, even if it may fail.",
+        ),
+        Argument(
+            "--release",
+            metavar="ID",
+            help="Deploy a release that the machines have retained, instead of this checkout. "
+            "Pass its id or the word 'previous'.",
+        ),
         YES,
     )
     unsupported_options = (
@@ -113,6 +135,10 @@ class Deploy(Operation):
             raftnodes_only=options.raftnodes_only,
             allow_downtime=options.allow_downtime,
             trust_new_hosts=options.yes,
+            rolling=options.rolling,
+            reverse_migrations=options.reverse_migrations,
+            keep_migrations=options.keep_migrations,
+            release=options.release,
         )
         self.dialog.report(deploy(request, self.dialog))
 

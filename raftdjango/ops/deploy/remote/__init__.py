@@ -1,9 +1,9 @@
 """The part of `raftctl deploy` that runs on the machines, as root.
 
-This package is sent over SSH at the start of each deploy and is never written to disk. It runs in
-the machine's own Python, before anything is installed, so it may import only the standard library
-and, with relative imports, itself. Its functions receive their arguments as JSON on standard input,
-so no shell ever sees a name, a path or a secret.
+This package is sent over SSH at the start of each deploy. It runs in the machine's own Python,
+before anything is installed, so it may import only the standard library and, with relative imports,
+itself. Its functions receive their arguments as JSON on standard input, so no shell ever sees a
+name, a path or a secret.
 
 server.py         receives the calls, and holds the machine's deploy lock
 site.py           the site's settings, and where its files are on a machine
@@ -37,4 +37,8 @@ acme.py           obtains the certificates for the domains, and then opens port 
 static.py         the links to the static files of the retained releases
 visitors.py       keeps visitors away from a web server that restarts
 activation.py     switches the machine to a release, and back if the release does not start
+cutover.py        stops the machine's code for a cutover, and starts the code that fits afterwards
+cutover_command.py  runs the steps of a cutover that need the project's code
+watchdog.py       the service that ends a cutover without the deploy
+bundle.py         packs this package, for the connection and for the watchdog
 """

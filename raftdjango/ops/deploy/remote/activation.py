@@ -17,7 +17,7 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
-from . import acme, durable, probes, proxy, releases, services, static, workers
+from . import acme, durable, probes, proxy, releases, services, static, visitors, workers
 from .services import StartedUnit
 from .site import UNIT_DIRECTORY
 from .system import StepFailed, progress, read_text, try_run
@@ -29,9 +29,6 @@ if TYPE_CHECKING:
     from .releases import Release
     from .services import Files
     from .site import Site
-
-OBSERVATION_MIN_S = 5
-"""How long the services must keep running before the machine counts as deployed."""
 
 
 def active_release(site: Site) -> str | None:
@@ -115,12 +112,16 @@ def activate(
     """
     release_id = release["id"]
     files = acme.without_new_domains(site, releases.files_of(site, release_id))
+    progress("Restarting the services.")
+    if visitors.is_in_maintenance(site):
+        # The installed code may not fit the schema, so there is nothing to return to.
+        durable.write_text(_rollback_path(site), "{}", mode=0o600)
+    else:
+        _finish_background_work(site)
     previous_files = _save_for_rollback(site)
     keep_raftnode = services.runs_in(site.raftnode_unit, site.releases / release_id)
     if applications_only:
-        raftnode_files = services.raftnode_files(site, services.installed_files(site))
-        # The raftnode's files are installed first, because its variables are about to be replaced.
-        files = raftnode_files | files | raftnode_files
+        files = _with_installed_raftnode(site, files)
         keep_raftnode = True
     with Diversion(site, drain=drain) as diversion:
         try:
@@ -137,6 +138,62 @@ def activate(
     releases.set_current(site, release_id)
     durable.remove(_rollback_path(site))
     if not applications_only:
+        releases.prune(site)
+
+
+def _finish_background_work(site: Site) -> None:
+    """Stop the workers. That may take minutes, so the web server keeps serving meanwhile."""
+    try:
+        workers.stop(site)
+    except StepFailed as error:
+        workers.start(site)
+        raise StepFailed(f"{error}\nThis machine keeps running the previous release.") from None
+
+
+def _with_installed_raftnode(site: Site, files: Files) -> Files:
+    raftnode_files = services.raftnode_files(site, services.installed_files(site))
+    # The raftnode's files are installed first, because its variables are about to be replaced.
+    return raftnode_files | files | raftnode_files
+
+
+# -- After a cutover -------------------------------------------------------------------------------
+
+
+def start_after_cutover(site: Site, release_id: str) -> None:
+    """Install a release, and start its web server. There is no way back if that fails."""
+    files = acme.without_new_domains(site, releases.files_of(site, release_id))
+    if not services.runs_in(site.raftnode_unit, site.releases / release_id):
+        files = _with_installed_raftnode(site, files)
+    has_proxy = str(site.proxy_file) in files
+    keep_proxy = has_proxy and services.is_active(site.proxy_unit)
+    if keep_proxy:
+        # A reload or a restart would fail the requests that the proxy is holding.
+        for path in (site.proxy_file, UNIT_DIRECTORY / site.proxy_unit):
+            files[str(path)] = read_text(path) or ""
+    durable.remove(_rollback_path(site))
+    services.remove_other_units(site, files)
+    _install(site, files)
+    # A reboot deletes this file.
+    durable.write_text(site.drain_file, "")
+    _start_web_server(site)
+    if has_proxy:
+        static.link_current(site)
+        if not keep_proxy:
+            proxy.start(site)
+
+
+def complete_after_cutover(site: Site, release_id: str) -> None:
+    """Do the part of a switch for which the visitors of a cutover should not wait."""
+    if site.alerts_unit in _application_units(site):
+        services.stop([site.alerts_unit])
+        StartedUnit(site.alerts_unit)
+    files = acme.without_new_domains(site, releases.files_of(site, release_id))
+    config = files.get(str(site.proxy_file))
+    if config and config != read_text(site.proxy_file):
+        time.sleep(visitors.NOTICE_S)  # A held request needs a moment to notice its release.
+        proxy.configure(site, config)
+    releases.set_current(site, release_id)
+    if services.runs_in(site.raftnode_unit, site.releases / release_id):
         releases.prune(site)
 
 
@@ -160,7 +217,11 @@ def _roll_back(site: Site, files: Files, diversion: Diversion, *, keep_raftnode:
     """Return to the given files, and return a sentence that describes the result."""
     if site.web_unit not in services.permanent_units(site, files):
         diversion.begin()
-        if units := _application_units(site):
+        # A machine in maintenance still shows a page, and sends alerts.
+        kept = {site.proxy_unit, site.alerts_unit} if visitors.is_in_maintenance(site) else set()
+        if kept_units := [unit for unit in _application_units(site) if unit in kept]:
+            try_run(["systemctl", "enable", "--now", *kept_units])
+        if units := [unit for unit in _application_units(site) if unit not in kept]:
             try_run(["systemctl", "disable", "--now", *units])
             services.sync_enabled_units()
         return "This machine has no previous release to return to, so it serves no visitors."
@@ -186,9 +247,7 @@ def _roll_back(site: Site, files: Files, diversion: Diversion, *, keep_raftnode:
 
 def _stop_applications(site: Site, diversion: Diversion) -> None:
     """Stop the processes that need the raftnode in order to finish their work."""
-    progress("Restarting the services.")
     units = _application_units(site)
-    # Celery may take minutes to finish a task, so the web server keeps serving until it has.
     workers.stop(site)
     diversion.begin()
     services.stop(unit for unit in (site.web_unit, site.alerts_unit) if unit in units)
@@ -217,14 +276,15 @@ def _start(site: Site, files: Files, diversion: Diversion, *, keep_raftnode: boo
     started += [StartedUnit(unit) for unit in services.permanent_units(site, files)]
     _return_to_service(site, started, diversion)
     workers.wait_until_working(site, started_workers)
+    visitors.admit(site)
 
 
 def _return_to_service(site: Site, units: list[StartedUnit], diversion: Diversion) -> None:
     diversion.end()
-    progress("Back in service. Watching the services.")
+    progress("Back in service.")
     # A load balancer needs time to notice a drained machine before the next one is drained.
-    needs_readmission = diversion.is_draining and site.has_balancer
-    time.sleep(max(site.drain_s if needs_readmission else 0, OBSERVATION_MIN_S))
+    if diversion.is_draining and site.has_balancer:
+        time.sleep(site.drain_s)
     for unit in units:
         unit.check()
 
@@ -239,6 +299,8 @@ def _start_web_server(site: Site) -> StartedUnit:
 
     def find_problem() -> str | None:
         status = probes.web_status(site)
+        if status == "retired":
+            raise StepFailed("The release does not fit the migrations of a later deploy.")
         return None if status == "draining" else f"{probes.WEB_HEALTH_PATH} reports: {status}"
 
     web = StartedUnit(site.web_unit)

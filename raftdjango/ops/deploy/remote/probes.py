@@ -75,6 +75,8 @@ def web_status(site: Site) -> str:
 
 def is_serving(site: Site) -> bool:
     """Return whether this machine's own web server would get visitors."""
+    if site.maintenance_file.exists():
+        return False
     if uses_proxy(site) and (
         site.switching_file.exists() or not services.is_active(site.proxy_unit)
     ):

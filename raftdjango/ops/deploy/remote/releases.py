@@ -262,7 +262,7 @@ def _generate_files(site: Site, release: Release) -> tuple[Files, dict[str, Any]
     files[str(site.manage_script)] = MANAGE_SCRIPT.format(
         user=shlex.quote(site.name),
         env_file=shlex.quote(str(site.env_file)),
-        release_assignment=f"{RELEASE_VARIABLE}={release['id']}",
+        release_assignment=f"{RELEASE_VARIABLE}=${{{RELEASE_VARIABLE}-{release['id']}}}",
         directory=shlex.quote(str(_project_directory(site, release))),
         python=shlex.quote(str(_python(site, release))),
     )

@@ -20,9 +20,11 @@ from typing import Any
 from .site import Site
 from .system import PATH, StepFailed, progress, send
 
-HEARTBEAT_INTERVAL_S = 10
+HEARTBEAT_INTERVAL_S = 2
 SILENCE_TIMEOUT_S = 90
 """How long each side waits for a heartbeat before it gives up on the other."""
+HOLDING_SILENCE_TIMEOUT_S = 10
+"""The same timeout during a cutover, which can then be ended before the held requests fail."""
 LOCK_TIMEOUT_S = 900
 
 
@@ -32,15 +34,20 @@ def serve() -> None:
     os.umask(0o022)
     os.environ["PATH"] = PATH
     threading.Thread(target=_send_heartbeats, daemon=True).start()
-    while line := _read_line():
+    timeout_s = SILENCE_TIMEOUT_S
+    while line := _read_line(timeout_s):
         if line.strip():
-            send(_respond(json.loads(line)))
+            request = json.loads(line)
+            site = Site(**request["site"])
+            send(_respond(site, request))
+            is_holding = site.holding_file.exists()
+            timeout_s = HOLDING_SILENCE_TIMEOUT_S if is_holding else SILENCE_TIMEOUT_S
 
 
-def _read_line() -> bytes:
+def _read_line(timeout_s: int) -> bytes:
     # A laptop that goes to sleep never closes the connection. SIGALRM then ends this process,
     # which releases the lock.
-    signal.alarm(SILENCE_TIMEOUT_S)
+    signal.alarm(timeout_s)
     line = sys.stdin.buffer.readline()
     signal.alarm(0)
     return line if line.endswith(b"\n") else b""
@@ -52,11 +59,11 @@ def _send_heartbeats() -> None:
         send({})
 
 
-def _respond(request: dict[str, Any]) -> dict[str, Any]:
+def _respond(site: Site, request: dict[str, Any]) -> dict[str, Any]:
     module = import_module(f".{request['module']}", __package__)
     function = getattr(module, request["function"])
     try:
-        return {"result": function(Site(**request["site"]), *request["args"], **request["kwargs"])}
+        return {"result": function(site, *request["args"], **request["kwargs"])}
     except StepFailed as error:
         return {"error": str(error)}
     except OSError as error:
@@ -77,6 +84,11 @@ def lock(site: Site, deploy_id: str) -> None:
         _wait_for_lock(descriptor)
     os.ftruncate(descriptor, 0)
     os.pwrite(descriptor, f"{deploy_id} {site.node}".encode(), 0)
+
+
+def lock_after_deploy(site: Site) -> None:
+    """Wait for the deploy lock without a time limit, and hold it until this process exits."""
+    fcntl.flock(os.open(site.lock_file, os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX)
 
 
 def _try_lock(descriptor: int) -> bool:

@@ -126,6 +126,12 @@ def stop(units: Iterable[str]) -> None:
         run(["systemctl", "stop", *names])
 
 
+def disable(units: list[str]) -> None:
+    """Keep the units from starting when the machine boots, but leave them running."""
+    run(["systemctl", "disable", "--no-reload", *units])
+    sync_enabled_units()
+
+
 def get_property(unit: str, name: str) -> str:
     """Return one of a unit's properties, such as `ActiveState`."""
     return run(["systemctl", "show", "--value", "--property", name, unit]).stdout.strip()

@@ -6,6 +6,8 @@ There are two ways to do that:
   none, lets them wait in the socket. It passes health checks, so a load balancer notices nothing.
 * *Draining* fails the health checks until the load balancer has removed the machine. This is slow,
   and a balancer may take minutes to readmit the machine, so it is only the fallback.
+
+During a cutover, no machine can take over, so the proxy *holds* the requests instead.
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
 
 NOTICE_S = 2
 """The time in which all proxies notice a change of health. They check it every second."""
+IN_FLIGHT_S = 0.3
+"""The time in which a request that a proxy has already routed reaches the web server."""
 
 
 def must_drain(site: Site, release_id: str | None) -> bool:
@@ -49,6 +53,34 @@ def time_in_service_s(site: Site) -> float | None:
     return min(uptime_s, time.monotonic() - float(returned_at)) if returned_at else uptime_s
 
 
+def hold(site: Site) -> None:
+    """Make new requests wait. After a reboot, the machine is in maintenance instead."""
+    durable.write_text(site.holding_file, "")
+    if not is_in_maintenance(site):
+        durable.write_text(site.maintenance_file, "")
+    # Without this file, the unit would drain the machine when it is stopped.
+    durable.write_text(site.drain_file, "")
+    time.sleep(IN_FLIGHT_S)
+
+
+def admit(site: Site) -> None:
+    """End a hold or maintenance, and let visitors reach the web server."""
+    for path in (site.drain_file, site.maintenance_file, site.holding_file):
+        if path.exists():
+            durable.remove(path)
+
+
+def close(site: Site, problem: str) -> None:
+    """Send visitors to a peer or the maintenance page. The alert service reports the problem."""
+    durable.write_text(site.maintenance_file, problem, mode=0o640, group_of=site.name)
+    durable.remove(site.holding_file)
+
+
+def is_in_maintenance(site: Site) -> bool:
+    """Return whether a cutover has taken the machine's application processes out of service."""
+    return site.maintenance_file.exists()
+
+
 class Diversion:
     """Diverts visitors from `begin()` until `end()`. A handover also ends with the `with` block."""
 
@@ -71,7 +103,7 @@ class Diversion:
         if not self.is_draining:
             durable.write_text(site.switching_file, "")
             if was_serving:
-                time.sleep(NOTICE_S)
+                time.sleep(IN_FLIGHT_S)
         # A handover needs this file too, or the unit would drain the machine when it is stopped.
         durable.write_text(site.drain_file, "")
         if self.is_draining and was_serving:

@@ -6,19 +6,33 @@ small models. Time is simulated and the machines take turns, so every run is det
 
 import base64
 import json
+import shutil
 from concurrent.futures import Future
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from subprocess import CompletedProcess
 from types import SimpleNamespace
 
-from raftdjango.ops.deploy import console, dependencies, deployment, preflight, rollout, source, ssh
+from raftdjango.ops.deploy import (
+    console,
+    dependencies,
+    deployment,
+    migration_plan,
+    preflight,
+    rollout,
+    source,
+    ssh,
+)
 from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.remote import (
     acme,
     activation,
+    bundle,
     caddy_package,
+    cutover,
+    cutover_command,
     durable,
     installed,
     network,
@@ -31,12 +45,14 @@ from raftdjango.ops.deploy.remote import (
     survey,
     system,
     visitors,
+    watchdog,
     workers,
 )
 from raftdjango.ops.deploy.remote.site import Site
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.operation import Dialog
 from tests.raftdjango.ops.deploy.proxy_model import PROXY, SOCKET, Caddy, Network
+from tests.raftdjango.ops.deploy.schema_model import Schema
 
 RAFTNODE = "shop-raftnode.service"
 WEB = "shop-web.service"
@@ -52,15 +68,28 @@ REAL_CALLS = {
     activation.switch_raftnode,
     activation.wait_for_raftnode,
     caddy_package.mask_service,
+    cutover.begin,
+    cutover.can_hold,
+    cutover.finish,
+    cutover.hold,
+    cutover.is_unfinished,
+    cutover.recover,
+    cutover.resume,
+    cutover_command.check_code_loads,
+    cutover_command.migrate,
+    cutover_command.reinstate,
     installed.find_code,
     installed.find_other_sites,
     ports.check_are_free,
     proxy.reload_if_outdated,
     releases.current_packages,
+    releases.by_importance,
     releases.find_build,
+    releases.history,
     static.link_releases,
     survey.get_state,
     survey.is_raftnode_running,
+    visitors.is_in_maintenance,
     visitors.must_drain,
     visitors.time_in_service_s,
     workers.get_statuses,
@@ -73,12 +102,20 @@ CHANGING_CALLS = {
     "finish",
     "manage",
     "complete_proxy",
+    "begin",
+    "hold",
+    "migrate",
+    "resume",
 }
 IGNORED_CALLS = {"lock", "open_ports", "check_connections", "close_ports", "create_user"}
 
 
 class Interrupted(BaseException):
     """The developer has pressed Ctrl-C, or a machine has lost power."""
+
+
+class PowerLost(BaseException):
+    """The current machine has lost power, but the deploy continues."""
 
 
 def _below_root(name):
@@ -98,6 +135,8 @@ class RootedSite(Site):
     manage_script = _below_root("manage_script")
     drain_file = _below_root("drain_file")
     switching_file = _below_root("switching_file")
+    holding_file = _below_root("holding_file")
+    maintenance_file = _below_root("maintenance_file")
     return_time_file = _below_root("return_time_file")
     proxy_file = _below_root("proxy_file")
     certificates = _below_root("certificates")
@@ -148,6 +187,13 @@ class Host:
     def close(self):
         pass
 
+    @property
+    def is_connected(self):
+        return self.is_up
+
+    def while_visitors_wait(self):
+        return nullcontext()
+
     def call(self, function, *args, **kwargs):
         self.fleet.enter(self)
         self.fleet.step("call" if function.__name__ in CHANGING_CALLS else "query")
@@ -160,6 +206,9 @@ class Host:
             return getattr(self, function.__name__)(*args)
         except (system.StepFailed, OSError) as error:
             raise OperationAborted(str(error)) from None
+        except PowerLost:
+            self.power_off()
+            raise OperationAborted("The connection was lost.") from None
 
     def install_packages(self, packages):
         assert "caddy.service" in self.masked
@@ -219,6 +268,9 @@ class Host:
         if arguments[0] == "migrate":
             alias = arguments[-1].partition("--database=")[2] or "default"
             assert alias in fleet.databases
+            fleet.schema.applied = max(
+                fleet.schema.applied, fleet.projects[release["id"]]["schema"]
+            )
             fleet.migrated.add((alias, fleet.projects[release["id"]]["version"]))
         elif "autobackup" not in arguments:
             assert arguments[:2] == ["raftctl", "replace"]
@@ -280,6 +332,9 @@ class Host:
                 self.masked.add(unit)
             case ["systemctl", "enable", "--now", *units]:
                 self._enable(units)
+            case ["systemctl", "disable", "--no-reload", *units]:
+                self.enabled.difference_update(units)
+                self.fleet.step("change")
             case ["systemctl", "disable", "--now", *units]:
                 self.enabled.difference_update(units)
                 self.run(["systemctl", "stop", *units])
@@ -322,7 +377,7 @@ class Host:
         self.fleet.step("change")
 
     def _start_unit(self, unit):
-        if self._is_active(unit):
+        if self._is_active(unit) or unit == self.site.cutover_unit:
             return
         self.starts.append(unit)
         self.started_at[unit] = self.fleet.now
@@ -340,14 +395,18 @@ class Host:
         self.is_up = False
         self.running.clear()
         self.caddy.stop()
-        for path in (self.site.drain_file, self.site.switching_file, self.site.return_time_file):
-            path.unlink(missing_ok=True)
+        shutil.rmtree(self.site.root / "run", ignore_errors=True)
 
     def boot(self):
         self.is_up = True
         for unit in sorted(self.enabled):
             self._start_unit(unit)
         self.fleet.settle()
+
+    def run_watchdog(self):
+        if self.is_up and self.site.cutover_unit in self.enabled:
+            self.fleet.enter(self)
+            cutover.recover_unattended(self.site)
 
     # -- The services ------------------------------------------------------------------------------
 
@@ -365,6 +424,8 @@ class Host:
             return probes.NO_RESPONSE
         if self not in self.fleet.running_members():
             return "unavailable"
+        if self.running[WEB]["release"] in self.fleet.schema.retired:
+            return "retired"
         if self.site.drain_file.exists():
             return "draining"
         return "ok" if self.fleet.has_majority() else "read_only"
@@ -376,7 +437,8 @@ class Host:
         return {self.web_port(), *self.caddy.ports.values(), *self.other_ports}
 
     def passes_health_check(self):
-        if self.caddy.loaded and self.site.switching_file.exists():
+        markers = [self.site.switching_file, self.site.holding_file]
+        if self.caddy.loaded and any(marker.exists() for marker in markers):
             return True
         return bool(self.caddy.loaded or self.web_port()) and self.web_status() == "ok"
 
@@ -402,6 +464,7 @@ class Fleet:
         self.databases = set()
         self.new_database_delay_s = 0
         self.migrated = set()
+        self.schema = Schema(self)
         self.imported = set()
         self.layout = {}
         """The parts of the next release's layout that differ from the defaults."""
@@ -432,7 +495,9 @@ class Fleet:
         for domain in domains:
             self.network.records[domain] = list(self.network.public_addresses)[: len(self.hosts)]
 
-    def deploy(self, version, *, crashes="", page=200, units=(RAFTNODE, WEB, CELERY), **request):
+    def deploy(
+        self, version, *, schema=0, crashes="", page=200, units=(RAFTNODE, WEB, CELERY), **request
+    ):
         layout = {
             "nodes": list(self.config.nodes.values()),
             "groups": {alias: alias for alias in self.config.migrate},
@@ -446,6 +511,7 @@ class Fleet:
         self.project = {
             "layout": layout | self.layout,
             "version": version,
+            "schema": schema,
             "crashes": crashes,
             "page": page,
             "units": units,
@@ -467,6 +533,7 @@ class Fleet:
             )
             assert host.passes_health_check()
             assert not host.site.switching_file.exists()
+            assert not host.site.maintenance_file.exists()
             assert not host.site.raftnode_env_file.exists()
             assert host.web_status() == "ok"
         secrets = {
@@ -542,7 +609,7 @@ class Fleet:
 
     def enter(self, host):
         self.current = host
-        for module in (activation, caddy_package, installed, services, survey):
+        for module in (activation, caddy_package, installed, services, survey, watchdog):
             module.UNIT_DIRECTORY = host.unit_directory
 
     def _sleep(self, seconds):
@@ -586,7 +653,8 @@ class Fleet:
             return self.current.running.get(unit, {}).get("release") == directory.name
 
         def get_page(site, path):
-            return probes.Response(self.current.running[WEB]["page"], b"")
+            project = self.current.running.get(WEB)
+            return project and probes.Response(project["page"], b"")
 
         def connection_error(url):
             return None if RAFTNODE in self.current.running else "Connection refused"
@@ -645,6 +713,11 @@ class Fleet:
                 "get_page": get_page,
             },
             rollout: {"time": clock},
+            bundle: {"pack": lambda script: b""},
+            cutover: {"run": run, "try_run": run, "progress": self._progress, "time": clock},
+            cutover_command: {"call": self.schema.call, "progress": self._progress},
+            migration_plan: {"make_plan": self.schema.make_plan},
+            watchdog: {"run": run, "UNIT_DIRECTORY": None},
             installed: {"UNIT_DIRECTORY": None},
             releases: {"import_uploads": import_uploads},
             console: {"start_threads": _run_in_turn},

@@ -30,7 +30,7 @@ class Caddy:
             "http": {"servers": servers, "root_ca_pem_files": [str(self.ca_file)]},
             "tls": {"certificates": {"automate": config.domains}},
         }
-        return json.dumps({"apps": apps, "nodes": config.nodes})
+        return json.dumps({"apps": apps, "nodes": config.nodes, "try_files": ["shop.holding"]})
 
     def load(self):
         self.loaded = self.host.site.proxy_file.read_text()

@@ -1,0 +1,49 @@
+"""`manage.py raftcutover`, through which `raftctl deploy` runs `management/cutover/` in a release.
+
+A later version's deploy may call this command in a retained release, so keep its input and output
+compatible. `ops/deploy/remote/cutover_command.py` defines both.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import TYPE_CHECKING, Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from raftdjango.conf import backed_up_aliases
+from raftdjango.exceptions import ReplicationError
+from raftdjango.management.cutover import loading, migrating, records
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from django.core.management.base import CommandParser
+
+ACTIONS: dict[str, Callable[[Any], object]] = {
+    "load": loading.load_project,
+    "reverse": migrating.reverse,
+    "migrate": migrating.migrate,
+    "conclude": migrating.conclude,
+    "reinstate": lambda release: records.reinstate(backed_up_aliases(), release),
+}
+
+
+class Command(BaseCommand):
+    help = "Performs one step of 'raftctl deploy' on a machine. Don't run this command yourself."
+    # The deploy has run the checks already, and visitors are waiting.
+    requires_system_checks = ()
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Add the action. Its argument arrives as JSON on standard input."""
+        parser.add_argument("action", choices=ACTIONS)
+
+    def handle(self, *, action: str, **options: Any) -> None:
+        """Perform the action, and print its result as JSON."""
+        try:
+            result = ACTIONS[action](json.load(sys.stdin))
+        except (OperationAborted, ReplicationError) as error:
+            raise CommandError(str(error)) from error
+        self.stdout.write(f"\n{json.dumps({'result': result})}")

@@ -1,0 +1,138 @@
+"""Migrate during a cutover, and decide which code fits the databases afterwards.
+
+One machine migrates. If it fails, or if the deploy disappears, any machine can conclude the
+cutover. Old code must then never start while a migration can still be committed, and all machines
+must reach the same result. Three rules ensure that:
+
+1. Migrating and concluding both need the main database's migration lock. So a machine that
+   concludes waits for as long as the migrating process is alive.
+2. The migrating process writes under the cutover's id, as if that id were a release. Concluding
+   retires the id first, so a process that was only paused can commit nothing afterwards.
+3. The first result is stored, and is final.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from django.core.management import call_command
+from django.db import connections
+from django.db.migrations.recorder import MigrationRecorder
+
+from raftdjango.backends.sqlite3.replication import replication_of
+from raftdjango.conf import RELEASE_VARIABLE, backed_up_aliases, main_alias, replicated_aliases
+from raftdjango.management.cutover import records, restore_points
+from raftdjango.management.migration_lease import migration_lock
+from raftdjango.ops.deploy.remote.cutover_command import Fit
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from contextlib import AbstractContextManager
+
+    from raftdjango.migration_analysis.reports import Step
+    from raftdjango.ops.deploy.remote.cutover_command import Job, Result
+
+
+def reverse(job: Job) -> None:
+    """Reverse the migrations that the new release does not have, in the release that has them."""
+    assert job["reversal"] is not None
+    with _exclusive():
+        _run(job, job["reversal"]["commands"])
+
+
+def migrate(job: Job) -> Result:
+    """Apply the new release's migrations, and conclude the cutover."""
+    with _exclusive():
+        _run(job, job["commands"])
+        result = conclude(job)
+    # After a failure, an older backup may be the only one from before the first attempt.
+    if result["fit"] == Fit.NEW:
+        for alias in result["restore_points"]:
+            restore_points.prune(alias)
+    return result
+
+
+def conclude(job: Job) -> Result:
+    """Prevent any further migration by this cutover, and return its result."""
+    with _exclusive():
+        result = records.read_result(job["id"])
+        if result is None:
+            result = {"fit": Fit.PREVIOUS, "restore_points": {}}
+            records.write_result(job["id"], result)
+        elif result["fit"] is None:
+            result["fit"] = _settle(job)
+            records.write_result(job["id"], result)
+        return result
+
+
+def choose_fit(steps: Sequence[Step], is_done: Callable[[Step], bool]) -> Fit:
+    """Return which code fits the databases after an attempt to perform the steps in order."""
+    pending = [step for step in steps if not is_done(step)]
+    if not pending:
+        return Fit.NEW
+    begun = [step for step in steps if is_done(step)]
+    if not pending[0]["is_atomic"]:
+        begun.append(pending[0])
+    return Fit.NEITHER if any(step["hazard"] for step in begun) else Fit.PREVIOUS
+
+
+def _exclusive() -> AbstractContextManager[object]:
+    return migration_lock(replication_of(connections[main_alias()]), on_wait=lambda holder: None)
+
+
+def _aliases(job: Job) -> list[str]:
+    # The release that reverses migrations may have databases that the raftnodes no longer serve.
+    return [alias for alias in backed_up_aliases() if alias in job["aliases"]]
+
+
+def _run(job: Job, commands: Sequence[Sequence[str]]) -> None:
+    result: Result = records.read_result(job["id"]) or {"fit": None, "restore_points": {}}
+    if result["fit"] is not None:
+        raise OperationAborted(
+            "Another machine has ended the cutover, because it lost its connection to the deploy."
+        )
+    migrated = {step["alias"] for step in job["steps"]}
+    for alias in _aliases(job):
+        if alias in migrated and alias not in result["restore_points"]:
+            result["restore_points"][alias] = restore_points.record(alias)
+    records.write_result(job["id"], result)
+    with _writing_as(job["id"]):
+        records.retire(_aliases(job), job["retired"], cutover=job["id"])
+        for command in commands:
+            call_command(*command)
+
+
+@contextmanager
+def _writing_as(release: str) -> Iterator[None]:
+    os.environ[RELEASE_VARIABLE] = release
+    try:
+        yield
+    finally:
+        del os.environ[RELEASE_VARIABLE]
+
+
+def _settle(job: Job) -> Fit:
+    aliases = _aliases(job)
+    records.retire(aliases, [job["id"]], cutover=job["id"])
+    migrated = {step["alias"] for step in job["steps"]}
+    applied = {alias: _applied_migrations(alias) for alias in migrated}
+
+    def is_done(step: Step) -> bool:
+        is_applied = applied[step["alias"]].issuperset(map(tuple, step["records"]))
+        return is_applied != step["is_backward"]
+
+    fit = choose_fit(job["steps"], is_done)
+    if fit is Fit.NEW:
+        records.reinstate(aliases, job["release"])
+    elif fit is Fit.PREVIOUS:
+        records.undo_retirements(aliases, job["id"])
+    return fit
+
+
+def _applied_migrations(alias: str) -> set[tuple[str, str]]:
+    if alias in replicated_aliases():
+        replication_of(connections[alias]).refresh()
+    return set(MigrationRecorder(connections[alias]).applied_migrations())

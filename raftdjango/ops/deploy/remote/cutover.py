@@ -1,0 +1,231 @@
+"""One machine's part in a cutover. `deploy/cutover.py` describes the whole procedure.
+
+Once `hold()` has returned, another machine may migrate at any moment. So the machine's application
+processes stay disabled, even across a reboot, until it knows which code fits. The record of the
+cutover lets the watchdog or the next deploy end it, and is deleted last.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import time
+from typing import TYPE_CHECKING, TypedDict
+
+from . import (
+    activation,
+    cutover_command,
+    durable,
+    probes,
+    releases,
+    services,
+    visitors,
+    watchdog,
+    workers,
+)
+from .cutover_command import Fit
+from .services import StartedUnit
+from .system import StepFailed, progress, read_text, run, try_run
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from .cutover_command import Job, Result
+    from .releases import Release
+    from .site import Site
+
+STOP_POLL_INTERVAL_S = 0.1
+RECOVERY_ADVICE = (
+    "On your computer, fix the cause and run 'raftctl deploy' again. To return to the previous "
+    "release instead, run 'raftsite rollback'."
+)
+
+
+class Record(TypedDict):
+    """The state of an unfinished cutover on this machine."""
+
+    job: Job
+    earlier_problem: str | None
+    """The reason why the machine was in maintenance already, if it was."""
+    is_stopped: bool
+    """Whether the deploy may have learned that the old code has stopped here."""
+    result: Result | None
+
+
+def can_hold(site: Site) -> bool:
+    """Return whether a proxy is running that can hold this machine's visitors."""
+    config = read_text(site.proxy_file) or ""
+    return site.holding_file.name in config and services.is_active(site.proxy_unit)
+
+
+def begin(site: Site, job: Job) -> None:
+    """Arrange for the cutover to end in any case, and stop the workers."""
+    watchdog.install(site)
+    earlier_problem = read_text(site.maintenance_file)
+    _save(site, Record(job=job, earlier_problem=earlier_problem, is_stopped=False, result=None))
+    services.disable([site.web_unit, *workers.permanent_units(site)])
+    workers.stop(site)
+
+
+def hold(site: Site, release: Release, uploads: dict[str, str], finish_s: int) -> None:
+    """Hold new requests, and stop the web server. Running requests get `finish_s` seconds."""
+    record = _load(site)
+    assert record is not None
+    visitors.hold(site)
+    _stop_web_server(site, finish_s)
+    releases.import_uploads(site, release, uploads)
+    record["is_stopped"] = True
+    _save(site, record)
+
+
+def _stop_web_server(site: Site, finish_s: int) -> None:
+    deadline = time.monotonic() + finish_s
+    run(["systemctl", "stop", "--no-block", site.web_unit])
+    while services.get_property(site.web_unit, "ActiveState") not in {"inactive", "failed"}:
+        if time.monotonic() > deadline:
+            progress(
+                f"Closing the requests and streams that have not ended within {finish_s} seconds. "
+                "To allow more time, raise DEPLOY['FINISH_S']."
+            )
+            try_run(["systemctl", "kill", "--signal=SIGKILL", site.web_unit])
+            break
+        time.sleep(STOP_POLL_INTERVAL_S)
+    services.stop([site.web_unit])
+
+
+def recover(site: Site) -> None:
+    """End a cutover that an earlier deploy has left unfinished, if there is one."""
+    if is_unfinished(site):
+        progress("Ending an interrupted cutover.")
+        resume(site, None)
+    finish(site)
+
+
+def recover_unattended(site: Site) -> int:
+    """Call `recover()` for the watchdog, and return a status of 1 if it must try again."""
+    try:
+        recover(site)
+    except StepFailed as error:
+        progress(str(error))
+    return int(is_unfinished(site))
+
+
+def is_unfinished(site: Site) -> bool:
+    """Return whether a cutover has begun on this machine, and has not ended."""
+    return _record_path(site).exists()
+
+
+def resume(site: Site, result: Result | None) -> Fit | None:
+    """Serve visitors with the code that fits, and return which code that is.
+
+    Without a result, ask the databases. If no code works, leave the machine in maintenance and
+    raise `StepFailed`. Return None if the cutover never began here.
+    """
+    record = _load(site)
+    if record is None:
+        return None
+    result = result or record["result"] or _find_result(site, record)
+    record["result"] = result
+    _save(site, record)
+    try:
+        _start_web_server(site, record, result)
+    except (StepFailed, OSError) as error:
+        problem = _describe_failure(site, record, result, error)
+        services.disable([site.web_unit])
+        visitors.close(site, problem)
+        services.stop([site.web_unit])
+        # If the cluster is to blame, the code may work on the next attempt.
+        if probes.raftnode_problem(site) is None:
+            _forget(site)
+        raise StepFailed(problem) from None
+    visitors.admit(site)
+    return result["fit"]
+
+
+def _find_result(site: Site, record: Record) -> Result:
+    if not record["is_stopped"]:
+        return {"fit": Fit.PREVIOUS, "restore_points": {}}
+    try:
+        return cutover_command.conclude(site, record["job"])
+    except StepFailed as error:
+        problem = (
+            f"{error}\nThe machine serves no visitors itself, and keeps trying. Make sure that its "
+            "raftnode and a majority of the machines are running."
+        )
+        visitors.close(site, problem)
+        raise StepFailed(problem) from None
+
+
+def _start_web_server(site: Site, record: Record, result: Result) -> None:
+    if result["fit"] == Fit.NEW:
+        activation.start_after_cutover(site, record["job"]["release"])
+    elif result["fit"] == Fit.NEITHER or record["earlier_problem"] is not None:
+        raise StepFailed("Only some of the migrations are complete, so no release fits the data.")
+    else:
+        _start_previous_web_server(site)
+
+
+def _start_previous_web_server(site: Site) -> None:
+    # Any response will do, because this code may serve reads even without a majority.
+    def find_problem() -> str | None:
+        return None if probes.get_page(site, probes.WEB_HEALTH_PATH) else probes.NO_RESPONSE
+
+    StartedUnit(site.web_unit).wait(site, "The previous web server", find_problem)
+
+
+def _describe_failure(site: Site, record: Record, result: Result, error: Exception) -> str:
+    if result["fit"] == Fit.PREVIOUS and record["earlier_problem"]:
+        return record["earlier_problem"]
+    lines = [
+        f"The cutover to release {record['job']['release']} failed. {error}",
+        f"Visitors get the maintenance page, unless another machine works. {RECOVERY_ADVICE}",
+        *describe_restore_points(site, result),
+    ]
+    return "\n".join(lines)
+
+
+def describe_restore_points(site: Site, result: Result) -> list[str]:
+    """Return a sentence for each restore point, with the command that restores it."""
+    sentences = []
+    for alias, point in result["restore_points"].items():
+        arguments = shlex.join([point["source"], f"--database={alias}"])
+        sentences.append(
+            f"To restore {alias} to its state before this cutover, run this on "
+            f"{point['node'] or 'any machine'}: sudo {site.name}-manage raftctl restore {arguments}"
+        )
+    return sentences
+
+
+def finish(site: Site) -> None:
+    """Start the remaining services of a machine that has resumed, and end the cutover."""
+    record = _load(site)
+    if record is None:
+        watchdog.remove(site)
+        return
+    if record["result"] is None or site.maintenance_file.exists():
+        return  # The watchdog will try to resume.
+    started = workers.start(site)
+    is_new = record["result"]["fit"] == Fit.NEW
+    if is_new:
+        activation.complete_after_cutover(site, record["job"]["release"])
+    _forget(site)
+    if is_new:
+        workers.wait_until_working(site, started)
+
+
+def _forget(site: Site) -> None:
+    durable.remove(_record_path(site))
+    watchdog.remove(site)
+
+
+def _record_path(site: Site) -> Path:
+    return site.records / "cutover.json"
+
+
+def _load(site: Site) -> Record | None:
+    text = read_text(_record_path(site))
+    return json.loads(text) if text else None
+
+
+def _save(site: Site, record: Record) -> None:
+    durable.write_text(_record_path(site), json.dumps(record), mode=0o600)

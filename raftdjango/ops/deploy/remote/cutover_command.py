@@ -1,0 +1,110 @@
+"""Run `manage.py raftcutover` in a release, and define that command's input and output."""
+
+from __future__ import annotations
+
+import json
+import re
+import tempfile
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from . import releases, services
+from .system import StepFailed, progress, quote_output, try_run
+
+if TYPE_CHECKING:
+    from raftdjango.migration_analysis.reports import Reversal, Step
+
+    from .site import Site
+
+
+class Job(TypedDict):
+    """What one cutover is to do."""
+
+    id: str
+    release: str
+    steps: list[Step]
+    reversal: Reversal | None
+    commands: list[list[str]]
+    """The management commands that apply the release's migrations."""
+    aliases: list[str]
+    """The release's replicated databases."""
+    retired: list[str]
+    """All other releases that a machine might run."""
+
+
+class Fit(StrEnum):
+    """Which code fits the databases at the end of a cutover."""
+
+    NEW = "new"
+    PREVIOUS = "previous"
+    NEITHER = "neither"
+
+
+class RestorePoint(TypedDict):
+    """The state of a database before a cutover."""
+
+    source: str
+    """The argument for `raftctl restore`."""
+    node: str | None
+    """The machine that has the backup, or None if the archive has the data."""
+
+
+class Result(TypedDict):
+    """What a cutover has done to the databases."""
+
+    fit: Fit | None
+    """None while the cutover may still migrate."""
+    restore_points: dict[str, RestorePoint]
+
+
+def check_code_loads(site: Site, release_id: str) -> None:
+    """Raise `StepFailed` if the release's web server or worker could not import its code."""
+    unit = services.unit_in(releases.files_of(site, release_id), f"{site.name}-celery.service")
+    celery_app = re.search(r' -A "?([\w.:]+)', unit)
+    failure = "The new code cannot be loaded, so the site was not changed"
+    call(site, release_id, "load", celery_app[1] if celery_app else "", failure)
+
+
+def migrate(site: Site, job: Job) -> Result:
+    """Record the restore points, and perform the job's steps."""
+    progress("Migrating.")
+    if reversal := job["reversal"]:
+        call(site, reversal["release"], "reverse", job, "The migrations could not be reversed")
+    result: Result = call(site, job["release"], "migrate", job, "The migrations failed")
+    return result
+
+
+def conclude(site: Site, job: Job) -> Result:
+    """Wait for a migration that is running on any machine, and prevent further migrations."""
+    failure = "This machine cannot find out whether the cutover has migrated the databases"
+    result: Result = call(site, job["release"], "conclude", job, failure)
+    return result
+
+
+def reinstate(site: Site, release_id: str) -> None:
+    """Let a release run although an earlier cutover may have retired it."""
+    call(site, release_id, "reinstate", release_id, "The release could not be recorded")
+
+
+def call(site: Site, release_id: str, action: str, argument: object, failure: str) -> Any:
+    """Return the result of an action, or raise `StepFailed` with `failure` and the output."""
+    build = releases.find_build(site, release_id)
+    assert build is not None
+    directory = site.releases / release_id
+    with tempfile.TemporaryFile() as request:
+        request.write(json.dumps(argument).encode())
+        request.seek(0)
+        process = try_run(
+            [directory / ".venv/bin/python", "manage.py", "raftcutover", action],
+            user=site.name,
+            cwd=directory / build["release"]["project_directory"],
+            environment=build["release"]["environment"],
+            stdin=request,
+        )
+    for line in map(str.strip, process.stdout.splitlines()):
+        if line.startswith(("Applying", "Unapplying")):
+            progress(line)
+    if process.returncode:
+        output = process.stderr or f"The process exited with status {process.returncode}."
+        raise StepFailed(f"{failure}:\n{quote_output(output)}")
+    return releases.parse_json(process.stdout)["result"]

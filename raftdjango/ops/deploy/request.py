@@ -1,0 +1,44 @@
+"""The options of `raftctl deploy`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftdjango.ops.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+@dataclass(frozen=True)
+class DeployRequest:
+    """What the operator has asked for."""
+
+    copied_variables: Sequence[str] = ()
+    env_file: str | None = None
+    removed_variables: Sequence[str] = ()
+    skipped_nodes: Sequence[str] = ()
+    left_behind: Sequence[str] = ()
+    dry_run: bool = False
+    raftnodes_only: bool = False
+    allow_downtime: bool = False
+    trust_new_hosts: bool = False
+    rolling: bool = False
+    reverse_migrations: bool = False
+    keep_migrations: bool = False
+    release: str | None = None
+    """The retained release to deploy instead of the checkout."""
+
+    def __post_init__(self) -> None:
+        if self.reverse_migrations and (self.keep_migrations or self.rolling):
+            raise UsageError(
+                "--reverse-migrations cannot be combined with --keep-migrations or --rolling."
+            )
+        if self.release == "":
+            raise UsageError("--release needs the id of a release, or the word 'previous'.")
+        if self.release and (self.copied_variables or self.env_file or self.removed_variables):
+            raise UsageError(
+                "A retained release keeps its own environment variables. To change them, check "
+                "out its commit and deploy without --release."
+            )

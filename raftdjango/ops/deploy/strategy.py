@@ -1,0 +1,120 @@
+"""Decide from the migration plan whether a deploy rolls through the machines or cuts over."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftdjango.ops.deploy.console import errors_of, on_each
+from raftdjango.ops.deploy.remote import cutover, releases
+from raftdjango.ops.errors import OperationAborted
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftdjango.ops.deploy.config import Config
+    from raftdjango.ops.deploy.console import Console
+    from raftdjango.ops.deploy.machine import Machine
+    from raftdjango.ops.deploy.migration_plan import Plan
+    from raftdjango.ops.deploy.remote.survey import MachineState
+    from raftdjango.ops.deploy.request import DeployRequest
+
+_KEEP_ADVICE = "If you are sure that the code works with them, add --keep-migrations."
+_ROLLING_ADVICE = "If you are sure that the running code works with them, add --rolling."
+
+
+def needs_cutover(plan: Plan, request: DeployRequest, states: Mapping[str, MachineState]) -> bool:
+    """Return whether the running code must stop before the databases are migrated."""
+    if _has_backward_steps(plan):
+        return True
+    has_old_code = any(state["has_web_server"] for state in states.values())
+    return has_old_code and not request.rolling and any(step["hazard"] for step in plan.steps)
+
+
+def show(plan: Plan, console: Console, *, is_cutover: bool) -> None:
+    """List the migrations, and say how they are deployed."""
+    for warning in plan.warnings:
+        console.warn(warning)
+    if is_cutover:
+        how = "Plan: a cutover. Requests wait during the migrations, and all machines then switch."
+    elif plan.steps:
+        how = "Plan: migrate, and then switch one machine at a time."
+    else:
+        how = "Plan: switch one machine at a time."
+    console.say("\n".join([*plan.describe(), how]))
+
+
+def check_may_reverse(plan: Plan, request: DeployRequest, machine: Machine) -> None:
+    """Raise `OperationAborted` if migrations would be reversed unasked, or cannot be reversed."""
+    if not _has_backward_steps(plan):
+        return
+    situation = (
+        "The databases have migrations that this code does not have and may not work with. The "
+        "site was not changed."
+    )
+    if problem := _reversal_problem(plan, machine):
+        raise OperationAborted(
+            f"{situation} {problem} Deploy code that has these migrations, or first restore the "
+            f"data from before them. {_KEEP_ADVICE}"
+        )
+    if not request.reverse_migrations:
+        raise OperationAborted(
+            f"{situation} To reverse them, which drops any data that is listed above, add "
+            f"--reverse-migrations. {_KEEP_ADVICE}"
+        )
+
+
+def _has_backward_steps(plan: Plan) -> bool:
+    return any(step["is_backward"] for step in plan.steps)
+
+
+def _reversal_problem(plan: Plan, machine: Machine) -> str | None:
+    if plan.reversal is None:
+        return plan.reversal_problem
+    with errors_of(machine.node):
+        build = machine.call(releases.find_build, plan.reversal["release"])
+    if build is None or "release" not in build:
+        return "Only a release with raftdjango 0.5 has them, so a deploy cannot reverse them."
+    return None
+
+
+def check_can_cut_over(
+    config: Config,
+    request: DeployRequest,
+    machines: Sequence[Machine],
+    states: Mapping[str, MachineState],
+) -> None:
+    """Raise `OperationAborted` if a cutover would fail visitors, or leave old code running."""
+    _check_can_hold(config, request, [item for item in machines if states[item.node]["is_serving"]])
+    _check_skipped_code_stops(request, machines)
+
+
+def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[Machine]) -> None:
+    can_hold = on_each(machines, lambda machine: machine.call(cutover.can_hold))
+    nodes = [node for node in can_hold if not (can_hold[node] and config.has_proxy)]
+    if not nodes or request.allow_downtime:
+        return
+    if config.has_proxy:
+        advice = "Deploy once without these migrations, which installs the proxy."
+    else:
+        advice = "To get the proxy, deploy once without DEPLOY['WEB'] and without these migrations."
+    raise OperationAborted(
+        f"These migrations need a cutover, but no proxy would hold the requests on "
+        f"{', '.join(nodes)}. The site was not changed. {advice} {_ROLLING_ADVICE} To stop the "
+        "site during the migrations instead, add --allow-downtime."
+    )
+
+
+def _check_skipped_code_stops(request: DeployRequest, machines: Sequence[Machine]) -> None:
+    """Raise `OperationAborted` if a skipped machine's code may predate `client/retirement.py`."""
+
+    def runs_earlier_version(machine: Machine) -> bool:
+        history = machine.call(releases.history)
+        build = machine.call(releases.find_build, history[0]) if history else None
+        return build is not None and "release" not in build
+
+    if request.skipped_nodes and any(on_each(machines, runs_earlier_version).values()):
+        raise OperationAborted(
+            "These migrations need a cutover, but a skipped machine with raftdjango 0.5 would keep "
+            "running its old code afterwards. The site was not changed. Repair or replace that "
+            f"machine, and deploy without --skip. {_ROLLING_ADVICE}"
+        )

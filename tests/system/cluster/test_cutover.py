@@ -1,0 +1,160 @@
+"""On a real cluster, only code that fits the databases can write or serve after a cutover."""
+
+import secrets
+
+import pytest
+
+from tests.support.harness import STEADY, Cluster, WorkerError
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+ALIASES = ["default", "other"]
+
+
+def start_cluster(directory, size, **settings):
+    settings |= {"django_settings": "tests.system.cluster.prices.settings", **STEADY}
+    with Cluster(directory, size, COMMIT_TIMEOUT_S=60, **settings) as cluster:
+        cluster.files.append("other.sqlite3")
+        cluster.start_and_migrate()
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    yield from start_cluster(tmp_path_factory.mktemp("cutover"), 3)
+
+
+@pytest.fixture
+def archived(tmp_path_factory):
+    archive = str(tmp_path_factory.mktemp("archive"))
+    yield from start_cluster(tmp_path_factory.mktemp("archived"), 1, ARCHIVE=archive)
+
+
+@pytest.fixture
+def cluster(shared):
+    shared.worker("n1").call("start_over")
+    yield shared
+    shared.dismiss_workers()
+
+
+def new_job(*, is_backward=False, **fields):
+    step = {
+        "is_backward": is_backward,
+        "hazard": "It runs SQL.",
+        "is_atomic": True,
+        "records": [["prices", "0002_cents"]],
+    }
+    return {
+        "id": f"cutover-{secrets.token_hex(6)}",
+        "release": secrets.token_hex(6),
+        "steps": [{**step, "alias": alias} for alias in ALIASES],
+        "reversal": None,
+        "commands": [["migrate", "prices", f"--database={alias}"] for alias in ALIASES],
+        "aliases": ALIASES,
+        "retired": [secrets.token_hex(6)],
+        **fields,
+    }
+
+
+def assert_retired(cluster, release):
+    worker = cluster.worker("n3", RAFTDJANGO_RELEASE=release)
+    prices = worker.call("prices")
+    for alias in ALIASES:
+        for is_atomic in (False, True):
+            with pytest.raises(WorkerError, match=f"ClusterUnavailable.* release {release}"):
+                worker.call("add_price", alias, is_atomic)
+    assert worker.call("visit") == {"statuses": [503, 503], "is_retired": True}
+    assert worker.call("prices") == prices
+
+
+def assert_in_service(cluster, release):
+    worker = cluster.worker("n3", RAFTDJANGO_RELEASE=release)
+    prices = worker.call("prices")
+    for alias in ALIASES:
+        worker.call("add_price", alias)
+    assert worker.call("visit") == {"statuses": [200, 200], "is_retired": False}
+    assert worker.call("prices") == [[*amounts, 5] for amounts in prices]
+
+
+def test_a_cutover_and_its_reversal_each_retire_the_other_release(cluster):
+    job = new_job()
+    (old,) = job["retired"]
+    worker = cluster.worker("n1")
+
+    result = worker.call("raftcutover", "migrate", job)
+
+    assert result["fit"] == "new"
+    assert worker.call("prices") == [[500], [500]]
+    assert_retired(cluster, old)
+
+    commands = [["migrate", "prices", "0001", f"--database={alias}"] for alias in ALIASES]
+    rollback = new_job(is_backward=True, release=old, retired=[job["release"]], commands=[])
+    rollback["reversal"] = {"commands": commands}
+    worker.call("raftcutover", "reverse", rollback)
+    assert worker.call("raftcutover", "migrate", rollback)["fit"] == "new"
+    assert worker.call("prices") == [[5], [5]]
+    # A machine that returns only now must not undo the rollback.
+    assert cluster.worker("n2").call("raftcutover", "conclude", job) == result
+    assert_retired(cluster, job["release"])
+    assert_in_service(cluster, old)
+
+
+def test_the_previous_release_returns_if_the_first_migration_fails(cluster):
+    job = new_job()
+    with pytest.raises(WorkerError, match="A bad price"):
+        cluster.worker("n1", FAILING_DATABASE="default").call("raftcutover", "migrate", job)
+
+    assert cluster.worker("n2").call("raftcutover", "conclude", job)["fit"] == "previous"
+    assert_in_service(cluster, job["retired"][0])
+
+
+def test_a_half_migrated_site_can_be_restored_from_its_backup(cluster):
+    job = new_job()
+    (old,) = job["retired"]
+    worker = cluster.worker("n1", FAILING_DATABASE="other")
+    with pytest.raises(WorkerError, match="A bad price"):
+        worker.call("raftcutover", "migrate", job)
+
+    result = cluster.worker("n2").call("raftcutover", "conclude", job)
+
+    assert result["fit"] == "neither"
+    assert worker.call("prices") == [[500], [5]]
+    assert_retired(cluster, old)
+    point = result["restore_points"]["default"]
+    cluster.raftctl(point["node"], "restore", point["source"], "--database=default", "--yes")
+    worker.call("raftcutover", "reinstate", old)
+    assert worker.call("prices") == [[5], [5]]
+    assert_in_service(cluster, old)
+
+
+def test_a_concluded_cutover_can_migrate_nothing(cluster):
+    worker = cluster.worker("n1")
+    job = new_job()
+    assert cluster.worker("n2").call("raftcutover", "conclude", job)["fit"] == "previous"
+    with pytest.raises(WorkerError, match="Another machine has ended the cutover"):
+        worker.call("raftcutover", "migrate", job)
+    with pytest.raises(WorkerError, match="Nothing was written"):
+        worker.call("migrate_after_losing_the_lock", new_job())
+    assert worker.call("prices") == [[5], [5]]
+
+
+def test_a_blind_write_that_races_with_the_retirement_is_rejected(cluster):
+    # The second round runs when the table of retired releases certainly exists.
+    for _ in range(2):
+        worker = cluster.worker("n1", RAFTDJANGO_RELEASE=secrets.token_hex(6))
+        with pytest.raises(WorkerError, match="Nothing was written"):
+            worker.call("add_price_while_being_retired")
+        assert worker.call("prices") == [[5], [5]]
+
+
+def test_an_archive_replaces_the_backup(archived):
+    worker = archived.worker("n1")
+    worker.call("start_over")
+    wait_until(lambda: archived.await_status("n1")["archive"]["complete_since"], "a base backup")
+
+    point = worker.call("raftcutover", "migrate", new_job())["restore_points"]["default"]
+
+    assert point["node"] is None
+    archived.raftctl("n1", "restore", point["source"], "--database=default", "--yes")
+    assert worker.call("prices") == [[5], [500]]

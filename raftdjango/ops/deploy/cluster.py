@@ -92,6 +92,11 @@ def unlisted_members(statuses: Statuses, nodes: Mapping[str, str]) -> list[str]:
     return sorted(members - set(nodes))
 
 
+def has_replicas(statuses: Statuses) -> bool:
+    """Return whether any replica follows the cluster."""
+    return any(status["replicas"]["count"] for status in statuses.values() if "replicas" in status)
+
+
 def restore_advice(statuses: Statuses) -> str | None:
     """Return the warning that the cluster is empty although the archive has a site's data."""
     for status in statuses.values():

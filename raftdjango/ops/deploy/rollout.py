@@ -3,8 +3,8 @@
 1. Start the raftnodes that are not running. Machines that already belong to the site come first.
    New machines start only when those respond, because two new machines that reach nobody would
    form a second, empty cluster.
-2. Migrate once, with the new code, while the previous code keeps serving. If that code would fail
-   on the new schema, switch the raftnodes and perform a cutover instead (see `cutover.py`).
+2. If there are migrations, switch the raftnodes. Then migrate once, while the previous code keeps
+   serving. If that code would fail on the new schema, cut over instead (see `cutover.py`).
 3. Switch one machine at a time, and stop at the first failure. Machines that serve no visitors come
    first, because that costs nothing and makes it safer to restart the others.
 4. Obtain missing certificates. Every proxy now knows all machines, and can pass challenges on.
@@ -232,15 +232,30 @@ class Rollout:
         if self._is_cutover:
             strategy.check_may_reverse(plan, self.request, machine)
             strategy.check_can_cut_over(self.config, self.request, self.machines, self.states)
+            self._confirm_other_machines(machine)
             self.console.say("Checking that the new code loads.")
             on_each(
                 self.machines,
                 lambda item: item.call(cutover_command.check_code_loads, self.release_id),
             )
 
+    def _confirm_other_machines(self, machine: Machine) -> None:
+        with errors_of(machine.node):
+            statuses = self._wait_for_statuses(machine)
+        others = cluster.unlisted_members(statuses, self.config.nodes)
+        if cluster.has_replicas(statuses):
+            others.append("the replicas")
+        if others:
+            self.console.warn(
+                f"A cutover cannot stop the previous code on {', '.join(others)}. Stop the web "
+                "servers and workers there, and start them with the new code afterwards."
+            )
+            self.console.confirm("Have you stopped them?")
+
     def migrate(self) -> None:
         """Carry out the plan. A cutover also switches the machines that run the previous code."""
-        if self._is_cutover and not any(change.removed for change in self.changes.values()):
+        # Every raftnode executes the migrations' SQL, which may need the new Django or SQLite.
+        if self._plan.steps and not any(change.removed for change in self.changes.values()):
             self.switch_raftnodes(self.machines)
         machine = self._migrating_machine
         with errors_of(machine.node):

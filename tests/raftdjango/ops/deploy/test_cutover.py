@@ -150,6 +150,27 @@ def test_a_skipped_machine_is_retired_until_the_next_deploy(new_fleet):
     fleet.assert_deployed(2)
 
 
+def test_machines_outside_the_deploy_need_a_confirmation(new_fleet):
+    fleet = new_fleet(5)
+    fleet.deploy(1)
+    del fleet.config.nodes["n5"]
+    fleet.dialog.confirm = mock.Mock(side_effect=OperationAborted("Nothing was changed."))
+    with pytest.raises(OperationAborted, match="Nothing was changed"):
+        fleet.deploy(2, schema=1)
+    assert "cannot stop the previous code on n5" in fleet.dialog.messages[-1]
+    assert fleet.schema.applied == 0
+
+
+def test_raftnodes_have_the_new_code_before_they_execute_its_migrations(fleet):
+    def check(kind):
+        if fleet.schema.applied:
+            assert {host.versions()[RAFTNODE] for host in fleet.hosts.values()} == {2}
+
+    fleet.on_step = check
+    fleet.deploy(2, schema=1, rolling=True)
+    assert fleet.schema.applied == 1
+
+
 @pytest.mark.parametrize(("before", "after"), [("own", "own"), ("own", ""), ("", "own")])
 def test_a_cutover_without_a_proxy_needs_consent(new_fleet, before, after):
     fleet = new_fleet()

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from django.core.management.base import CommandError, CommandParser
+from django.db import DEFAULT_DB_ALIAS
 
 from raftdjango.fileio.output import command_output
 from raftdjango.management.commands import raftctl
@@ -72,6 +73,20 @@ SUBCOMMANDS: dict[str, tuple[str, list[Argument]]] = {
         [NODE, Argument("command", nargs=REMAINDER, help="The command and its arguments.")],
     ),
     "releases": ("List the releases that the machines have retained.", [NODE]),
+    "rollback": (
+        "Deploy a retained release.",
+        [
+            Argument(
+                "release",
+                nargs="?",
+                default="previous",
+                metavar="ID",
+                help="The release to deploy. Defaults to the previous release.",
+            ),
+            *_deploy_arguments("--skip", "--allow-downtime", "--dry-run", "--yes"),
+            *_deploy_arguments("--rolling", "--reverse-migrations", "--keep-migrations"),
+        ],
+    ),
     "import": (
         "Import a backup with its uploads, and deploy the site if it is new.",
         [
@@ -140,7 +155,7 @@ class Command(CommandWithSubcommands):
         except OSError as error:
             raise CommandError(f"The command failed on your computer: {error}.") from None
         except KeyboardInterrupt:
-            if options["subcommand"] in {"manage", "import"}:
+            if options["subcommand"] in {"manage", "import", "rollback"}:
                 console.warn("Interrupted. The command may still be running on the machine.")
             sys.exit(EXIT_INTERRUPTED)
 
@@ -162,6 +177,8 @@ def _run(session: Session, terminal: Terminal, options: Namespace) -> None:
                 lines=options.lines,
                 follow=options.follow,
             )
+        case "rollback":
+            Deploy(DEFAULT_DB_ALIAS, terminal, **vars(options)).run()
         case "manage":
             arguments = _remote_arguments(options.command)
             machine = session.choose(session.machines())

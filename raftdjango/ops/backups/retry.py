@@ -15,6 +15,10 @@ from raftdjango.shards.databases import KEYS_ALIAS
 BACKUP_JOB = "raftdjango-backup"
 ASKED_BY = "the daily backup"
 """Distinguishes daily backups from other backups in the audit trail."""
+DECLINED_EVENT = "backup-declined"
+"""The kind of event that a machine records if it is unfit to claim a scheduled run."""
+SAME_RUN_S = 10 * 60
+"""Another machine may have started the same run this long before a machine declined it."""
 MISSED_AFTER_S = 24 * 3600 + 20 * 60
 """A backup of this age means that no machine has even started the next run."""
 
@@ -25,9 +29,11 @@ class Retry:
     def __init__(self, job_alias: str) -> None:
         runs = JobRun.objects.using(job_alias).filter(job=BACKUP_JOB)
         last_run = runs.filter(started_ms__lte=wall_time() * 1000).order_by("pk").last()
-        self.since = max(
-            wall_time() - MISSED_AFTER_S, last_run.started_ms / 1000 if last_run else 0
-        )
+        events = read_audit_trail(job_alias)
+        starts = [event.time - SAME_RUN_S for event in events if event.kind == DECLINED_EVENT]
+        if last_run:
+            starts.append(last_run.started_ms / 1000)
+        self.since = max([wall_time() - MISSED_AFTER_S, *starts])
         """The Unix time after which every database should have been backed up."""
 
     def includes(self, alias: str) -> bool:

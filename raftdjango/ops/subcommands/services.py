@@ -25,9 +25,10 @@ from raftdjango.ops.backups.daily import (
     local_series,
     open_destination,
 )
-from raftdjango.ops.backups.retry import ASKED_BY, BACKUP_JOB, Retry
+from raftdjango.ops.backups.retry import ASKED_BY, BACKUP_JOB, DECLINED_EVENT, Retry
 from raftdjango.ops.cron.jobs import Job, JobNotRun, lock_name
 from raftdjango.ops.errors import OperationAborted
+from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.subcommands.operation import DATABASE_OPTION, Argument, Operation
 from raftdjango.wire.advice import MANAGE
 
@@ -135,13 +136,8 @@ class AutoBackup(Operation):
                 "No backup was made, because RAFTDJANGO['BACKUPS'] is not set. Set it to a "
                 "directory or to an alias in STORAGES."
             )
-        # Check this machine before claiming the run, so that another machine can take the run if
-        # this machine is unfit.
         destination = open_destination(settings.backups)
-        check_writable(destination)
-        for alias in replicated_aliases():
-            check_not_diverged(alias, timeout_s=self.options.timeout)
-
+        self._check_machine(destination)
         files: list[str] = []
 
         def back_up(retry: Retry | None = None) -> None:
@@ -171,6 +167,18 @@ class AutoBackup(Operation):
                 "No backup was made, because one was started in the last ten minutes. To make "
                 "another backup, add --force."
             )
+
+    def _check_machine(self, destination: Path | StorageLocation) -> None:
+        """Fail before claiming the run if this machine is unfit, so that another can take it."""
+        try:
+            check_writable(destination)
+            for alias in replicated_aliases():
+                check_not_diverged(alias, timeout_s=self.options.timeout)
+        except OperationAborted as error:
+            if not self.options.retry and not self.options.force:
+                text = f"The daily backup was left to the other machines. {error}"
+                record_event(_job_database(), DECLINED_EVENT, text, asked_by=ASKED_BY)
+            raise
 
     def _retry(self, started_at: float, back_up: Callable[[Retry], None]) -> None:
         def work() -> None:

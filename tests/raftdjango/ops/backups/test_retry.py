@@ -28,8 +28,11 @@ def site(monkeypatch, settings):
     def record(alias, index, target, asked_by):
         events[alias].insert(0, new_event("backup", "n1", "", asked_by=asked_by))
 
+    def record_event(alias, kind, text, asked_by):
+        events[alias].insert(0, new_event(kind, "n1", text))
+
     site = SimpleNamespace(failing=set(), written=[])
-    events = {alias: [new_event("join", "n1", "", at=wall_time() - 60)] for alias in ALIASES}
+    events = {alias: [new_event("join", "n1", "", at=wall_time() - 7200)] for alias in ALIASES}
     backend = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
     settings.STORAGES = settings.STORAGES | {"bucket": backend}
     options = SimpleNamespace(backups="bucket", archive=None, backups_keep=7)
@@ -44,6 +47,7 @@ def site(monkeypatch, settings):
     monkeypatch.setattr(retry, "read_audit_trail", events.get)
     monkeypatch.setattr(retry, "replicated_aliases", lambda: ALIASES)
     monkeypatch.setattr(retry, "is_shard", lambda alias: alias == "shard")
+    monkeypatch.setattr(services, "record_event", record_event)
     return site
 
 
@@ -70,9 +74,18 @@ def test_retry_completes_the_failed_run(site):
 
 def test_missed_run_is_made_up_without_suppressing_a_manual_run(site, monkeypatch):
     assert autobackup(site, "--retry") == []
-    monkeypatch.setattr(retry, "MISSED_AFTER_S", 30)
+    monkeypatch.setattr(retry, "MISSED_AFTER_S", 3600)
     assert autobackup(site, "--retry") == ALIASES
     assert autobackup(site) == ALIASES
+
+
+def test_declined_run_is_retried_unless_another_machine_has_made_it(site, monkeypatch, tmp_path):
+    for expected in (ALIASES, []):
+        with monkeypatch.context() as patch:
+            patch.setattr(services, "open_destination", lambda where: tmp_path / "unmounted")
+            with pytest.raises(CommandError, match="not a directory"):
+                autobackup(site)
+        assert autobackup(site, "--retry") == expected
 
 
 def test_location_must_accept_a_file(site, monkeypatch):

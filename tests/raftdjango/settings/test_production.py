@@ -36,6 +36,14 @@ def test_a_second_call_changes_nothing(backups):
     assert in_production(configured(deepcopy(settings), **ALL_FEATURES), **arguments) == settings
 
 
+def test_jobs_and_processes_are_added_to_the_deploy_setting():
+    jobs = {"tidy": {"schedule": "0 4 * * *", "command": "true"}}
+    settings = in_production(project(), jobs=jobs, processes={"a": "true"})
+    deploy = in_production(settings, processes={"b": "true"})["RAFTDJANGO"]["DEPLOY"]
+    assert deploy["JOBS"] == jobs
+    assert list(deploy["PROCESSES"]) == ["a", "b"]
+
+
 def test_development_values_do_not_reach_production(monkeypatch):
     monkeypatch.delenv("SECRET_KEY", raising=False)
     settings = in_production(project(ALLOWED_HOSTS=["*", "a.test"], SESSION_COOKIE_SECURE=False))

@@ -35,6 +35,13 @@ LOCK_FILE = "uv.lock"
 PYTHON_MINOR_MIN = 11
 PYTHON_VERSION = re.compile(r"^\s*(?:c?python[-@]?)?3\.(\d+)", re.MULTILINE)
 INDEX_OPTION = re.compile(r"-[if]|--((extra-)?index-url|no-index|find-links|trusted-host)")
+PIP_ONLY_SYNTAX = re.compile(
+    r"(-e|--editable)[\s=]*(\S+\s*@\s*)?git[+:]"
+    r"|[^#]*\b(hg|svn|bzr)\+\w+://"
+    r"|--pre\b|--prefer-binary"
+    r"|(-e|--editable|[^-#])[^#]*\s--(?!hash)\w"
+)
+"""Matches the lines that uv rejects or ignores. The last case is an option for a single package."""
 ARCHIVE_SUFFIXES = (".whl", ".tar.gz", ".zip")
 
 
@@ -50,13 +57,14 @@ def read(
         "uv": f"uv=={UV_VERSION}",
         "sync_options": [],
         "index_options": [],
+        "needs_pip": False,
         "tested_versions": {},
         "sources_digest": "",
     }
     if path.name == LOCK_FILE:
         options: object = _add_uv_project(dependencies, checkout, path)
     else:
-        options = _add_requirements(dependencies, path)
+        options = _add_requirements(dependencies, path, warn)
     # With `--find-links`, a wheel in the repository can change without getting a new version.
     archives = [_digest(path) for path in paths if path.name.endswith(ARCHIVE_SUFFIXES)]
     sources = ascii([options, archives, sorted(config.packages)])
@@ -118,15 +126,21 @@ def _python_version(checkout: Checkout, warn: Callable[[str], None]) -> str:
     return version
 
 
-def _add_requirements(dependencies: Dependencies, path: Path) -> list[str]:
+def _add_requirements(
+    dependencies: Dependencies, path: Path, warn: Callable[[str], None]
+) -> list[str]:
     """Fill in the keys for a requirements file, and return the installer's options in the file."""
     files = read_with_includes(path)
-    options = [
-        (line.content + line.ending).strip()
-        for file in files
-        for line in file.lines
-        if line.text.startswith("-")
-    ]
+    lines = [(line.content + line.ending).strip() for file in files for line in file.lines]
+    options = [line for line in lines if line.startswith("-")]
+    if unsupported := next(filter(PIP_ONLY_SYNTAX.match, lines), None):
+        dependencies["needs_pip"] = True
+        without_credentials = re.sub(r"//[^/\s]*@", "//", unsupported)
+        warn(
+            f"uv does not support this line in your requirements: {without_credentials}\n"
+            "Until you change the line, the deploy uses pip, which is slower and installs the "
+            "newest version of each package that you have not pinned."
+        )
     dependencies["tested_versions"] = tested_versions.find(files)
     dependencies["index_options"] = list(filter(INDEX_OPTION.match, options))
     return options

@@ -1,11 +1,16 @@
 """What a deploy has reported survives a power cut. The disk is real, and systemd is simulated."""
 
+import tempfile
+from pathlib import Path
+
 import pytest
 
-from raftdjango.ops.deploy.remote import activation, durable, services
+from raftdjango.ops.deploy.remote import activation, durable, releases, services
 from raftdjango.ops.deploy.remote.durable import sync_directory, write_text
 from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.ops.deploy.builder import Builder, value_of, write_index
 from tests.raftdjango.ops.deploy.fleet import RAFTNODE, WEB, Fleet
+from tests.system.power_cuts.disk import Disk
 
 
 @pytest.fixture
@@ -57,3 +62,18 @@ def test_started_unit_stays_enabled(fleet, disk, monkeypatch):
     services.StartedUnit(RAFTNODE)
     cut_power(host, disk)
     assert link.exists()
+
+
+def test_tools_and_linked_packages_survive(monkeypatch):
+    monkeypatch.setattr(releases, "load_layout", lambda *args, **options: {})
+    # The site's user cannot enter pytest's `tmp_path`.
+    with tempfile.TemporaryDirectory() as name, Disk(Path(name, "disk")) as disk:
+        directory = Path(name)
+        directory.chmod(0o755)
+        write_index(directory / "index")
+        builder = Builder(directory / "project", disk.path, directory / "index")
+        builder.require()
+        for _ in range(2):
+            release = builder.build()
+            disk.cut()
+            assert value_of(release, "raftdjango") == "1"

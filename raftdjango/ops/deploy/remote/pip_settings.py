@@ -23,7 +23,6 @@ VARIABLES = {
     "cert": "SSL_CERT_FILE",
     "client-cert": "SSL_CLIENT_CERT",
     "constraint": "UV_CONSTRAINT",
-    "trusted-host": "UV_INSECURE_HOST",
 }
 SWITCHES = ("no-index", "no-deps", "pre", "require-hashes")
 
@@ -58,6 +57,8 @@ def package_variables(settings: dict[str, str]) -> dict[str, str]:
 def index_variables(settings: dict[str, str], index_options: list[str]) -> dict[str, str]:
     """Return uv's variables for finding packages, given the options in the requirements file."""
     variables = {"UV_FIND_LINKS": settings.get("find-links", "").replace(" ", ",")}
+    hosts = re.findall(r"^[^#\n]*--trusted-host[\s=]+(\S+)", "\n".join(index_options), re.MULTILINE)
+    variables["UV_INSECURE_HOST"] = " ".join(hosts + settings.get("trusted-host", "").split())
     # In pip, the file's index replaces the configured indexes. In uv, the variables would win.
     if not any(line.startswith(("-i", "--index-url")) for line in index_options):
         variables["UV_INDEX_URL"] = settings.get("index-url", "")

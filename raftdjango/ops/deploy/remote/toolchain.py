@@ -42,6 +42,8 @@ class Dependencies(TypedDict):
     """The options for `uv sync`. This list is empty for a requirements file."""
     index_options: list[str]
     """The lines of a requirements file that specify where to find packages."""
+    needs_pip: bool
+    """Whether a requirements file has syntax that uv does not support."""
     tested_versions: dict[str, str]
     """The developer's version of each package that a requirements file does not pin."""
     sources_digest: str

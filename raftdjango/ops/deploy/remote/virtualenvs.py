@@ -59,6 +59,8 @@ class Virtualenv:
     @property
     def reuse_key(self) -> str:
         """A digest that is equal for two environments if they can share packages."""
+        if self._dependencies["needs_pip"]:
+            return self._release["id"]  # pip would keep the packages that are no longer required.
         variables = self._release["environment"]
         inputs = [
             self._dependencies["sources_digest"],
@@ -72,6 +74,8 @@ class Virtualenv:
         """Choose the versions for a requirements file, and return them as constraints."""
         if self._is_locked:
             return ""
+        if self._dependencies["needs_pip"]:
+            return self.install("")
         preferred = parse_versions(earlier_packages) | self._dependencies["tested_versions"]
         options = [option for option in self._pip_options() if option != "--require-hashes"]
         options += [f"--python={self.tools.python}", "--no-header", "--no-annotate"]
@@ -89,6 +93,8 @@ class Virtualenv:
         if self._is_locked:
             options = self._dependencies["sync_options"]
             self._uv("sync", "--frozen", python, *options, *self._no_index_option())
+        elif self._dependencies["needs_pip"]:
+            self._install_with_pip(constraints)
         else:
             options = ["--exact", python, *self._pip_options(), "-r", self._dependencies["file"]]
             with self._temporary_file(constraints) as path:
@@ -97,6 +103,14 @@ class Virtualenv:
         if "setuptools" not in versions:
             self._add_setuptools()
         return format_versions(versions)
+
+    def _install_with_pip(self, constraints: str) -> None:
+        python = self.directory / "bin/python"
+        variables = self._release["environment"]
+        self._run([python, "-m", "ensurepip"], variables)
+        options = ["--disable-pip-version-check", "--no-input", "-r", self._dependencies["file"]]
+        with self._temporary_file(constraints) as path:
+            self._run([python, "-m", "pip", "install", *options, "-c", path], variables)
 
     def _installed_versions(self) -> dict[str, str]:
         paths = self.directory.glob("lib/*/site-packages/*.dist-info")
@@ -141,6 +155,7 @@ class Virtualenv:
             **self._release["environment"],
             "UV_PROJECT_ENVIRONMENT": str(self.directory),
             "UV_PYTHON_DOWNLOADS": "never",
+            "UV_CACHE_DIR": str(self._cache),
             "UV_LINK_MODE": "hardlink",
         }
 
@@ -149,14 +164,17 @@ class Virtualenv:
         self._cache.mkdir(mode=0o700)
         shutil.chown(self._cache, self._user)
         try:
-            return run(
-                [self.tools.uv, *arguments],
-                user=self._user,
-                cwd=self._root / self._release["project_directory"],
-                environment=self._variables() | {"UV_CACHE_DIR": str(self._cache)},
-                advice=f"The packages in {self._dependencies['file']} could not be installed for "
-                f"Python {self._dependencies['python']}. Fix the cause, and deploy again. If a "
-                "package failed to build, add the compiler or library to DEPLOY['PACKAGES'].",
-            ).stdout
+            return self._run([self.tools.uv, *arguments], self._variables())
         finally:
             shutil.rmtree(self._cache)
+
+    def _run(self, command: list[str | Path], variables: dict[str, str]) -> str:
+        return run(
+            command,
+            user=self._user,
+            cwd=self._root / self._release["project_directory"],
+            environment=variables,
+            advice=f"The packages in {self._dependencies['file']} could not be installed for "
+            f"Python {self._dependencies['python']}. Fix the cause, and deploy again. If a "
+            "package failed to build, add the compiler or library to DEPLOY['PACKAGES'].",
+        ).stdout

@@ -5,10 +5,12 @@ import json
 import subprocess
 import zipfile
 from dataclasses import asdict
+from pathlib import Path
 
 from raftdjango.ops.deploy import dependencies, source
 from raftdjango.ops.deploy.config import Config
 from raftdjango.ops.deploy.remote import durable, provisioning, releases, system
+from raftdjango.ops.packages.uv_projects import find_uv
 from tests.raftdjango.ops.deploy.fleet import RootedSite
 
 USER = "daemon"
@@ -33,6 +35,14 @@ def write_wheel(directory, name, version, files=None):
             entry.external_attr = 0o100755 << 16
             archive.writestr(entry, content)
     return path
+
+
+def write_index(directory):
+    """Write the wheels that every build needs."""
+    version = dependencies.UV_VERSION
+    program = {f"uv-{version}.data/scripts/uv": Path(find_uv()).read_bytes()}
+    write_wheel(directory, "uv", version, program)
+    write_wheel(directory, "raftdjango", "1")
 
 
 class Builder:

@@ -68,6 +68,24 @@ def test_only_required_packages_without_a_pin_affect_the_release(read):
     assert read(files)["tested_versions"] == expected
 
 
+@pytest.mark.parametrize(
+    ("line", "needs_pip"),
+    [
+        ("-e git+https://me:secret@example.invalid/a#egg=a", True),
+        ("a @ hg+https://example.invalid/a", True),
+        ("--prefer-binary", True),
+        ("a==1 --no-binary a", True),
+        ("git+https://example.invalid/a#egg=a", False),
+        ("a==1 \\\n  --hash=sha256:00  # Use --upgrade.", False),
+        ("# pip-compile --pre", False),
+        ("--no-binary a", False),
+    ],
+)
+def test_syntax_that_only_pip_supports(read, warnings, line, needs_pip):
+    assert read({"site/requirements.txt": line})["needs_pip"] == bool(warnings) == needs_pip
+    assert "secret" not in str(warnings)
+
+
 def test_workspace_member_that_requires_another_uv(read):
     result = read(
         {

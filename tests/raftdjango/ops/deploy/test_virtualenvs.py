@@ -10,12 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from raftdjango.ops.deploy import dependencies, source
-from raftdjango.ops.deploy.remote import durable, releases
+from raftdjango.ops.deploy import source
+from raftdjango.ops.deploy.remote import durable, releases, virtualenvs
 from raftdjango.ops.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.packages.uv_projects import find_uv
-from tests.raftdjango.ops.deploy.builder import Builder, run_as_site, value_of, write_wheel
+from tests.raftdjango.ops.deploy.builder import (
+    Builder,
+    run_as_site,
+    value_of,
+    write_index,
+    write_wheel,
+)
 from tests.support import python_mirror
 
 pytestmark = [
@@ -44,10 +50,7 @@ def root():
         root = Path(directory)
         root.chmod(0o755)
         index = root / "index"
-        version = dependencies.UV_VERSION
-        program = {f"uv-{version}.data/scripts/uv": Path(find_uv()).read_bytes()}
-        write_wheel(index, "uv", version, program)
-        write_wheel(index, "raftdjango", "1")
+        write_index(index)
         for version in "123":
             write_wheel(index, "lib", version)
         for name in ("left", "right"):
@@ -64,7 +67,7 @@ def root():
 def builder(root, tmp_path, monkeypatch):
     monkeypatch.setattr(releases, "load_layout", lambda *args, **options: {})
     monkeypatch.setattr(durable, "sync_file_systems", lambda *paths: None)
-    monkeypatch.setattr("raftdjango.ops.deploy.remote.virtualenvs.SYSTEM_WHEELS", tmp_path)
+    monkeypatch.setattr(virtualenvs, "SYSTEM_WHEELS", tmp_path)
     builder = Builder(tmp_path / "project", root, root / "index")
     config = tmp_path / "uv.toml"
     config.write_text(f'offline = true\nno-index = true\nfind-links = ["{builder.index}"]')
@@ -85,7 +88,7 @@ def assert_is_read_only(directory):
 
 
 def test_only_changed_packages_are_installed(builder):
-    builder.require("tool", "lib==1", "left")
+    builder.require("tool", "lib==1")
     first = builder.build()
     builder.require("tool", "lib==2")
     second = builder.build()
@@ -93,7 +96,8 @@ def test_only_changed_packages_are_installed(builder):
         assert installed(first, name).samefile(installed(second, name))
     assert (value_of(first, "lib"), value_of(second, "lib")) == ("1", "2")
     assert installed(second, "__pycache__/lib.*.pyc")
-    assert not installed(second, "left.py")
+    builder.require("tool")
+    assert not installed(builder.build(), "lib.py")
     assert_is_read_only(builder.site.releases.parent)
     shutil.rmtree(first)
     assert run_as_site(second / ".venv/bin/tool") == str(second / ".venv")
@@ -168,6 +172,19 @@ def test_pips_indexes_are_used(builder, root):
     assert value_of(builder.build(), "private") == "7"
     builder.require(f"--index-url file://{root}/own", "private")
     assert value_of(builder.build(), "private") == "6"
+
+
+def test_pip_installs_what_uv_does_not_support(builder):
+    builder.require("lib==2 --prefer-binary")
+    assert value_of(builder.build(), "lib") == "2"
+
+
+def test_setuptools_is_present_as_in_pythons_own_environments(builder, root, monkeypatch):
+    write_wheel(root / "system", "setuptools", "66")
+    monkeypatch.setattr(virtualenvs, "SYSTEM_WHEELS", root / "system")
+    builder.require()
+    release = builder.build()
+    assert bool(installed(release, "setuptools.py")) == (release / ".venv/lib/python3.11").exists()
 
 
 def test_lock_file(builder):

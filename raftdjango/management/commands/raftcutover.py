@@ -27,6 +27,7 @@ ACTIONS: dict[str, Callable[[Any], object]] = {
     "reverse": migrating.reverse,
     "migrate": migrating.migrate,
     "conclude": migrating.conclude,
+    "catch_up": lambda _: migrating.catch_up(backed_up_aliases()),
     "reinstate": lambda release: records.reinstate(backed_up_aliases(), release),
 }
 

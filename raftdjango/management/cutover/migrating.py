@@ -23,13 +23,14 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.conf import RELEASE_VARIABLE, backed_up_aliases, main_alias, replicated_aliases
+from raftdjango.exceptions import ReplicationError
 from raftdjango.management.cutover import records, restore_points
 from raftdjango.management.migration_lease import migration_lock
 from raftdjango.ops.deploy.remote.cutover_command import Fit
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
     from raftdjango.migration_analysis.reports import Step
@@ -47,7 +48,7 @@ def migrate(job: Job) -> Result:
     """Apply the new release's migrations, and conclude the cutover."""
     with _exclusive():
         _run(job, job["commands"])
-        result = conclude(job)
+        result = _decide(job)
     # After a failure, an older backup may be the only one from before the first attempt.
     if result["fit"] == Fit.NEW:
         for alias in result["restore_points"]:
@@ -56,10 +57,43 @@ def migrate(job: Job) -> Result:
 
 
 def conclude(job: Job) -> Result:
-    """Prevent any further migration by this cutover, and return its result."""
+    """Prevent any further migration by this cutover, and return its result.
+
+    Afterwards, this machine has applied everything that the cutover wrote.
+    """
+    catch_up([main_alias()])
+    result = records.read_result(job["id"])
+    # Visitors are waiting, so the machines don't queue for the lock only to read a final result.
+    if result is None or result["fit"] is None:
+        result = _decide(job)
+    catch_up(_aliases(job))
+    return result
+
+
+def catch_up(aliases: Iterable[str]) -> None:
+    """Wait until this machine has applied all commits, for as long as it makes progress.
+
+    A raftnode counts as ready while it is a few entries behind, even if they are migrations.
+    """
+    for alias in aliases:
+        replication = replication_of(connections[alias])
+        applied_index = None
+        while True:
+            try:
+                replication.refresh()
+                break
+            except ReplicationError:
+                status = replication.client.status(timeout_s=restore_points.STATUS_TIMEOUT_S)
+                if status.get("applied_index") == applied_index and not status.get("long_entry"):
+                    raise
+                applied_index = status.get("applied_index")
+
+
+def _decide(job: Job) -> Result:
     with _exclusive():
         result = records.read_result(job["id"])
         if result is None:
+            records.undo_retirements(_aliases(job), job["id"])
             result = {"fit": Fit.PREVIOUS, "restore_points": {}}
             records.write_result(job["id"], result)
         elif result["fit"] is None:
@@ -97,6 +131,8 @@ def _run(job: Job, commands: Sequence[Sequence[str]]) -> None:
     migrated = {step["alias"] for step in job["steps"]}
     for alias in _aliases(job):
         if alias in migrated and alias not in result["restore_points"]:
+            # This stops the new code if the operator later restores the unmigrated data.
+            records.retire([alias], [job["release"]], cutover=job["id"])
             result["restore_points"][alias] = restore_points.record(alias)
     records.write_result(job["id"], result)
     with _writing_as(job["id"]):

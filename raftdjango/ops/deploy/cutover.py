@@ -106,7 +106,7 @@ class Cutover:
             result = self._hold_and_migrate()
             with self._collecting_errors():
                 on_each(self._connected_machines(), lambda machine: self._resume(machine, result))
-        if result and not self._errors:
+        if result and result["fit"] == Fit.NEW:
             self.console.say(f"Requests were held for {time.monotonic() - held_at:.1f} seconds.")
             for sentence in cutover.describe_restore_points(self.migrating_machine.site, result):
                 self.console.say(sentence)
@@ -139,6 +139,9 @@ class Cutover:
         machine.call(cutover.hold, self.release_by_node[machine.node], uploads, self.finish_s)
 
     def _resume(self, machine: Machine, result: Result | None) -> None:
+        if result and result["fit"] == Fit.NEW and machine is not self.migrating_machine:
+            # The machine may still be applying the migrations. Asking its databases waits for that.
+            result = None
         self._fit_by_node[machine.node] = machine.call(cutover.resume, result) or Fit.PREVIOUS
 
     def _connected_machines(self) -> list[Machine]:

@@ -41,13 +41,15 @@ def find_builds(machines: Sequence[Machine], name: str, config: Config) -> dict[
 
 
 def _previous_release(machines: Sequence[Machine]) -> str:
-    # A release that never served is not in the history, so there is no entry to skip for it.
-    is_down = all(on_each(machines, lambda item: item.call(visitors.is_in_maintenance)).values())
-    position = 0 if is_down else 1
-    histories = on_each(machines, lambda machine: machine.call(releases.history)).values()
-    if any(len(history) <= position for history in histories):
+    def earlier_releases(machine: Machine) -> list[str]:
+        history = machine.call(releases.history)
+        # A release that never served is not in the history, so there is no entry to skip for it.
+        return history if machine.call(visitors.is_in_maintenance) else history[1:]
+
+    histories = on_each(machines, earlier_releases).values()
+    if not all(histories):
         raise OperationAborted(f"Some machines have no previous release. {_LIST_ADVICE}")
-    candidates = {history[position] for history in histories}
+    candidates = {history[0] for history in histories}
     if len(candidates) > 1:
         raise OperationAborted(f"The machines have different previous releases. {_LIST_ADVICE}")
     return candidates.pop()

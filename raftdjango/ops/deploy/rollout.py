@@ -268,6 +268,9 @@ class Rollout:
         else:
             self._migrate_while_serving(machine)
             self._check_is_restored(machine)
+        if self._plan.steps:
+            others = [item for item in self._pending_machines() if item is not machine]
+            on_each(others, lambda item: item.call(cutover_command.catch_up, self.release_id))
 
     def _migrate_while_serving(self, machine: Machine) -> None:
         with errors_of(machine.node):

@@ -100,6 +100,18 @@ def test_a_cutover_and_its_reversal_each_retire_the_other_release(cluster):
     assert_in_service(cluster, old)
 
 
+def test_concluding_waits_until_the_machine_has_applied_the_migrations(cluster):
+    job = new_job()
+    worker = cluster.worker("n2")
+    cluster.worker("n1").call("raftcutover", "migrate", job)
+
+    assert worker.call("conclude_on_a_slow_machine", job, True) == ALIASES
+    with pytest.raises(WorkerError, match="Timed out"):
+        worker.call("conclude_on_a_slow_machine", job, False)
+    worker.call("raftcutover", "catch_up", None)
+    assert_in_service(cluster, job["release"])
+
+
 def test_the_previous_release_returns_if_the_first_migration_fails(cluster):
     job = new_job()
     with pytest.raises(WorkerError, match="A bad price"):
@@ -153,8 +165,10 @@ def test_an_archive_replaces_the_backup(archived):
     worker.call("start_over")
     wait_until(lambda: archived.await_status("n1")["archive"]["complete_since"], "a base backup")
 
-    point = worker.call("raftcutover", "migrate", new_job())["restore_points"]["default"]
+    job = new_job()
+    point = worker.call("raftcutover", "migrate", job)["restore_points"]["default"]
 
     assert point["node"] is None
     archived.raftctl("n1", "restore", point["source"], "--database=default", "--yes")
     assert worker.call("prices") == [[5], [500]]
+    assert archived.worker("n1", RAFTDJANGO_RELEASE=job["release"]).call("visit")["is_retired"]

@@ -184,6 +184,7 @@ def start_after_cutover(site: Site, release_id: str) -> None:
 
 def complete_after_cutover(site: Site, release_id: str) -> None:
     """Do the part of a switch for which the visitors of a cutover should not wait."""
+    releases.set_current(site, release_id)
     if site.alerts_unit in _application_units(site):
         services.stop([site.alerts_unit])
         StartedUnit(site.alerts_unit)
@@ -192,7 +193,6 @@ def complete_after_cutover(site: Site, release_id: str) -> None:
     if config and config != read_text(site.proxy_file):
         time.sleep(visitors.NOTICE_S)  # A held request needs a moment to notice its release.
         proxy.configure(site, config)
-    releases.set_current(site, release_id)
     if services.runs_in(site.raftnode_unit, site.releases / release_id):
         releases.prune(site)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import shlex
 import time
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypedDict
 
 from . import (
@@ -28,6 +29,7 @@ from .services import StartedUnit
 from .system import StepFailed, progress, read_text, run, try_run
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from .cutover_command import Job, Result
@@ -38,6 +40,13 @@ STOP_POLL_INTERVAL_S = 0.1
 RECOVERY_ADVICE = (
     "On your computer, fix the cause and run 'raftctl deploy' again. To return to the previous "
     "release instead, run 'raftsite rollback'."
+)
+NON_ATOMIC_ADVICE = (
+    "A non-atomic migration may be partly applied. A deploy would repeat that part, and a rollback "
+    "would not undo it. Unless that is harmless, restore the data first."
+)
+AFTER_RESTORE_ADVICE = (
+    "A restore stops the new release, so run 'raftsite rollback' or deploy again afterwards."
 )
 
 
@@ -179,8 +188,14 @@ def _describe_failure(site: Site, record: Record, result: Result, error: Excepti
     lines = [
         f"The cutover to release {record['job']['release']} failed. {error}",
         f"Visitors get the maintenance page, unless another machine works. {RECOVERY_ADVICE}",
-        *describe_restore_points(site, result),
     ]
+    is_atomic = all(step["is_atomic"] for step in record["job"]["steps"])
+    if result["fit"] == Fit.NEITHER and not is_atomic:
+        lines.append(NON_ATOMIC_ADVICE)
+    lines += describe_restore_points(site, result)
+    if record["earlier_problem"]:
+        # Only the first attempt has restore points from before all the migrations.
+        lines += ["An earlier cutover had failed too:", record["earlier_problem"]]
     return "\n".join(lines)
 
 
@@ -193,7 +208,7 @@ def describe_restore_points(site: Site, result: Result) -> list[str]:
             f"To restore {alias} to its state before this cutover, run this on "
             f"{point['node'] or 'any machine'}: sudo {site.name}-manage raftctl restore {arguments}"
         )
-    return sentences
+    return [*sentences, AFTER_RESTORE_ADVICE] if sentences else []
 
 
 def finish(site: Site) -> None:
@@ -204,13 +219,27 @@ def finish(site: Site) -> None:
         return
     if record["result"] is None or site.maintenance_file.exists():
         return  # The watchdog will try to resume.
-    started = workers.start(site)
     is_new = record["result"]["fit"] == Fit.NEW
+    # The cutover ends even if a service fails, or it would block the deploy that has the fix.
+    errors: list[str] = []
+    with _collecting(errors):
+        started = workers.start(site)
     if is_new:
-        activation.complete_after_cutover(site, record["job"]["release"])
+        with _collecting(errors):
+            activation.complete_after_cutover(site, record["job"]["release"])
     _forget(site)
+    if errors:
+        raise StepFailed("\n".join(errors))
     if is_new:
         workers.wait_until_working(site, started)
+
+
+@contextmanager
+def _collecting(errors: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except StepFailed as error:
+        errors.append(str(error))
 
 
 def _forget(site: Site) -> None:

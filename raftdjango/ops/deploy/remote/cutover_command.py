@@ -81,6 +81,12 @@ def conclude(site: Site, job: Job) -> Result:
     return result
 
 
+def catch_up(site: Site, release_id: str) -> None:
+    """Wait until this machine has applied the migrations that another machine has committed."""
+    failure = "This machine has not applied the migrations, so the release was not started here"
+    call(site, release_id, "catch_up", None, failure)
+
+
 def reinstate(site: Site, release_id: str) -> None:
     """Let a release run although an earlier cutover may have retired it."""
     call(site, release_id, "reinstate", release_id, "The release could not be recorded")

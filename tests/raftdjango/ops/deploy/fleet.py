@@ -75,6 +75,7 @@ REAL_CALLS = {
     cutover.is_unfinished,
     cutover.recover,
     cutover.resume,
+    cutover_command.catch_up,
     cutover_command.check_code_loads,
     cutover_command.migrate,
     cutover_command.reinstate,

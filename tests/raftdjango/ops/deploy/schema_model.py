@@ -29,14 +29,18 @@ class Schema:
         self.fleet = fleet
         self.applied = 0
         self.failing_migration = None
+        self.is_atomic = True
         self.retired = {}
+        self.applied_on = {}
+        """The migrations that each node has waited for. A slow node may have no more than these."""
         self._results = {}
 
     def make_plan(self, machine, config, release_id, *, keep_migrations):
         projects = self.fleet.projects
         wanted = projects.get(release_id, self.fleet.project)["schema"]
         if wanted >= self.applied or keep_migrations:
-            return Plan([migration_step(number + 1) for number in range(self.applied, wanted)])
+            numbers = range(self.applied + 1, wanted + 1)
+            return Plan([migration_step(number, is_atomic=self.is_atomic) for number in numbers])
         numbers = range(self.applied, wanted, -1)
         newest = max(projects, key=lambda release: projects[release]["schema"])
         steps = [migration_step(number, is_backward=True, drops=["a column"]) for number in numbers]
@@ -49,7 +53,9 @@ class Schema:
             return None
         if self.fleet.current.raftnode_problem():
             raise StepFailed(failure)
-        return getattr(self, f"_{action}")(argument)
+        result = None if action == "catch_up" else getattr(self, f"_{action}")(argument)
+        self.applied_on[site.node] = self.applied
+        return result
 
     def _reinstate(self, release_id):
         self.retired.pop(release_id, None)
@@ -82,5 +88,5 @@ class Schema:
                 self._reinstate(job["release"])
                 project = self.fleet.projects[job["release"]]
                 self.fleet.migrated |= {(name, project["version"]) for name in job["aliases"]}
-        point = {"node": None, "source": "--as-of=7"}
+        point = {"node": None, "source": f"--as-of={7 + list(self._results).index(job['id'])}"}
         return {"fit": self._results[job["id"]], "restore_points": {"default": point}}

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from raftdjango.management.cutover.migrating import choose_fit
-from raftdjango.ops.deploy.remote import workers
+from raftdjango.ops.deploy.remote import activation, workers
 from raftdjango.ops.deploy.remote.system import StepFailed
 from raftdjango.ops.errors import OperationAborted, UsageError
 from tests.raftdjango.ops.deploy.fleet import CELERY, RAFTNODE, WEB, Interrupted, PowerLost
@@ -118,6 +118,64 @@ def test_maintenance_lasts_until_some_code_works(fleet, fault, recovery):
     else:
         fleet.deploy(2, release="previous", reverse_migrations=True)
         fleet.assert_deployed(1)
+
+
+def test_the_advice_warns_about_a_partly_applied_migration(fleet):
+    fleet.schema.is_atomic = False
+    fleet.schema.failing_migration = 1
+    with pytest.raises(OperationAborted, match="a rollback would not undo it"):
+        fleet.deploy(2, schema=1)
+    # The second attempt's own restore point already contains a part of the migration.
+    with pytest.raises(OperationAborted, match=r"(?s)--as-of=8.*An earlier cutover.*--as-of=7"):
+        fleet.deploy(2, schema=1)
+    assert states(fleet) == {"maintenance"}
+
+
+def test_a_rollback_works_if_only_one_machine_is_in_maintenance(fleet):
+    start = activation.start_after_cutover
+
+    def fail_on_n2(site, release_id):
+        if site.node == "n2":
+            raise StepFailed("The web server has run out of memory.")
+        start(site, release_id)
+
+    with (
+        mock.patch.object(activation, "start_after_cutover", fail_on_n2),
+        pytest.raises(OperationAborted, match="raftsite rollback"),
+    ):
+        fleet.deploy(2, schema=1)
+    assert states(fleet) == {2, "maintenance"}
+    fleet.deploy(2, release="previous", reverse_migrations=True)
+    fleet.assert_deployed(1)
+
+
+@pytest.mark.parametrize("rolling", [False, True])
+def test_new_code_starts_only_after_its_machine_has_applied_the_migrations(fleet, rolling):
+    def check(kind):
+        for node, host in fleet.hosts.items():
+            if host.versions().get(WEB) == 2:
+                assert fleet.schema.applied_on.get(node) == 1
+
+    fleet.add_host("n4")
+    fleet.on_step = check
+    fleet.deploy(2, schema=1, rolling=rolling)
+    fleet.assert_deployed(2)
+
+
+def test_a_unit_that_systemd_cannot_start_does_not_block_the_next_deploy(fleet, monkeypatch):
+    start = workers.start
+
+    def fail_in_version_2(site):
+        if fleet.current.versions()[WEB] == 2:
+            raise StepFailed("The program does not exist.")
+        return start(site)
+
+    monkeypatch.setattr(workers, "start", fail_in_version_2)
+    require_no_failed_request(fleet)
+    with pytest.raises(OperationAborted, match="The program does not exist"):
+        fleet.deploy(2, schema=1)
+    fleet.deploy(2, release="previous", reverse_migrations=True)
+    fleet.assert_deployed(1)
 
 
 def test_a_worker_that_fails_does_not_take_the_pages_down(fleet):

@@ -1,5 +1,6 @@
 import io
 import json
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, redirect_stdout
 from unittest import mock
@@ -11,7 +12,10 @@ from django.http import HttpResponse
 from django.test import AsyncClient, Client
 from django.urls import path
 
+from raftdjango.backends.sqlite3.replication import Replication
 from raftdjango.client import retirement
+from raftdjango.client.socket import SocketClient
+from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.management.cutover import migrating, records
 from tests.system.cluster.prices.models import Price
 
@@ -42,6 +46,26 @@ def migrate_after_losing_the_lock(job):
 
     with mock.patch.object(migrating, "call_command", conclude_first):
         raftcutover("migrate", job)
+
+
+def conclude_on_a_slow_machine(job, is_applying):
+    """Time out three times on each database, and return the databases that have caught up."""
+    attempts = Counter()
+    refresh = Replication.refresh
+
+    def refresh_slowly(replication):
+        attempts[replication.django.alias] += 1
+        if attempts[replication.django.alias] <= 3:
+            raise ClusterUnavailable("Timed out.")
+        return refresh(replication)
+
+    status = {"applied_index": 1, "long_entry": {"index": 2} if is_applying else None}
+    with (
+        mock.patch.object(Replication, "refresh", refresh_slowly),
+        mock.patch.object(SocketClient, "status", return_value=status),
+    ):
+        raftcutover("conclude", job)
+    return [alias for alias in attempts if attempts[alias] > 3]
 
 
 def add_price(alias, is_atomic=False):

@@ -13,8 +13,11 @@
 | `lab`         | starts all of the above                                                    |
 | `clients`     | reads and writes continuously, and records the outcomes                    |
 | `browser`     | visits the site with Chromium                                              |
+| `command`     | runs a command on a laptop, and lets a test watch and interrupt it         |
 | `checkout`    | changes, commits and deploys a project on a laptop                         |
 | `deployment`  | sets up the sample project in `project`, and observes the machines         |
+| `shop`        | sets up a cookiecutter-style project with the app in `orders`              |
+| `faults`      | pauses that app's tasks and migrations, or makes them fail                 |
 | `plugin`      | provides the site to the tests                                             |
 | `steps`       | has the tests                                                              |
 | `scenarios`   | lists the steps of each scenario                                           |

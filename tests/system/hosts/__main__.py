@@ -25,9 +25,11 @@ from tests.system.hosts import image, sandbox, scenarios
 from tests.system.hosts.deployment import BalancedSite, DnsSite, EarlierSite, Site
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.plugin import SitePlugin
+from tests.system.hosts.shop import ShopSite
 
 PROGRAMS = ["chromium", "debootstrap", "git", "haproxy", "ip", "pebble", "python3.14", "ssh"]
-ALL_SCENARIOS = ["--scenario=dns", "--scenario=balancer", f"--upgrade={OLDEST_SUPPORTED}"]
+SITES = {"dns": DnsSite, "balancer": BalancedSite, "migrations": ShopSite}
+ALL_SCENARIOS = [*(f"--scenario={name}" for name in SITES), f"--upgrade={OLDEST_SUPPORTED}"]
 
 
 def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
@@ -39,7 +41,7 @@ def parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--brief", action="store_true", help="run only the tests that CI runs")
-    mode.add_argument("--scenario", choices=["dns", "balancer"], help="run only this scenario")
+    mode.add_argument("--scenario", choices=list(SITES), help="run only this scenario")
     mode.add_argument("--upgrade", metavar="RELEASE", help="start with an earlier release's site")
     mode.add_argument("--shell", action="store_true", help="open a shell instead of running tests")
     mode.add_argument("--up", action="store_true", help="only boot the hosts, and wait for Ctrl-C")
@@ -79,8 +81,7 @@ def choose_scenario(lab: Lab, options: argparse.Namespace) -> tuple[Site, list[s
         return DnsSite(lab), [*scenarios.files("dns"), "-k", scenarios.BRIEF]
     if options.upgrade:
         return EarlierSite(lab, options.upgrade), scenarios.files("upgrade")
-    site_class = DnsSite if options.scenario == "dns" else BalancedSite
-    return site_class(lab), scenarios.files(options.scenario)
+    return SITES[options.scenario](lab), scenarios.files(options.scenario)
 
 
 def run_in_sandbox(options: argparse.Namespace, pytest_options: list[str]) -> int:

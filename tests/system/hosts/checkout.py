@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import shlex
-import signal
-import subprocess
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
-from typing import NamedTuple
 
+from tests.system.hosts.command import TIMEOUT_S, Command, Result
 from tests.system.hosts.laptop import Laptop
 from tests.system.hosts.waiting import wait_until
 
 API_KEY = "key-for-a-third-party-service"
 """The value of the variable API_KEY, which only the first laptop has."""
-DEPLOY_TIMEOUT_S = 1200
-
-
-class Result(NamedTuple):
-    status: int
-    output: str
 
 
 class Checkout:
@@ -31,10 +23,14 @@ class Checkout:
         self.directory = laptop.home / "mysite"
         self.raftdjango: Path | None = None
         """The sources of the release that runs the deploy, instead of the working tree."""
+        self.settings = "mysite.production"
+        self.prelude = "cd mysite"
+        """The shell commands that precede every script."""
+        self.commands: list[Command] = []
         self._logs = logs
 
     def run(self, script: str) -> str:
-        return self.laptop.run(f"cd mysite; {script}")
+        return self.laptop.run(f"{self.prelude}; {script}")
 
     def replace(self, name: str, old: str, new: str) -> None:
         path = self.directory / name
@@ -49,27 +45,32 @@ class Checkout:
     def commit(self, message: str) -> None:
         self.run(f"git add --all; git commit --message {shlex.quote(message)}")
 
-    def deploy(self, *options: str, kill_when: Callable[[], bool] | None = None) -> Result:
-        """Run `raftctl deploy`. If `kill_when` returns true meanwhile, kill the command."""
-        command = "python manage.py raftctl deploy --settings mysite.production --yes"
-        script = f"cd mysite; exec {command} {shlex.join(options)}"
+    def start(self, script: str, name: str) -> closing[Command]:
+        """Start a script with a log file. The script is killed at the end of the `with` block."""
+        number = len(list(self._logs.glob(f"{name}-*.log"))) + 1
+        log = self._logs / f"{name}-{number:02}.log"
+        self.commands.append(Command(self.laptop, f"{self.prelude}; {script}", log))
+        return closing(self.commands[-1])
+
+    def raftsite(self, subcommand: str, *arguments: str) -> Result:
+        words = shlex.join([subcommand, f"--settings={self.settings}", *arguments])
+        with self.start(f"exec python manage.py raftsite {words}", subcommand) as command:
+            return command.wait()
+
+    def start_deploy(self, *options: str) -> closing[Command]:
+        command = f"python manage.py raftctl deploy --settings {self.settings} --yes"
+        script = f"exec {command} {shlex.join(options)}"
         if "API_KEY" in options:
             script = f"export API_KEY={API_KEY}; {script}"
         if self.raftdjango:
             script = f"export PYTHONPATH={self.raftdjango}; {script}"
-        number = len(list(self._logs.glob("deploy-*.log"))) + 1
-        log = self._logs / f"deploy-{number:02}.log"
-        with log.open("w") as output:
-            process = self.laptop.start(
-                script, stdout=output, stderr=subprocess.STDOUT, start_new_session=True
-            )
-        try:
-            wait_until(
-                lambda: process.poll() is not None or (kill_when and kill_when()),
-                f"the deploy that writes to {log}",
-                DEPLOY_TIMEOUT_S,
-            )
-        finally:
-            if process.poll() is None:
-                os.killpg(process.pid, signal.SIGKILL)
-        return Result(process.wait(), log.read_text())
+        return self.start(script, "deploy")
+
+    def deploy(self, *options: str, kill_when: Callable[[], bool] | None = None) -> Result:
+        """Run `raftctl deploy`. If `kill_when` returns true meanwhile, kill the command."""
+        with self.start_deploy(*options) as deploy:
+            if kill_when:
+                what = f"the deploy that writes to {deploy.log}"
+                wait_until(lambda: not deploy.is_running or kill_when(), what, TIMEOUT_S)
+                deploy.close()
+            return deploy.wait()

@@ -19,8 +19,6 @@ from tests.system.hosts.waiting import wait_until
 
 URL = f"https://{SITE_NAME}"
 CLIENT_COUNT = 3
-PAUSE_S = 0.4
-"""The pause between a client's rounds, which leaves processor time for the hosts."""
 REUSE_MAX_S = 2.5
 """Half of the proxy's idle timeout, so that no request is sent while a connection is closing."""
 TIMEOUT_S = 80
@@ -63,15 +61,27 @@ def new_session(address: str | None = None) -> requests.Session:
     return session
 
 
+def is_maintenance_page(response: requests.Response) -> bool:
+    has_status = response.status_code == 503 and "Retry-After" in response.headers
+    return has_status and "maintenance" in response.text.lower()
+
+
 class Clients:
     """In each round, a client creates a note, reads it back, and fetches the note's stylesheet.
 
     Consecutive requests go to different addresses, or to the load balancer's next machine.
     """
 
+    pause_s = 0.4
+    """The pause between a client's rounds, which leaves processor time for the hosts."""
+
     def __init__(self, addresses: list[str]) -> None:
         self.request_count = 0
-        self.tolerated_count = 0
+        self.tolerated: list[str] = []
+        self.maintenance_count = 0
+        self.durations: list[tuple[float, float]] = []
+        """The monotonic time at which each request began, and the seconds that it took."""
+        self._allows_maintenance = False
         self._addresses = addresses
         self._lock = threading.Lock()
         self.acknowledged: list[str] = []
@@ -103,13 +113,25 @@ class Clients:
         assert not failures, f"{len(failures)} requests failed:\n" + "\n".join(failures[:20])
 
     @contextmanager
-    def tolerating_failures(self) -> Iterator[None]:
-        """Ignore the failures of requests that overlap with this block, but of no later request."""
-        self.assert_no_failures()
+    def tolerating_failures(self, *, wait: bool = True) -> Iterator[None]:
+        """Ignore the failures of requests that overlap with this block, but of no later request.
+
+        Pass `wait=False` if the requests in progress cannot finish before the block.
+        """
+        if wait:
+            self.assert_no_failures()
         self._tolerate_until = datetime.max.replace(tzinfo=UTC)
         yield
         self._tolerate_until = datetime.now(UTC)
         self._wait_for_new_rounds()
+
+    @contextmanager
+    def allowing_maintenance(self) -> Iterator[None]:
+        """Accept the maintenance page for requests that begin in this block, but no other error."""
+        self._allows_maintenance = True
+        self.assert_no_failures()
+        yield
+        self._allows_maintenance = False
 
     def close(self) -> None:
         self._stopping.set()
@@ -127,7 +149,7 @@ class Clients:
     def _run(self, number: int) -> None:
         with new_session() as session:
             session.mount(URL, RotatingAdapter(lambda: self._addresses, number))
-            while not self._stopping.wait(PAUSE_S):
+            while not self._stopping.wait(self.pause_s):
                 self._run_round(session)
                 self._rounds[number] += 1
 
@@ -144,6 +166,8 @@ class Clients:
         with self._lock:
             self.request_count += 1
         started_at = datetime.now(UTC)
+        start = time.monotonic()
+        allows_maintenance = self._allows_maintenance
         try:
             response = session.request(
                 method, URL + path, timeout=TIMEOUT_S, allow_redirects=False, **options
@@ -151,12 +175,14 @@ class Clients:
         except requests.RequestException as error:
             outcome = repr(error)
         else:
+            self.durations.append((start, time.monotonic() - start))
             if response.status_code == expected:
                 return response
+            if allows_maintenance and is_maintenance_page(response):
+                with self._lock:
+                    self.maintenance_count += 1
+                return None
             outcome = f"{response.status_code} {response.text[:200]!r}"
-        if started_at < self._tolerate_until:
-            with self._lock:
-                self.tolerated_count += 1
-        else:
-            self._failures.append(f"{started_at:%H:%M:%S.%f} UTC {method} {path}: {outcome}")
+        failures = self.tolerated if started_at < self._tolerate_until else self._failures
+        failures.append(f"{started_at:%H:%M:%S.%f} UTC {method} {path}: {outcome}")
         return None

@@ -7,6 +7,8 @@ import shutil
 import socket
 import ssl
 from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import requests
@@ -17,6 +19,7 @@ from tests.system.hosts import image, network
 from tests.system.hosts.authority import ROOT_CERTIFICATE
 from tests.system.hosts.checkout import Checkout
 from tests.system.hosts.clients import TIMEOUT_S, URL, Clients, new_session
+from tests.system.hosts.command import Result
 from tests.system.hosts.host import Host
 from tests.system.hosts.lab import Lab
 from tests.system.hosts.network import SITE_NAME
@@ -26,6 +29,7 @@ PROJECT = Path(__file__).with_name("project")
 SERVICES = [f"mysite-{name}.service" for name in ("raftnode", "web", "celery", "beat", "alerts")]
 BACKUP_TIMER = "mysite-backup.timer"
 PROXY = "mysite-proxy.service"
+CUTOVER_PLAN = "Plan: a cutover."
 SECRET_NAMES = ["API_KEY", "MONITORING_TOKEN", "RAFTDJANGO_SECRET", "SECRET_KEY"]
 DNS_SETTINGS = f"""
 ASGI_APPLICATION = "mysite.asgi.application"
@@ -53,7 +57,10 @@ class Site(ABC):
         self.version = 1
         self.clients: Clients | None = None
         self.checkout = Checkout(lab.laptop, lab.logs)
+        self._create_project()
 
+    def _create_project(self) -> None:
+        lab = self.lab
         directory = self.checkout.directory
         shutil.copytree(PROJECT, directory, ignore=shutil.ignore_patterns("__pycache__"))
         (directory / "vendor").mkdir()
@@ -98,9 +105,14 @@ class Site(ABC):
         self.version += 1
         checkout.commit(f"Release version {self.version}")
 
-    def deploy(self, *options: str, checkout: Checkout | None = None) -> None:
-        """Deploy, and check that every machine runs the new version when the command exits."""
+    def deploy(self, *options: str, checkout: Checkout | None = None) -> str:
+        """Deploy, check that the deploy has succeeded, and return its output."""
         result = (checkout or self.checkout).deploy(*options)
+        self.assert_deployed(result)
+        return result.output
+
+    def assert_deployed(self, result: Result) -> None:
+        """Check that every machine runs the new version, now that the command has exited."""
         assert result.status == 0, result.output
         for host in self.hosts:
             assert self.get(host, "/about/")["version"] == self.version, host
@@ -160,6 +172,7 @@ class Site(ABC):
     def close(self) -> None:
         if self.clients:
             self.clients.close()
+            (self.lab.logs / "tolerated-failures.log").write_text("\n".join(self.clients.tolerated))
 
 
 class DnsSite(Site):
@@ -169,13 +182,16 @@ class DnsSite(Site):
 
     def __init__(self, lab: Lab) -> None:
         super().__init__(lab)
+        self.publish_records()
+
+    def _create_project(self) -> None:
+        super()._create_project()
         checkout = self.checkout
         checkout.replace("mysite/production.py", f'    balancer=["{network.ADDRESS}"],\n', "")
         checkout.append("mysite/production.py", DNS_SETTINGS)
         checkout.replace("mysite/settings.py", "celery=True", "celery=True, uploads=True")
         checkout.append("requirements.txt", "uvicorn\nwebsockets")
         checkout.commit("Serve HTTPS and WebSockets")
-        self.publish_records()
 
     def publish_records(self) -> None:
         self.lab.name_server.set_records(self.addresses(self.hosts))
@@ -274,6 +290,13 @@ def invocations(host: Host) -> dict[str, str]:
     """Return each service's invocation id, which systemd changes whenever it starts the service."""
     script = "systemctl show --property=InvocationID --value"
     return dict(zip(SERVICES, host.run(f"{script} {' '.join(SERVICES)}").split(), strict=True))
+
+
+@contextmanager
+def nothing_restarts(site: Site) -> Iterator[None]:
+    before = [(current_release(host), invocations(host)) for host in site.hosts]
+    yield
+    assert [(current_release(host), invocations(host)) for host in site.hosts] == before
 
 
 def environment(host: Host) -> dict[str, str]:

@@ -2,11 +2,29 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
 
+from tests.system.hosts.clients import Clients
+from tests.system.hosts.command import Command
 from tests.system.hosts.deployment import Site
+
+
+def describe(command: Command, clients: Clients) -> str:
+    """Return how long a command took, and how long it made visitors wait."""
+    figures = [f"{command.duration_s:.0f} s"]
+    if held := re.search(r"Requests were held for ([\d.]+)", command.output):
+        figures.append(f"requests held for {held[1]} s")
+    durations = [
+        duration
+        for start, duration in clients.durations
+        if 0 <= start - command.started_at <= command.duration_s
+    ]
+    if durations:
+        figures.append(f"slowest request {max(durations):.1f} s")
+    return ", ".join(figures)
 
 
 class SitePlugin:
@@ -21,16 +39,22 @@ class SitePlugin:
     @pytest.fixture
     def site(self, project: Site, record_property) -> Iterator[Site]:
         """Return the installed site. Afterwards, check for failed requests and lost writes."""
+        project.checkout.commands.clear()
         project.install()
         clients = project.clients
         requests = clients.request_count
-        tolerated = clients.tolerated_count
+        tolerated = len(clients.tolerated)
+        maintenance = clients.maintenance_count
         yield project
+        for command in project.checkout.commands:
+            record_property(command.log.stem, describe(command, clients))
         clients.assert_no_failures()
         project.assert_no_write_is_lost()
         record_property("requests", clients.request_count - requests)
-        if clients.tolerated_count > tolerated:
-            record_property("tolerated failures", clients.tolerated_count - tolerated)
+        if len(clients.tolerated) > tolerated:
+            record_property("tolerated failures", len(clients.tolerated) - tolerated)
+        if clients.maintenance_count > maintenance:
+            record_property("maintenance pages", clients.maintenance_count - maintenance)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.section("figures")

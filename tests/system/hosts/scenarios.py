@@ -20,6 +20,14 @@ SCENARIOS = {
     ],
     # The same project behind HAProxy, installed by an earlier release.
     "upgrade": ["data_paths", "takeover", "databases"],
+    # A project in the layout of cookiecutter-django, with a uv.lock and a newer Python.
+    "migrations": [
+        "cutovers",
+        "failed_cutovers",
+        "interrupted_cutovers",
+        "background_work",
+        "daily_work",
+    ],
 }
 BRIEF = "not (prerequisites.py or stopped_raftnode or broken_code or dns_failures.py)"
 """Selects the steps of the `dns` scenario that CI runs."""

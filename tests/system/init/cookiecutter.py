@@ -218,13 +218,17 @@ FILES = {
 }
 
 
-def write_project(root: Path) -> None:
-    """Write the project's files. Afterward, run `uv lock` and `manage.py makemigrations users`."""
+def write_project(root: Path, packages: list[str] | None = None, python: str = ">=3.11") -> None:
+    """Write the project's files. Afterward, run `uv lock` and `manage.py makemigrations users`.
+
+    By default, the project requires the versions of the packages that the tests run with.
+    """
     for name, text in FILES.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(dedent(text).lstrip())
-    dependencies = ["django-environ", *(f"{name}=={version(name)}" for name in PACKAGES)]
+    packages = packages or [f"{name}=={version(name)}" for name in PACKAGES]
+    dependencies = ["django-environ", *packages]
     (root / "pyproject.toml").write_text(
-        '[project]\nname = "shop"\nversion = "0.1.0"\nrequires-python = ">=3.11"\n'
+        f'[project]\nname = "shop"\nversion = "0.1.0"\nrequires-python = "{python}"\n'
         f"dependencies = {dependencies}\n"
     )

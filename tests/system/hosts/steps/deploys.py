@@ -6,7 +6,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.system.hosts.checkout import Checkout
-from tests.system.hosts.deployment import PROXY, Site, current_release, invocations, secrets
+from tests.system.hosts.deployment import (
+    CUTOVER_PLAN,
+    PROXY,
+    Site,
+    current_release,
+    invocations,
+    nothing_restarts,
+    secrets,
+)
 
 
 @contextmanager
@@ -30,10 +38,8 @@ def proxies_are_undisturbed(site: Site) -> Iterator[None]:
 
 
 def test_repeated_deploy_restarts_nothing(site: Site) -> None:
-    before = [(current_release(host), invocations(host)) for host in site.hosts]
-    with proxies_are_undisturbed(site):
+    with proxies_are_undisturbed(site), nothing_restarts(site):
         site.deploy()
-    assert [(current_release(host), invocations(host)) for host in site.hosts] == before
 
 
 def test_migration_and_stylesheet_are_deployed_from_a_second_laptop(site: Site) -> None:
@@ -43,16 +49,17 @@ def test_migration_and_stylesheet_are_deployed_from_a_second_laptop(site: Site) 
     path = f"/notes/{site.clients.acknowledged[0]}/"
     old_stylesheet = site.get(site.hosts[0], path)["stylesheet"]
     checkout = Checkout(site.lab.second_laptop, site.lab.logs)
+    checkout.commands = site.checkout.commands  # Report the figures of this deploy too.
     checkout.laptop.run(f"git clone {site.checkout.directory} mysite")
-    with (checkout.directory / "notes/models.py").open("a") as models:
-        models.write('    color = models.TextField(db_default="yellow")\n')
+    # The column has no default in the database, so the inserts of the old code would fail.
+    checkout.append("notes/models.py", '    color = models.TextField(default="yellow")')
     checkout.run("python manage.py makemigrations notes")
     checkout.replace("notes/static/notes/site.css", "navy", "teal")
     site.commit_new_version(checkout)
     site.checkout.run(f"git pull --ff-only {checkout.directory} main")
 
     with proxies_are_undisturbed(site):
-        site.deploy(checkout=checkout)
+        assert CUTOVER_PLAN in site.deploy(checkout=checkout)
 
     for host in site.hosts:
         note = site.get(host, path)

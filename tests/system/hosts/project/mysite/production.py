@@ -17,6 +17,9 @@ RAFTDJANGO["ALERT_AFTER_S"] = 30
 RAFTDJANGO["DEPLOY"]["DRAIN_S"] = 5
 RAFTDJANGO["DEPLOY"]["READMIT_S"] = 5
 RAFTDJANGO["DEPLOY"]["WORKERS"] = 2
+# Three machines that share a busy processor need more time than real machines.
+RAFTDJANGO["DEPLOY"]["FINISH_S"] = 30
+RAFTDJANGO["DEPLOY"]["HOLD_S"] = 70
 STORAGES["staticfiles"] = {
     "BACKEND": "django.contrib.staticfiles.storage.ManifestStaticFilesStorage"
 }

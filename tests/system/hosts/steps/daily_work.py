@@ -1,0 +1,55 @@
+"""The subcommands of `raftsite`, which a developer runs on the laptop."""
+
+from __future__ import annotations
+
+import stat
+
+from tests.system.hosts.deployment import current_release, environment
+from tests.system.hosts.shop import ShopSite
+from tests.system.hosts.waiting import wait_until
+
+
+def raftsite(site: ShopSite, *arguments: str) -> str:
+    result = site.checkout.raftsite(*arguments)
+    assert result.status == 0, result.output
+    return result.output
+
+
+def test_status_logs_releases_and_a_management_command(site: ShopSite) -> None:
+    assert "Healthy" in raftsite(site, "status")
+    assert current_release(site.hosts[0]).name in raftsite(site, "releases")
+    logs = raftsite(site, "logs", "--service=web", "--lines=1000")
+    for host in site.hosts:
+        assert host.name in logs
+
+    raftsite(site, "manage", "--node=n2", "heartbeat", "it's $HOME")
+
+    assert set(wait_until(lambda: site.heartbeats("it's $HOME", site.version), "the row")) == {"n2"}
+
+
+def test_secrets_are_exported_to_a_private_file(site: ShopSite) -> None:
+    path = site.lab.laptop.home / "secrets.env"
+    secret = environment(site.hosts[0])["RAFTDJANGO_SECRET"]
+
+    assert secret not in raftsite(site, "secrets", str(path))
+
+    assert secret in path.read_text()
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+
+
+def test_backup_is_downloaded_and_imported(site: ShopSite) -> None:
+    directory = site.lab.laptop.home / "backup"
+    # The import discards everything that is written after the backup.
+    with site.clients.not_ordering():
+        site.assert_no_write_is_lost()
+        raftsite(site, "backup", str(directory))
+        site.hosts[0].run("mysite-manage heartbeat discarded")
+
+        raftsite(site, "import", str(directory), "--replace", "--yes")
+
+        site.wait_until_healthy()
+    assert site.heartbeats("discarded", site.version) == {}
+    for host in site.hosts:
+        assert list(host.path("/var/lib/mysite.transfers").glob("*")) == []
+    site.assert_tasks_run()
+    site.hosts[0].run("mysite-manage raftctl verify")

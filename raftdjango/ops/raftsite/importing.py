@@ -14,15 +14,16 @@ from __future__ import annotations
 
 import base64
 import sqlite3
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.conf import backed_up_aliases, replicated_aliases
 from raftdjango.ops.deploy import environment, preflight
 from raftdjango.ops.deploy.console import errors_of, on_each
 from raftdjango.ops.deploy.deployment import deploy
-from raftdjango.ops.deploy.remote import commands, inspection, transfers
+from raftdjango.ops.deploy.remote import commands, inspection, pausing, transfers
 from raftdjango.ops.deploy.remote.releases import parse_json
 from raftdjango.ops.deploy.remote.system import quote_output
 from raftdjango.ops.errors import OperationAborted, UsageError
@@ -53,6 +54,22 @@ print()
 print(json.dumps({"applied": applied, "in_code": list(loader.disk_migrations)}))
 """
 """A script for the installed release, which may have raftdjango 0.5."""
+COPY_TABLES = """
+import contextlib, itertools, sqlite3
+from django.db import connections
+for (alias, path), table in itertools.product({paths!a}.items(), {tables!a}):
+    with contextlib.closing(sqlite3.connect(path)) as backup, connections[alias].cursor() as site:
+        backup.execute("DROP TABLE IF EXISTS " + table)
+        site.execute("SELECT sql FROM sqlite_master WHERE name = %s", [table])
+        if definition := site.fetchone():
+            backup.execute(definition[0])
+            site.execute("SELECT * FROM " + table)
+            for row in site.fetchall():
+                placeholders = ", ".join("?" * len(row))
+                backup.execute("INSERT INTO %s VALUES (%s)" % (table, placeholders), row)
+        backup.commit()
+"""
+"""A script that replaces tables in the uploaded files with the site's own tables."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +98,7 @@ def import_backup(session: Session, request: ImportRequest, dialog: Dialog) -> N
                 "Another deploy has started the site meanwhile, so nothing was imported. Run the "
                 "command again."
             )
-        _restore(session, machines[0], request, files)
+        _restore(session, machines[0], request, _upload_all(machines[0], files))
     try:
         deploy(request.deploy, dialog)
     except OperationAborted as error:
@@ -182,26 +199,41 @@ def _replace_data(
     chosen = session.choose(machines)
     with errors_of(chosen.node):
         _check_migrations(chosen, files)
-    _restore(session, chosen, request, files)
+    directory = _upload_all(chosen, files)
+    with errors_of(chosen.node):
+        _keep_cutover_records(chosen, files, directory)
+    try:
+        paused = on_each(machines, lambda machine: machine.call(pausing.pause_workers))
+        _restore(session, chosen, request, directory)
+    except OperationAborted:
+        with suppress(OperationAborted):  # A disconnected machine resumes its workers by itself.
+            on_each(machines, lambda machine: machine.call(pausing.resume_workers))
+        raise
     # Django caches the ids of content types, which may differ in the imported data.
     try:
-        on_each(machines, lambda machine: machine.call(commands.restart_applications))
+        on_each(machines, lambda item: item.call(pausing.restart_applications, paused[item.node]))
     except OperationAborted as error:
         raise OperationAborted(
-            f"{error}\nThe data has been imported, so don't repeat the import. Reboot the machines "
-            "named above one at a time, because their processes may have cached the previous data."
+            f"{error}\nThe data has been imported, so don't repeat the import. Fix the cause. Then "
+            "reboot the machines named above one at a time, because their processes may have "
+            "cached the previous data."
         ) from None
     session.console.say(f"The site now has the data from {request.directory}.")
 
 
-def _check_migrations(machine: Machine, files: dict[str, Path]) -> None:
-    result = machine.call(commands.manage, ["shell", "--command", LIST_MIGRATIONS])
+def _run_script(machine: Machine, script: str, failure: str) -> str:
+    result = machine.call(commands.manage, ["shell", "--command", script])
     if result["status"]:
         raise OperationAborted(
-            f"The site's migrations could not be listed:\n{quote_output(result['stderr'])}\n"
+            f"{failure}:\n{quote_output(result['stderr'])}\n"
             "Nothing was changed. Fix the cause, and run the command again."
         )
-    site = parse_json(result["stdout"])
+    return result["stdout"]
+
+
+def _check_migrations(machine: Machine, files: dict[str, Path]) -> None:
+    output = _run_script(machine, LIST_MIGRATIONS, "The site's migrations could not be listed")
+    site = parse_json(output)
     in_code = set(map(tuple, site["in_code"]))
     for alias, path in files.items():
         if alias not in site["applied"]:
@@ -230,19 +262,24 @@ def _compare_migrations(
         )
 
 
-def _restore(
-    session: Session, machine: Machine, request: ImportRequest, files: dict[str, Path]
-) -> None:
+def _keep_cutover_records(machine: Machine, files: dict[str, Path], directory: str) -> None:
+    """Give the uploaded files the site's records of cutovers and of retired releases.
+
+    The backup's own records could retire the running release, or reinstate the obsolete release of
+    a skipped machine. Correcting them after the restore would not survive an interruption.
+    """
+    paths = {alias: f"{directory}/{path.name}" for alias, path in files.items()}
+    script = COPY_TABLES.format(paths=paths, tables=[RETIRED_TABLE, CUTOVER_TABLE])
+    _run_script(machine, script, "The backup could not be prepared")
+
+
+def _restore(session: Session, machine: Machine, request: ImportRequest, directory: str) -> None:
     options = [f"--exclude={alias}" for alias in request.excluded_aliases]
     if request.hold_tasks:
         options.append("--hold-tasks")
     if request.assume_yes:
         options.append("--yes")
     with errors_of(machine.node):
-        directory = machine.call(transfers.create)
-        for path in files.values():
-            _upload(machine, path, directory)
-        machine.call(transfers.give_to_site, directory)
         arguments = ["raftctl", "restore", directory, "--all", "--timeout=30", *options]
         status = manage.run_on(session, machine, arguments)
         machine.call(transfers.delete, directory)
@@ -251,6 +288,16 @@ def _restore(
             "The import did not complete, for the reason shown above. To complete it, run the "
             "command again."
         )
+
+
+def _upload_all(machine: Machine, files: dict[str, Path]) -> str:
+    """Upload the files to a temporary directory, and return its path."""
+    with errors_of(machine.node):
+        directory = machine.call(transfers.create)
+        for path in files.values():
+            _upload(machine, path, directory)
+        machine.call(transfers.give_to_site, directory)
+    return directory
 
 
 def _upload(machine: Machine, path: Path, directory: str) -> None:

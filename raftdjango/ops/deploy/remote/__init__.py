@@ -12,6 +12,7 @@ durable.py        writing and deleting files so that the change survives a power
 survey.py         the state of the machine and its network; changes nothing
 inspection.py     the services, releases and logs, for `raftsite`
 commands.py       runs the installed release's management commands, for `raftsite`
+pausing.py        pauses the workers during `raftsite import`, and restarts the site afterward
 transfers.py      temporary directories for the backups that `raftsite` uploads and downloads
 ports.py          whether the ports for visitors are free, and temporary listeners on them
 network.py        where a domain or an address leads

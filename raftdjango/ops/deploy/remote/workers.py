@@ -83,8 +83,8 @@ def _stop_after_exit(site: Site, processes: dict[str, int], deadline: float) -> 
         now = time.monotonic()
         if now > deadline:
             raise StepFailed(
-                f"{_describe_work(processes)} The deploy has waited for {site.stop_timeout_s} "
-                "seconds, and has left that work running. Deploy again when it has finished, or "
+                f"{_describe_work(processes)} This command has waited for {site.stop_timeout_s} "
+                "seconds, and has left that work running. Try again when the work has finished, or "
                 "raise DEPLOY['STOP_TIMEOUT_S']. To abort the work instead, run 'sudo systemctl "
                 f"kill --signal=KILL {' '.join(processes)}' on this machine."
             )

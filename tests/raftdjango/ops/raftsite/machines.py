@@ -31,11 +31,13 @@ subprocess.run = lambda command, user, group, extra_groups, env, **rest: real_ru
 from remote import inspection, probes, survey
 inspection.PAGE_SIZE = 2
 probes.is_serving = lambda site: True
+probes.web_status = lambda site: "ok"
 probes.raftnode_problem = lambda site: system.read_text(root / "states/shop-raftnode.service")
 survey.get_state = lambda site, packages: {"env_file": system.read_text(site.env_file)}
 """
 SYSTEMCTL = """
 [ "$1" = show ] || { echo "$@" >> "$MACHINE/systemctl"; exit; }
+case $4 in MainPID|*Monotonic) echo 0; exit; esac
 cat "$MACHINE/states/$5" 2>/dev/null || echo active
 """
 JOURNALCTL = """

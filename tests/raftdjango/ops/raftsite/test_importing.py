@@ -1,12 +1,17 @@
 import json
+import re
 import sqlite3
 from contextlib import closing
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
+from django.db import connection
 
+from raftdjango.management.cutover import records
+from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.raftsite import importing
 from tests.raftdjango.ops.raftsite.machines import run
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.needs("ssh")
 
@@ -62,8 +67,57 @@ def test_a_started_site_is_replaced_only_on_request(hosts, backup, capfd):
     run("import", backup, "--yes", "--replace")
     assert steps(capfd) == ["restore default.sqlite3 --yes"]
     for host in hosts:
-        restarted = (host.root / "systemctl").read_text()
-        assert restarted == "try-restart shop-web.service shop-celery.service\n"
+        assert actions(host) == ["kill celery", "stop celery", "restart web", "start celery"]
+
+
+def actions(host):
+    text = (host.root / "systemctl").read_text()
+    matches = re.findall(r"^(kill|stop|start|restart) .*shop-(\w+)", text, re.MULTILINE)
+    return [" ".join(match) for match in matches]
+
+
+@pytest.mark.parametrize("error", [OperationAborted, KeyboardInterrupt])
+def test_workers_resume_after_a_failed_restore(hosts, backup, monkeypatch, error):
+    def restore(*arguments):
+        assert actions(hosts[0])[-1] == "stop celery"
+        raise error
+
+    monkeypatch.setattr(importing.manage, "run_on", restore)
+    with pytest.raises((CommandError, SystemExit)):
+        run("import", backup, "--replace", "--skip=n2")
+    wait_until(lambda: actions(hosts[0])[-1] == "start celery", "the worker to resume")
+
+
+def test_stopped_code_is_not_started(hosts, backup, capfd):
+    hosts[0].write("states/shop-celery.service", "inactive")
+    hosts[1].write("var/lib/shop.maintenance", "The migration failed.")
+    run("import", backup, "--yes", "--replace")
+    assert "n2: This machine remains in maintenance" in capfd.readouterr().out
+    assert [actions(host)[2:] for host in hosts] == [["restart web"], []]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_the_site_keeps_its_own_retired_releases(backup, monkeypatch):
+    def run_script(machine, script, failure):
+        if script != importing.LIST_MIGRATIONS:
+            call_command("shell", command=script)
+        return json.dumps({"applied": {"default": MIGRATIONS}, "in_code": MIGRATIONS})
+
+    def restore(session, machine, arguments):
+        with closing(sqlite3.connect(f"{arguments[2]}/default.sqlite3")) as database:
+            restored.extend(database.execute("SELECT id FROM raft_retired_release"))
+
+    restored = []
+    monkeypatch.setattr(importing, "_run_script", run_script)
+    monkeypatch.setattr(importing.manage, "run_on", restore)
+    execute(backup, "CREATE TABLE raft_retired_release AS SELECT 'running' AS id")
+    records.retire(["default"], ["obsolete"], cutover="1")
+    try:
+        run("import", backup, "--replace", "--skip=n2")
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute("DROP TABLE raft_retired_release")
+    assert restored == [("obsolete",)]
 
 
 @pytest.mark.parametrize(

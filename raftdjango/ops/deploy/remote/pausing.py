@@ -1,0 +1,69 @@
+"""Pause the workers while `raftsite import` replaces the data, and restart the site afterward.
+
+A task that continued would apply what it has read from the previous data to the imported rows.
+Nothing here starts a process that the operator or a cutover has stopped.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from typing import TYPE_CHECKING
+
+from . import probes, services, workers
+from .services import StartedUnit
+from .system import progress, run
+
+if TYPE_CHECKING:
+    from .site import Site
+
+RESUME_SCRIPT = 'trap "" HUP TERM; read -r line; systemctl start "$@"'
+
+_resumers: list[subprocess.Popen[bytes]] = []
+
+
+def pause_workers(site: Site) -> list[str]:
+    """Stop the workers until `resume_workers()` or the end of this process. Return their units."""
+    units = _units_to_restart(site, workers.permanent_units(site))
+    if units:
+        progress("Stopping the workers and jobs.")
+        resumer = subprocess.Popen(  # noqa: S603
+            ["/bin/sh", "-c", RESUME_SCRIPT, "sh", *units],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        _resumers.append(resumer)
+    workers.stop(site)
+    return units
+
+
+def resume_workers(site: Site) -> None:
+    """Start the units that `pause_workers()` has stopped."""
+    while _resumers:
+        _resumers.pop().communicate()
+
+
+def restart_applications(site: Site, paused_units: list[str]) -> None:
+    """Restart the web server, resume the workers, and wait until all of them work."""
+    if site.maintenance_file.exists():
+        progress("This machine remains in maintenance. To start the site, run 'raftctl deploy'.")
+    if _units_to_restart(site, [site.web_unit]):
+        progress("Restarting the web server.")
+        run(["systemctl", "restart", site.web_unit])
+        StartedUnit(site.web_unit).wait(site, "The web server", lambda: _web_problem(site))
+    resume_workers(site)
+    workers.wait_until_working(site, [StartedUnit(unit) for unit in paused_units])
+
+
+def _units_to_restart(site: Site, units: list[str]) -> list[str]:
+    if site.maintenance_file.exists():
+        return []
+    # A unit is "activating" between a crash and its automatic restart.
+    states = {"active", "activating"}
+    return [unit for unit in units if services.get_property(unit, "ActiveState") in states]
+
+
+def _web_problem(site: Site) -> str | None:
+    status = probes.web_status(site)
+    return None if status in {"ok", "draining"} else f"{probes.WEB_HEALTH_PATH} reports: {status}"

@@ -31,6 +31,8 @@ class Retry:
         last_run = runs.filter(started_ms__lte=wall_time() * 1000).order_by("pk").last()
         events = read_audit_trail(job_alias)
         starts = [event.time - SAME_RUN_S for event in events if event.kind == DECLINED_EVENT]
+        # No backup could satisfy a time in the future, which a fast clock may have recorded.
+        starts = [start for start in starts if start <= wall_time()]
         if last_run:
             starts.append(last_run.started_ms / 1000)
         self.since = max([wall_time() - MISSED_AFTER_S, *starts])

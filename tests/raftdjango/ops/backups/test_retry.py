@@ -88,6 +88,13 @@ def test_declined_run_is_retried_unless_another_machine_has_made_it(site, monkey
         assert autobackup(site, "--retry") == expected
 
 
+def test_fast_clock_does_not_cause_hourly_backups(site):
+    autobackup(site)
+    event = new_event(retry.DECLINED_EVENT, "n2", "", at=wall_time() + 86400)
+    retry.read_audit_trail("default").insert(0, event)
+    assert autobackup(site, "--retry") == []
+
+
 def test_location_must_accept_a_file(site, monkeypatch):
     def deny(name, file):
         raise OSError("Access denied")

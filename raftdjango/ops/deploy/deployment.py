@@ -227,6 +227,8 @@ class _Deployment:
             machine.node: preflight.read_environment(machine, states[machine.node])
             for machine in machines
         }
+        for variables in installed.values():
+            environment.check_keeps_secrets(variables, self._copied, self._request.copied_variables)
         shared = environment.merge(
             installed, copied=self._copied, removed=self._request.removed_variables
         )

@@ -83,6 +83,22 @@ def read_saved(path: str | None, removed: Collection[str]) -> dict[str, str]:
     return {name: value for name, value in variables.items() if name not in ignored}
 
 
+def check_keeps_secrets(
+    installed: Mapping[str, str], copied: Mapping[str, str], named: Collection[str]
+) -> None:
+    """Reject a change to a generated secret unless `--env` has named it.
+
+    The file for `--env-file` may be outdated, or belong to development or to another site.
+    """
+    for name in GENERATED_VARIABLES:
+        if name in copied and name not in named and installed.get(name) not in {None, copied[name]}:
+            raise OperationAborted(
+                f"--env-file would replace the site's {name}, so the file may be outdated or "
+                "belong to another site. Nothing was changed. To keep the secret, remove it from "
+                f"the file. To change it, export the new value and add: --env {name}"
+            )
+
+
 def format_env_file(variables: Mapping[str, str]) -> str:
     """Return the text of an environment file."""
     lines = [format_assignment(name, value) for name, value in variables.items()]

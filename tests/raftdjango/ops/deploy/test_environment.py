@@ -71,6 +71,20 @@ def test_new_machines_get_the_variables_of_a_saved_file(new_fleet, tmp_path):
     assert "UNUSED=1" not in lines
 
 
+def test_a_file_does_not_replace_the_secrets_of_a_site(new_fleet, tmp_path, monkeypatch):
+    file = tmp_path / "saved.env"
+    file.write_text("SECRET_KEY=production-key\n")
+    fleet = new_fleet(1)
+    for _ in range(2):
+        fleet.deploy(1, env_file=str(file))
+    file.write_text("SECRET_KEY=development-key\n")
+    with pytest.raises(OperationAborted, match="add: --env SECRET_KEY"):
+        fleet.deploy(1, env_file=str(file), allow_downtime=True)
+    monkeypatch.setenv("SECRET_KEY", "rotated-key")
+    fleet.deploy(1, env_file=str(file), allow_downtime=True, copied_variables=["SECRET_KEY"])
+    assert "SECRET_KEY=rotated-key" in fleet.hosts["n1"].site.env_file.read_text()
+
+
 def test_a_variable_that_only_this_computer_has_is_named(new_fleet, monkeypatch):
     fleet = new_fleet(1)
     host = fleet.hosts["n1"]

@@ -11,6 +11,7 @@ from raftdjango.ops.errors import OperationAborted
 
 NAME_PATTERN = re.compile(r"(?!raftdjango-)[a-z0-9][a-z0-9_-]{0,49}")
 SHELL_OPERATOR_PATTERN = re.compile(r"\|\|?|&&?|;|<|[12&]?>>?(&\d|/\S+)?")
+INLINE_SCRIPT_PATTERN = re.compile(r"(\S*/)?(ba|da)?sh( -\w+)* -\w*c\w* ")
 
 
 def is_job(value: object) -> bool:
@@ -49,8 +50,20 @@ def _check_entry(key: str, name: object, command: str) -> None:
         words = []
     if not words:
         raise OperationAborted(f"The command of {setting} is empty or has an unclosed quote.")
-    if operators := list(filter(SHELL_OPERATOR_PATTERN.fullmatch, words)):
+    operators = list(filter(SHELL_OPERATOR_PATTERN.fullmatch, words))
+    if key == "PROCESSES" and (operators or _shell_intercepts_signals(" ".join(words))):
+        raise OperationAborted(
+            f"The command of {setting} needs a shell, which must start the program with 'exec'. "
+            "Otherwise, only the shell would receive SIGTERM, and every deploy would kill the "
+            "program in the middle of its work. Use this form, without a pipeline: "
+            "sh -c 'exec PROGRAM ARGUMENTS'"
+        )
+    if operators:
         raise OperationAborted(
             f"The command of {setting} contains {operators[0]!r}, but no shell interprets it. "
             f"Change the command to: sh -c {shlex.quote(command)}"
         )
+
+
+def _shell_intercepts_signals(command: str) -> bool:
+    return bool(INLINE_SCRIPT_PATTERN.match(command)) and not re.search(r"\b(exec|trap) ", command)

@@ -19,7 +19,7 @@ from django.conf import settings
 from raftdjango.ops.errors import OperationAborted
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
+    from collections.abc import Collection, Iterator, Sequence
 
 MISSING_WORKER = (
     "CELERY_BROKER_URL is set, but no worker would run the tasks, because the project's Celery app "
@@ -32,6 +32,11 @@ MISSING_SCHEDULER = (
     "works with any broker, and add 'raftdjango.celery' and 'django_celery_beat' to "
     "INSTALLED_APPS. If you run 'celery beat' yourself or don't need it, add 'beat' to the list "
     "DEPLOY['EXTERNAL']."
+)
+DUPLICATE_SCHEDULER = (
+    "DEPLOY['PROCESSES'] runs Celery's scheduler, so every machine would send each periodic task. "
+    "Remove the 'beat' command or the worker's --beat option, and set CELERY_BEAT_SCHEDULER to "
+    "'raftdjango.celery.Scheduler', which gets a unit of its own."
 )
 MISSING_CONSUMER = (
     "The task {task} is routed to the queue {queue!r}, which no worker would consume. Add the "
@@ -49,8 +54,11 @@ def sends_tasks() -> bool:
 
 def is_worker_command(command: Sequence[str]) -> bool:
     """Return whether a command's own process is a Celery worker."""
-    is_celery = Path(command[0]).name == "celery" or list(command[1:3]) == ["-m", "celery"]
-    return is_celery and "worker" in command
+    return _is_celery_command(command) and "worker" in command
+
+
+def _is_celery_command(command: Sequence[str]) -> bool:
+    return Path(command[0]).name == "celery" or list(command[1:3]) == ["-m", "celery"]
 
 
 class CeleryApp:
@@ -75,10 +83,12 @@ class CeleryApp:
         return any(base.__module__.startswith("raftdjango.") for base in self._scheduler.__mro__)
 
     def find_problems(
-        self, commands: Iterable[Sequence[str]], external: Collection[str]
+        self, commands: Collection[Sequence[str]], external: Collection[str]
     ) -> Iterator[str]:
-        """Yield a message for each kind of task that the given commands would leave undone."""
+        """Yield a message for each kind of task that the given commands would omit or repeat."""
         self._import_tasks()
+        if any(map(self._runs_scheduler_without_lock, commands)):
+            yield DUPLICATE_SCHEDULER
         if "beat" not in external and self._needs_other_scheduler():
             yield MISSING_SCHEDULER
         if "worker" in external or self._app.conf.task_always_eager:
@@ -103,6 +113,15 @@ class CeleryApp:
         with suppress(Exception):
             self._app.finalize()
 
+    def _runs_scheduler_without_lock(self, command: Sequence[str]) -> bool:
+        beat_words = {"-B", "--beat"} if "worker" in command else {"beat"}
+        if not _is_celery_command(command) or beat_words.isdisjoint(command):
+            return False
+        option = re.search(r" (?:-S ?|--scheduler[ =])(\S+)", " ".join(command))
+        scheduler = option[1] if option else self._scheduler.__module__
+        # Another scheduler may have a lock. "django" is django-celery-beat's alias.
+        return scheduler.partition(".")[0] in {"celery", "django", "django_celery_beat"}
+
     def _needs_other_scheduler(self) -> bool:
         return not self.has_raftdjango_scheduler() and (
             self._scheduler.__module__ != "celery.beat"
@@ -113,7 +132,10 @@ class CeleryApp:
     def _routed_queues(self) -> dict[str, str]:
         """Return the name of one task for each queue that the configuration sends tasks to."""
         calls: list[tuple[str, Any]] = [
-            (name, getattr(task, "queue", None)) for name, task in self._app.tasks.items()
+            (name, getattr(task, "queue", None))
+            for name, task in self._app.tasks.items()
+            # Every app has Celery's built-in tasks, even if it never sends them.
+            if not name.startswith("celery.")
         ]
         for entry in self._app.conf.beat_schedule.values():
             options = entry.get("options") or {}

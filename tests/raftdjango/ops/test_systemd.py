@@ -384,7 +384,7 @@ def test_backup_and_alert_units(write: Write, out: Path, settings: Any) -> None:
 def test_jobs_and_processes_become_units(write: Write, out: Path, settings: Any) -> None:
     settings.TIME_ZONE = "Asia/Tokyo"
     jobs = {"tidy": {"schedule": "30 2 * * *", "command": "manage.py check '100%h'"}}
-    processes = {"mail": "python -m celery worker", "bot": "sh -c 'a | b'"}
+    processes = {"mail": "python -m celery worker", "bot": "sh -c 'exec a > b'"}
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"JOBS": jobs, "PROCESSES": processes}}
     assert "mysite-job-tidy.timer /etc/systemd/system" in write()
     assert f'2 * * *" -v2 -- {sys.executable} manage.py check 100%h\n' in as_systemd_reads(out)
@@ -403,7 +403,9 @@ def test_jobs_and_processes_become_units(write: Write, out: Path, settings: Any)
         ({"JOBS": {"a": {"schedule": "daily", "command": "true"}}}, "invalid schedule"),
         ({"PROCESSES": {"../a": "true"}}, "invalid name"),
         ({"PROCESSES": {"a": "echo 'open"}}, "unclosed quote"),
-        ({"PROCESSES": {"a": "a | b"}}, r"sh -c 'a \| b'"),
+        ({"JOBS": {"a": {"schedule": "* * * * *", "command": "a | b"}}}, r"sh -c 'a \| b'"),
+        ({"PROCESSES": {"a": "a > b"}}, "sh -c 'exec PROGRAM"),
+        ({"PROCESSES": {"a": "/bin/sh -ec 'celery worker -c $N'"}}, "sh -c 'exec PROGRAM"),
         ({"PROCESSES": {"a": "not-installed"}}, "not installed"),
         ({"PROCESSES": {"a": "manage.py typo"}}, "'typo', which does not exist"),
     ],
@@ -442,9 +444,31 @@ def test_tasks_that_no_unit_would_handle_are_reported(
 
     monkeypatch.setattr(celery_needs, "apps", SimpleNamespace(is_installed=lambda name: False))
     assert not find_problems("", {})
+    routes = "{re.compile('(?!celery[.])'): {'queue': 'q'}}"
+    one_queue = f"import re; app.conf.update(task_queues={{'q': {{}}}}, task_routes={routes})"
+    assert not find_problems(one_queue, {})
     (problem,) = find_problems(code, {})
     assert message in problem
     assert not find_problems(code, remedy)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_rejected"),
+    [
+        ("celery -A shop beat", True),
+        ("python -m celery worker -B", True),
+        ("celery beat --scheduler=django_celery_beat.schedulers:DatabaseScheduler", True),
+        ("celery beat -S redbeat.RedBeatScheduler", False),
+        ("celery worker -Q beat", False),
+    ],
+)
+def test_scheduler_without_a_lock_cannot_be_a_process(
+    monkeypatch: Any, command: str, is_rejected: bool
+) -> None:
+    app = import_module("celery").Celery(set_as_current=False, fixups=[])
+    monkeypatch.setattr("celery.app.utils.find_app", lambda name: app)
+    problems = celery_needs.CeleryApp("shop").find_problems([command.split()], ["beat", "worker"])
+    assert list(problems) == ([celery_needs.DUPLICATE_SCHEDULER] if is_rejected else [])
 
 
 def test_missing_worker_is_reported_for_any_broker(

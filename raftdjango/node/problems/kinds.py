@@ -312,6 +312,8 @@ class ProblemKind(Enum):
         next_step="Start a Celery worker for that queue, or cancel the tasks on the admin's page "
         "'Queued tasks'.",
     )
+    FAILED_JOB = Row(Severity.NOTE, text=_DETAIL_ONLY)
+    """Only the alerts report this problem, because it lasts until the job's next scheduled run."""
 
     UNKNOWN = Row(Severity.NOTICE)
     """The fallback for any code that is not defined here, such as a code from a newer release."""

@@ -7,6 +7,6 @@ proxy_watch.py     tracks the state of each machine's proxy
 proxy_probes.py    connects to a proxy and inspects its certificates
 proxy_policy.py    decides which machine reports a change of a proxy
 proxy_messages.py  composes the emails about proxies
-service_watch.py   tracks the problems of the web server and of Celery, and composes their emails
+service_watch.py   tracks the problems of the web server, Celery and jobs, and composes their emails
 mail.py            sends an email without using the database or a task queue
 """

@@ -22,11 +22,11 @@ from raftdjango.ops.alerts.policy import Action, Condition, History, Observation
 from raftdjango.ops.alerts.proxy_messages import compose_proxy_email
 from raftdjango.ops.alerts.proxy_probes import State
 from raftdjango.ops.alerts.proxy_watch import ProxyWatch, find_targets
-from raftdjango.ops.alerts.service_watch import TASK_EVENT, WEB_EVENT, ServiceWatch
+from raftdjango.ops.alerts.service_watch import JOB_EVENT, TASK_EVENT, WEB_EVENT, ServiceWatch
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import read_audit_trail
 from raftdjango.ops.health.overview import Overview, get_overview, run_concurrently
-from raftdjango.ops.health.services import check_tasks, check_web_server
+from raftdjango.ops.health.services import check_job, check_tasks, check_web_server, declared_jobs
 from raftdjango.ops.health.site_view import build_site_view
 from raftdjango.wire.status import Health, MemberState
 
@@ -64,6 +64,7 @@ class Monitor:
         """The newest known event. It is kept in memory too, because the disk may be full."""
         self._web_server = ServiceWatch(WEB_EVENT)
         self._tasks = ServiceWatch(TASK_EVENT)
+        self._jobs = {job: ServiceWatch(JOB_EVENT, job) for job in declared_jobs()}
         self._next_task_check_at = 0.0
         self._proxies: list[ProxyWatch] = []
         try:
@@ -84,7 +85,7 @@ class Monitor:
     def _poll_services(self, site: Site) -> None:
         self._web_server.observe(check_web_server(), time.monotonic())
         events = read_audit_trail(self._alias)
-        for watch in (self._web_server, self._tasks):
+        for watch in (self._web_server, self._tasks, *self._jobs.values()):
             watch.read_reports(events)
             if watch.is_due and (watch.is_urgent or self.schedule.may_act(wall_time())):
                 self._report_service(watch)
@@ -93,8 +94,10 @@ class Monitor:
             self._next_task_check_at = time.monotonic() + TASK_CHECK_INTERVAL_S
             try:
                 self._tasks.observe(check_tasks(site), time.monotonic())
+                for job, watch in self._jobs.items():
+                    watch.observe(check_job(site, job), time.monotonic())
             except Exception as error:  # A service that exits alerts nobody.
-                self._log(f"The task queues could not be checked: {error!r}.")
+                self._log(f"The task queues or the jobs could not be checked: {error!r}.")
 
     def _report_service(self, watch: ServiceWatch) -> None:
         email = watch.compose_email()

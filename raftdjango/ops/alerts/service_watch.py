@@ -1,7 +1,8 @@
-"""Track which problems of the web server and of Celery are due for an email.
+"""Track which problems of the web server, Celery and the jobs are due for an email.
 
-Each machine reports its own web server. All machines see the same queues, so they share one report
-about tasks. Like the reports about proxies, these reports have their own kind of event.
+Each machine reports its own web server. All machines see the same queues and job runs, so they
+share the reports about those. Like the reports about proxies, all of these reports have their own
+kinds of event.
 """
 
 from __future__ import annotations
@@ -24,24 +25,30 @@ if TYPE_CHECKING:
 
 WEB_EVENT = "web-alert"
 TASK_EVENT = "task-alert"
+JOB_EVENT = "job-alert"
 OK = "ok"
 SUBJECTS = {
     ProblemKind.MAINTENANCE.code: "A deploy has left the maintenance page on {node}",
     ProblemKind.CUTOVER.code: "A deploy is still showing the maintenance page on {node}",
     ProblemKind.WEB_SERVER.code: "The web server is not running on {node}",
     ProblemKind.UNTAKEN_TASKS.code: "No worker is taking tasks",
+    ProblemKind.FAILED_JOB.code: "The job {job} has failed",
 }
 RECOVERY_SUBJECTS = {
     WEB_EVENT: "The web server has recovered on {node}",
     TASK_EVENT: "Tasks are no longer waiting for a worker",
+    JOB_EVENT: "The job {job} has succeeded again",
 }
 
 
 class ServiceWatch:
-    """This machine's view of its web server or of the tasks, depending on `event_kind`."""
+    """This machine's view of its web server, the tasks or one job, depending on `event_kind`."""
 
-    def __init__(self, event_kind: str) -> None:
-        self._event_kind = event_kind
+    def __init__(self, event_kind: str, job: str = "") -> None:
+        self._recovery_subject = RECOVERY_SUBJECTS[event_kind]
+        # The audit trail limits the events of each kind, so one job could displace another's.
+        self._event_kind = f"{event_kind}-{job}" if job else event_kind
+        self._job = job
         self._node = get_settings().node_id
         self._problems: list[Problem] = []
         self._since: float | None = None
@@ -85,17 +92,17 @@ class ServiceWatch:
     def read_reports(self, events: Iterable[Event]) -> None:
         """Learn what the administrators were last told."""
         for event in events:
-            is_relevant = event.kind == TASK_EVENT or event.node == self._node
+            is_relevant = event.kind != WEB_EVENT or event.node == self._node
             if event.kind == self._event_kind and is_relevant and event.time > self._report[0]:
                 self._report = (event.time, event.key.partition(".")[2])
                 self._since = None  # Earlier observations must not contradict a newer report.
 
     def compose_email(self) -> Email:
         """Compose the email about the current state."""
-        subject = SUBJECTS.get(self._state, RECOVERY_SUBJECTS[self._event_kind])
+        subject = SUBJECTS.get(self._state, self._recovery_subject)
         paragraphs = list(describe_problems(self._problems)) or ["The problem is resolved."]
         paragraphs.append(f"This is the view from machine {self._node}.")
-        return Email(subject.format(node=self._node), "\n\n".join(paragraphs) + "\n")
+        return Email(subject.format(node=self._node, job=self._job), "\n\n".join(paragraphs) + "\n")
 
     def mark_reported(self, text: str) -> Event:
         """Note that an email was sent, and return the event that records it."""

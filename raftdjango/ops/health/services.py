@@ -1,4 +1,4 @@
-"""Find the problems of the local web server and of Celery, which no raftnode knows of."""
+"""Find the problems of the local web server, Celery and the jobs, which no raftnode knows of."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from django.conf import settings
 from django.db import Error, connections
 
 from raftdjango.conf import SERVICE_VARIABLE, get_settings, is_shard, replicated_aliases
+from raftdjango.locks import lock_database_alias
+from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
+from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS
 from raftdjango.ops.health.queues import format_age
 from raftdjango.ops.health.untaken_tasks import find_untaken_tasks
 from raftdjango.wire.status import Health
@@ -159,3 +162,32 @@ def _describe_queue(queue: Queue) -> Problem:
         f"No worker takes the tasks in the queue {queue.name!r} ({queue.depth} due, longest wait: "
         f"{format_age(queue.age_s)}).",
     )
+
+
+# -- Jobs ------------------------------------------------------------------------------------------
+
+
+def declared_jobs() -> list[str]:
+    """Return the names in `DEPLOY["JOBS"]`. Cron itself reports the failures of other jobs."""
+    deploy = getattr(settings, "RAFTDJANGO", {}).get("DEPLOY") or {}
+    return sorted(deploy.get("JOBS") or ())
+
+
+def check_job(site: Site, job: str) -> Findings:
+    """Return a problem if the last run of a job that has an exit status was unsuccessful."""
+    if not _can_write(site):
+        return None
+    alias = lock_database_alias()
+    with closing(connections[alias]):
+        runs = JobRun.objects.using(alias).filter(job=job, exit_status__isnull=False)
+        run = runs.order_by("pk").last()
+    if run is None or run.exit_status == 0:
+        return []
+    text = f"The job {job!r} exited with status {run.exit_status} on {run.machine}."
+    if run.exit_status == NOT_RUN_EXIT_STATUS:
+        text += " This status usually means that the previous run had not finished."
+    advice = (
+        f"To see the job's output, run 'sudo journalctl -u {_site_name()}-job-{job}' on "
+        f"{run.machine}. The job runs again at its next scheduled time."
+    )
+    return [replace(Problem.create(ProblemKind.FAILED_JOB, text), next_step=advice)]

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.conf import get_settings
+from raftdjango.models import JobRun
 from raftdjango.node.problems import Problem, ProblemKind
 from raftdjango.node.status.audit_trail import files
 from raftdjango.node.status.audit_trail.keeper import AuditTrailKeeper
@@ -163,3 +164,20 @@ def test_machines_share_the_report_about_tasks(site, settings, monkeypatch):
     assert site.run_new_service() == []
     findings = []
     assert site.run_new_service() == ["Tasks are no longer waiting for a worker"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_each_declared_job_is_reported_until_it_succeeds(site, settings, monkeypatch):
+    def emails_after(job, status):
+        JobRun.objects.create(job=job, started_ms=0, machine="n2", exit_status=status)
+        return site.run_new_service()
+
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"JOBS": {"bill": {}, "tidy": {}}}}
+    monkeypatch.setattr(services, "_can_write", lambda site: True)
+    assert emails_after("from-crontab", 1) == []
+    assert emails_after("bill", 3) == ["The job bill has failed"]
+    assert "status 3 on n2" in site.emails[0][1]
+    settings.RAFTDJANGO = settings.RAFTDJANGO | {"NODE_ID": "another"}
+    assert emails_after("bill", None) == []
+    assert emails_after("tidy", 75) == ["The job tidy has failed"]
+    assert emails_after("bill", 0) == ["The job bill has succeeded again"]

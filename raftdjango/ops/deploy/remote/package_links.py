@@ -28,10 +28,18 @@ def link(source: Path, destination: Path, user: str) -> None:
             target = f"{destination}{directory.removeprefix(str(source))}"
             Path(target).mkdir(parents=True, exist_ok=True)
             for name in reusable:
-                os.link(f"{directory}/{name}", f"{target}/{name}", follow_symlinks=False)
+                _link_file(f"{directory}/{name}", f"{target}/{name}")
     for directory, _, _ in os.walk(destination, topdown=False):
         os.chown(directory, account.pw_uid, account.pw_gid)
     os.chown(destination.parent, account.pw_uid, -1)
+
+
+def _link_file(source: str, target: str) -> None:
+    os.link(source, target, follow_symlinks=False)
+    # `collectstatic` skips a file that is older than the copy in a shared STATIC_ROOT or a bucket,
+    # even if their contents differ. A module must keep its time, which its bytecode records.
+    if not target.endswith((".py", ".pyc")):
+        os.utime(target, follow_symlinks=False)
 
 
 def _origin(directory: str, name: str) -> str:

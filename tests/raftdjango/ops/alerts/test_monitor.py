@@ -175,6 +175,7 @@ def test_each_declared_job_is_reported_until_it_succeeds(site, settings, monkeyp
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DEPLOY": {"JOBS": {"bill": {}, "tidy": {}}}}
     monkeypatch.setattr(services, "_can_write", lambda site: True)
     assert emails_after("from-crontab", 1) == []
+    assert emails_after("tidy", None) == []
     assert emails_after("bill", 3) == ["The job bill has failed"]
     assert "status 3 on n2" in site.emails[0][1]
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"NODE_ID": "another"}

@@ -97,20 +97,23 @@ def _decide(job: Job) -> Result:
             result = {"fit": Fit.PREVIOUS, "restore_points": {}}
             records.write_result(job["id"], result)
         elif result["fit"] is None:
-            result["fit"] = _settle(job)
+            result["fit"], result["partial_step"] = _settle(job)
             records.write_result(job["id"], result)
         return result
 
 
 def choose_fit(steps: Sequence[Step], is_done: Callable[[Step], bool]) -> Fit:
     """Return which code fits the databases after an attempt to perform the steps in order."""
-    pending = [step for step in steps if not is_done(step)]
-    if not pending:
+    if all(map(is_done, steps)):
         return Fit.NEW
-    begun = [step for step in steps if is_done(step)]
-    if not pending[0]["is_atomic"]:
-        begun.append(pending[0])
-    return Fit.NEITHER if any(step["hazard"] for step in begun) else Fit.PREVIOUS
+    has_hazard = any(step["hazard"] for step in steps if is_done(step))
+    return Fit.NEITHER if has_hazard or find_partial_step(steps, is_done) else Fit.PREVIOUS
+
+
+def find_partial_step(steps: Sequence[Step], is_done: Callable[[Step], bool]) -> Step | None:
+    """Return the step that has failed, if it may have left harmful changes behind."""
+    failed = next((step for step in steps if not is_done(step)), None)
+    return failed if failed and failed["hazard"] and not failed["is_atomic"] else None
 
 
 def _exclusive() -> AbstractContextManager[object]:
@@ -150,7 +153,7 @@ def _writing_as(release: str) -> Iterator[None]:
         del os.environ[RELEASE_VARIABLE]
 
 
-def _settle(job: Job) -> Fit:
+def _settle(job: Job) -> tuple[Fit, Step | None]:
     aliases = _aliases(job)
     records.retire(aliases, [job["id"]], cutover=job["id"])
     migrated = {step["alias"] for step in job["steps"]}
@@ -165,7 +168,7 @@ def _settle(job: Job) -> Fit:
         records.reinstate(aliases, job["release"])
     elif fit is Fit.PREVIOUS:
         records.undo_retirements(aliases, job["id"])
-    return fit
+    return fit, find_partial_step(job["steps"], is_done)
 
 
 def _applied_migrations(alias: str) -> set[tuple[str, str]]:

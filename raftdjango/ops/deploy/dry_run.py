@@ -71,7 +71,7 @@ class DryRun:
         if is_cutover:
             try:
                 strategy.check_may_reverse(plan, self.request, machine)
-                strategy.check_can_cut_over(self.config, self.request, machines, self.states)
+                strategy.check_can_cut_over(plan, self.config, self.request, machines, self.states)
             except OperationAborted as error:
                 self.console.warn(f"The deploy would stop. {error}")
         return {"migrations": plan.steps, "cutover": is_cutover}

@@ -231,7 +231,7 @@ class Rollout:
         strategy.show(plan, self.console, is_cutover=self._is_cutover)
         if self._is_cutover:
             strategy.check_may_reverse(plan, self.request, machine)
-            strategy.check_can_cut_over(self.config, self.request, self.machines, self.states)
+            strategy.check_can_cut_over(plan, self.config, self.request, self.machines, self.states)
             self._confirm_other_machines(machine)
             self.console.say("Checking that the new code loads.")
             on_each(
@@ -335,6 +335,7 @@ class Rollout:
             removing.sort(key=lambda machine: self.states[machine.node]["is_serving"])
             self._switch(removing, applications_only=True)
         self._switch(self._pending_machines(), applications_only=False)
+        cutover.record_upgrade(self.machines)
 
     def _switch(self, pending: Sequence[Machine], *, applications_only: bool) -> None:
         for position, machine in enumerate(pending):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from raftdjango.ops.deploy.console import errors_of, on_each
@@ -24,10 +25,16 @@ _ROLLING_ADVICE = "If you are sure that the running code works with them, add --
 
 def needs_cutover(plan: Plan, request: DeployRequest, states: Mapping[str, MachineState]) -> bool:
     """Return whether the running code must stop before the databases are migrated."""
-    if _has_backward_steps(plan):
+    # A site that is down has no visitors to protect, so all machines can start at once.
+    if _has_backward_steps(plan) or _is_down(states):
         return True
     has_old_code = any(state["has_web_server"] for state in states.values())
     return has_old_code and not request.rolling and any(step["hazard"] for step in plan.steps)
+
+
+def _is_down(states: Mapping[str, MachineState]) -> bool:
+    is_serving = any(state["is_serving"] for state in states.values())
+    return not is_serving and any(state["is_in_maintenance"] for state in states.values())
 
 
 def show(plan: Plan, console: Console, *, is_cutover: bool) -> None:
@@ -78,6 +85,7 @@ def _reversal_problem(plan: Plan, machine: Machine) -> str | None:
 
 
 def check_can_cut_over(
+    plan: Plan,
     config: Config,
     request: DeployRequest,
     machines: Sequence[Machine],
@@ -85,7 +93,24 @@ def check_can_cut_over(
 ) -> None:
     """Raise `OperationAborted` if a cutover would fail visitors, or leave old code running."""
     _check_can_hold(config, request, [item for item in machines if states[item.node]["is_serving"]])
-    _check_skipped_code_stops(request, machines)
+    if plan.steps:
+        _check_skipped_code_stops(request, machines)
+    if _is_down(states) and not request.keep_migrations:
+        _check_completes_partial_step(plan, machines)
+
+
+def _check_completes_partial_step(plan: Plan, machines: Sequence[Machine]) -> None:
+    identify = itemgetter("alias", "app", "name", "is_backward")
+    planned = set(map(identify, plan.steps))
+    for step in on_each(machines, lambda item: item.call(cutover.get_partial_step)).values():
+        if step and identify(step) not in planned:
+            raise OperationAborted(
+                f"The non-atomic migration {step['app']}.{step['name']} failed, and may have "
+                f"changed some of the data in {step['alias']}. This deploy would neither complete "
+                "nor undo those changes, so the site was not started. Unless they are harmless, "
+                "restore the data with the command that 'raftsite status' shows. Then add "
+                "--keep-migrations."
+            )
 
 
 def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[Machine]) -> None:
@@ -106,15 +131,10 @@ def _check_can_hold(config: Config, request: DeployRequest, machines: Sequence[M
 
 def _check_skipped_code_stops(request: DeployRequest, machines: Sequence[Machine]) -> None:
     """Raise `OperationAborted` if a skipped machine's code may predate `client/retirement.py`."""
-
-    def runs_earlier_version(machine: Machine) -> bool:
-        history = machine.call(releases.history)
-        build = machine.call(releases.find_build, history[0]) if history else None
-        return build is not None and "release" not in build
-
-    if request.skipped_nodes and any(on_each(machines, runs_earlier_version).values()):
+    upgraded = on_each(machines, lambda machine: machine.call(cutover.get_upgraded_nodes))
+    if nodes := sorted(set(request.skipped_nodes).difference(*upgraded.values())):
         raise OperationAborted(
-            "These migrations need a cutover, but a skipped machine with raftdjango 0.5 would keep "
-            "running its old code afterwards. The site was not changed. Repair or replace that "
-            f"machine, and deploy without --skip. {_ROLLING_ADVICE}"
+            f"These migrations need a cutover, but {', '.join(nodes)} may still have raftdjango "
+            "0.5, which would keep running the old code afterwards. The site was not changed. "
+            f"Repair or replace the skipped machines, and deploy without --skip. {_ROLLING_ADVICE}"
         )

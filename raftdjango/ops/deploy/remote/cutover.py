@@ -32,11 +32,15 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    from raftdjango.migration_analysis.reports import Step
+
     from .cutover_command import Job, Result
     from .releases import Release
     from .site import Site
 
 STOP_POLL_INTERVAL_S = 0.1
+PARTIAL_STEP_RECORD = "partial-migration"
+UPGRADED_NODES_RECORD = "upgraded-nodes"
 RECOVERY_ADVICE = (
     "On your computer, fix the cause and run 'raftctl deploy' again. To return to the previous "
     "release instead, run 'raftsite rollback'."
@@ -65,6 +69,19 @@ def can_hold(site: Site) -> bool:
     """Return whether a proxy is running that can hold this machine's visitors."""
     config = read_text(site.proxy_file) or ""
     return site.holding_file.name in config and services.is_active(site.proxy_unit)
+
+
+def get_upgraded_nodes(site: Site) -> list[str]:
+    """Return the nodes whose code is known to stop when it is retired, unlike release 0.5."""
+    return (read_text(site.records / UPGRADED_NODES_RECORD) or "").split()
+
+
+def add_upgraded_nodes(site: Site, nodes: list[str]) -> None:
+    """Record that a deploy has switched the given nodes."""
+    known = set(get_upgraded_nodes(site))
+    if not known.issuperset(nodes):
+        text = "\n".join(sorted(known.union(nodes)))
+        durable.write_text(site.records / UPGRADED_NODES_RECORD, text, mode=0o600)
 
 
 def begin(site: Site, job: Job) -> None:
@@ -124,6 +141,12 @@ def is_unfinished(site: Site) -> bool:
     return _record_path(site).exists()
 
 
+def get_partial_step(site: Site) -> Step | None:
+    """Return the migration that the last cutover may have left partly applied."""
+    text = read_text(site.records / PARTIAL_STEP_RECORD)
+    return json.loads(text) if text else None
+
+
 def resume(site: Site, result: Result | None) -> Fit | None:
     """Serve visitors with the code that fits, and return which code that is.
 
@@ -134,6 +157,9 @@ def resume(site: Site, result: Result | None) -> Fit | None:
     if record is None:
         return None
     result = result or record["result"] or _find_result(site, record)
+    if result["fit"] != Fit.PREVIOUS:
+        partial_step = json.dumps(result.get("partial_step"))
+        durable.write_text(site.records / PARTIAL_STEP_RECORD, partial_step, mode=0o600)
     record["result"] = result
     _save(site, record)
     try:
@@ -189,8 +215,7 @@ def _describe_failure(site: Site, record: Record, result: Result, error: Excepti
         f"The cutover to release {record['job']['release']} failed. {error}",
         f"Visitors get the maintenance page, unless another machine works. {RECOVERY_ADVICE}",
     ]
-    is_atomic = all(step["is_atomic"] for step in record["job"]["steps"])
-    if result["fit"] == Fit.NEITHER and not is_atomic:
+    if result.get("partial_step"):
         lines.append(NON_ATOMIC_ADVICE)
     lines += describe_restore_points(site, result)
     if record["earlier_problem"]:

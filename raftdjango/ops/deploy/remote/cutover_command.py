@@ -6,7 +6,7 @@ import json
 import re
 import tempfile
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 
 from . import releases, services
 from .system import StepFailed, progress, quote_output, try_run
@@ -55,6 +55,8 @@ class Result(TypedDict):
     fit: Fit | None
     """None while the cutover may still migrate."""
     restore_points: dict[str, RestorePoint]
+    partial_step: NotRequired[Step | None]
+    """A non-atomic step that may have committed some of its changes."""
 
 
 def check_code_loads(site: Site, release_id: str) -> None:

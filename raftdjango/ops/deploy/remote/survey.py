@@ -39,6 +39,7 @@ class MachineState(TypedDict):
     """The port of each server in the proxy's installed configuration."""
     is_raftnode_running: bool
     is_serving: bool
+    is_in_maintenance: bool
     release: str | None
     """The release that the machine runs, or None if any part of it is not in service."""
 
@@ -61,6 +62,7 @@ def get_state(site: Site, packages: list[str]) -> MachineState:
         "proxy_ports": probes.proxy_ports(site),
         "is_raftnode_running": is_raftnode_running(site),
         "is_serving": probes.is_serving(site),
+        "is_in_maintenance": site.maintenance_file.exists(),
         "release": activation.active_release(site),
     }
 

@@ -3,7 +3,7 @@
 A project's `schema` is the number of its migrations, and its code works only with that schema.
 """
 
-from raftdjango.management.cutover.migrating import choose_fit
+from raftdjango.management.cutover.migrating import choose_fit, find_partial_step
 from raftdjango.ops.deploy.migration_plan import Plan
 from raftdjango.ops.deploy.remote.system import StepFailed
 
@@ -89,4 +89,8 @@ class Schema:
                 project = self.fleet.projects[job["release"]]
                 self.fleet.migrated |= {(name, project["version"]) for name in job["aliases"]}
         point = {"node": None, "source": f"--as-of={7 + list(self._results).index(job['id'])}"}
-        return {"fit": self._results[job["id"]], "restore_points": {"default": point}}
+        return {
+            "fit": self._results[job["id"]],
+            "restore_points": {"default": point},
+            "partial_step": find_partial_step(job["steps"], self._is_done),
+        }

@@ -120,7 +120,7 @@ def test_maintenance_lasts_until_some_code_works(fleet, fault, recovery):
         fleet.assert_deployed(1)
 
 
-def test_the_advice_warns_about_a_partly_applied_migration(fleet):
+def test_old_code_does_not_start_unasked_on_a_partly_applied_migration(fleet):
     fleet.schema.is_atomic = False
     fleet.schema.failing_migration = 1
     with pytest.raises(OperationAborted, match="a rollback would not undo it"):
@@ -128,7 +128,30 @@ def test_the_advice_warns_about_a_partly_applied_migration(fleet):
     # The second attempt's own restore point already contains a part of the migration.
     with pytest.raises(OperationAborted, match=r"(?s)--as-of=8.*An earlier cutover.*--as-of=7"):
         fleet.deploy(2, schema=1)
+    with pytest.raises(OperationAborted, match=r"migration shop\.1 failed.*--keep-migrations"):
+        fleet.deploy(2, release="previous", reverse_migrations=True)
     assert states(fleet) == {"maintenance"}
+    fleet.deploy(2, release="previous", keep_migrations=True)
+    fleet.assert_deployed(1)
+
+
+def test_a_failing_worker_does_not_prolong_maintenance(fleet):
+    with pytest.raises(OperationAborted, match="maintenance page"):
+        fleet.deploy(2, schema=1, page=500)
+    with pytest.raises(OperationAborted, match="new release is serving visitors on n1, n2, n3"):
+        fleet.deploy(3, schema=1, crashes=CELERY)
+
+
+def test_a_cutover_cannot_skip_a_machine_that_missed_the_upgrade(new_fleet):
+    fleet = new_fleet(5)
+    fleet.deploy(1)
+    for host in fleet.hosts.values():
+        (host.site.records / "upgraded-nodes").unlink()
+    fleet.deploy(2, skipped_nodes=["n5"])
+    with pytest.raises(OperationAborted, match="n5 may still have raftdjango"):
+        fleet.deploy(3, schema=1, skipped_nodes=["n5"])
+    fleet.deploy(3, schema=1)
+    fleet.assert_deployed(3)
 
 
 def test_a_rollback_works_if_only_one_machine_is_in_maintenance(fleet):

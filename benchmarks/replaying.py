@@ -27,7 +27,7 @@ from raftdjango.entries import (
     WriteSet,
     row_digest,
 )
-from raftdjango.ops.restore.restore_points import now_ms
+from raftdjango.ops.timelines.restore_points import now_ms
 from tests.raftdjango.applier.replica import sql
 from tests.support.archive.writing import ArchivedDatabase
 from tests.support.harness import Cluster

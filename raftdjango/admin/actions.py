@@ -12,13 +12,14 @@ from raftdjango.entries import MEMBERS_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.node.problems import Severity
 from raftdjango.node.status.summary import join_names
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import status_timeout_s
 from raftdjango.ops.health.site_view import describe_scope
 from raftdjango.ops.health.status import Unreachable
 from raftdjango.ops.subcommands import OPERATIONS, SUBCOMMANDS, check_node_can_run
 from raftdjango.ops.subcommands.members import MemberChange, Transfer
-from raftdjango.ops.subcommands.operation import AdminResult, Dialog
+from raftdjango.ops.subcommands.operation import AdminResult
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

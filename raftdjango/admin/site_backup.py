@@ -11,8 +11,8 @@ from zipfile import ZipFile
 
 from raftdjango.conf import backed_up_aliases, extra_aliases
 from raftdjango.ops.backups.backup import backup_order
+from raftdjango.ops.backups.paths import database_backup_path
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore.source import database_backup_path
 from raftdjango.ops.subcommands.backups import STALE_SUFFIX, Backup, is_too_large_to_download
 from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.wire.advice import gettext

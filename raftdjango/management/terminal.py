@@ -9,8 +9,8 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.operation import Dialog
 
 if TYPE_CHECKING:
     from django.core.management.base import BaseCommand

@@ -5,9 +5,11 @@ implement the operations and are grouped by subject:
 
     adoption/        adopt
     alerts/          alerts
-    backups/         backup, autobackup, and the replay of the archive
+    autobackup/      autobackup
+    backups/         backup, the checks of backup files, and the replay of the archive
     conversion/      python -m raftdjango convert
     cron/            raftonce
+    deploy/          deploy
     health/          status, and the data on the admin page
     history/         history
     missing_rows/    restore --missing-rows
@@ -15,15 +17,17 @@ implement the operations and are grouped by subject:
     proxy/           the configuration of Caddy, which `raftctl systemd` writes
     raftsite/        raftsite
     repair/          verify, resync, reject, vacuum and recover
-    restore/         restore, and the choice of a timeline for --as-of
+    restore/         restore
     systemd/         systemd
     text/            parsing and formatting of times and values
+    timelines/       the choice of a timeline and a log entry for --as-of
     certificates.py  raftcerts
     clone.py         clone
     maintenance.py   the nightly Celery tasks
     media.py         raftfiles
 
 `site_databases.py` tells them which databases hold the cache and the uploaded files.
+`docs/internals/architecture.md` lists the layers of this package.
 
 These modules run in the command's own process, not in the raftnode. They print nothing, and report
 failures by raising `OperationAborted` with a message for the operator.

@@ -53,6 +53,7 @@ from raftdjango.node.link.remote import Caller
 from raftdjango.node.problems import sentence
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.adoption.in_place import make_cluster_database
+from raftdjango.ops.backups.shard_files import check_has_shards, check_source_shard
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.history.terms import TASK_TABLES
 from raftdjango.ops.repair.recover import (
@@ -61,7 +62,6 @@ from raftdjango.ops.repair.recover import (
     apply_whole_log,
     start_new_cluster,
 )
-from raftdjango.ops.restore.shard_files import check_has_shards, check_source_shard
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.sql.schema import has_table
 from raftdjango.wire.advice import MANAGE

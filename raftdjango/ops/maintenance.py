@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raftdjango.conf import get_settings, replicated_aliases
 from raftdjango.data_dir.replica_marker import is_replica
-from raftdjango.ops.backups.daily import back_up_site, backups_of_other_series, local_series
+from raftdjango.ops.autobackup.daily import back_up_site, backups_of_other_series, local_series
 from raftdjango.ops.repair.verify import begin_verify, compare_members
 from raftdjango.ops.restore import rehearsal
 

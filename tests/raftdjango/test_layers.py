@@ -49,10 +49,21 @@ NODE_LAYERS = [
     "wakeups",
     "duration_average errors limits problems resources tasks",
 ]
+OPS_LAYERS = [
+    "raftsite",
+    "maintenance subcommands",
+    "alerts autobackup systemd",
+    "proxy restore",
+    "clone deploy missing_rows",
+    "adoption history",
+    "backups repair timelines",
+    "certificates conversion health media packages text",
+    "cron dialog errors local_node parallel site_databases",
+]
 layered = pytest.mark.parametrize(
     ("package", "layers"),
-    [("raftdjango", LAYERS), ("raftdjango.node", NODE_LAYERS)],
-    ids=["all", "node"],
+    [("raftdjango", LAYERS), ("raftdjango.node", NODE_LAYERS), ("raftdjango.ops", OPS_LAYERS)],
+    ids=["all", "node", "ops"],
 )
 CYCLE_MAX = 3
 REMOTE = "raftdjango.ops.deploy.remote"

@@ -27,6 +27,7 @@ from raftdjango.fileio.durable import IncrementalFlusher
 from raftdjango.fileio.progress import split_copy_and_check_progress
 from raftdjango.fileio.space import describe_shortage
 from raftdjango.node.database.uploads import describe_restore_shortage
+from raftdjango.ops.backups.database_mark import check_source_database, unmark
 from raftdjango.ops.backups.file_kinds import check_file_type, unpack
 from raftdjango.ops.backups.plain_sqlite import (
     CorruptCopy,
@@ -34,7 +35,6 @@ from raftdjango.ops.backups.plain_sqlite import (
     rewrite_triggers,
 )
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore.database_mark import check_source_database, unmark
 from raftdjango.sql.integrity import describe_corruption, index_named_in, may_be_corruption
 from raftdjango.sql.quoting import quote
 from raftdjango.sql.schema import objects

@@ -1,1 +1,1 @@
-"""Writes backups, stores them, and rebuilds a database from the archive."""
+"""Writes, stores, checks and compares backups, and rebuilds a database from the archive."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.applier import open_for_editing
 from raftdjango.backends.sqlite3.capture.project_triggers import restore_original_trigger
-from raftdjango.ops.restore.database_mark import mark
+from raftdjango.ops.backups.database_mark import mark
 from raftdjango.sql.computed_indexes import reindex
 from raftdjango.sql.estimates import ProgressEstimator
 from raftdjango.sql.integrity import find_corruption

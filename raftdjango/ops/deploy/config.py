@@ -36,6 +36,7 @@ from raftdjango.shards.databases import KEYS_ALIAS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
 BASE_PACKAGES = ("ca-certificates", "python3-venv", "tzdata")
 PROXY_PACKAGES = ("caddy",)
 LETS_ENCRYPT_URL = "https://acme-v02.api.letsencrypt.org/directory"

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from raftdjango.ops.deploy.machine import Machine
-    from raftdjango.ops.subcommands.operation import Dialog
+    from raftdjango.ops.dialog import Dialog
 
 R = TypeVar("R")
 

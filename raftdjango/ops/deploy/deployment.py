@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.deploy.machine import Machine
     from raftdjango.ops.deploy.remote.releases import Release
     from raftdjango.ops.deploy.remote.survey import MachineState
-    from raftdjango.ops.subcommands.operation import Dialog
+    from raftdjango.ops.dialog import Dialog
 
 
 __all__ = ["DeployRequest", "deploy"]

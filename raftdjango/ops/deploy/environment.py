@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.conf import ENVIRONMENT_VARIABLE
 
 from raftdjango.conf import NODE_ID_VARIABLE, SERVICE_VARIABLE
+from raftdjango.ops.deploy.config import SECRET_VARIABLE
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.systemd.project import SECRET_VARIABLE
-from raftdjango.ops.systemd.quoting import format_assignment
+from raftdjango.ops.text.systemd_quoting import format_assignment
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

@@ -23,10 +23,10 @@ from raftdjango.entries import (
 )
 from raftdjango.entries.packed import has_operation
 from raftdjango.fileio import unsynced
+from raftdjango.ops.backups.comparison import table_changes
 from raftdjango.ops.backups.replay import Replay, ReplayFailed, batches, replay_to
 from raftdjango.ops.history.counting import Counts, RowCounter, TableCount, count_from_growth
 from raftdjango.ops.history.terms import BOOKKEEPING_TABLES
-from raftdjango.ops.restore.preview import table_changes
 from raftdjango.sql.schema import fold_case, foreign_keys, names
 from raftdjango.system_tables.schema import MEMBER
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Command
     from raftdjango.entries.feed import FeedEntry
     from raftdjango.fileio.progress import ProgressCallback
-    from raftdjango.ops.restore.preview import TableChange
+    from raftdjango.ops.backups.comparison import TableChange
 
     DecodedEntry = tuple[FeedEntry, Command | None]
 

@@ -8,10 +8,10 @@ from django.utils.translation import gettext
 
 from raftdjango.archive.time_index import TimeIndex
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore.local_cluster import is_archive_behind
-from raftdjango.ops.restore.resolver import Scope, TimelineResolver
-from raftdjango.ops.restore.restore_points import local_clock, other_timelines
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
+from raftdjango.ops.timelines.local_cluster import is_archive_behind
+from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
+from raftdjango.ops.timelines.restore_points import local_clock, other_timelines
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

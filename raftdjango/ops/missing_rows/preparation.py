@@ -11,13 +11,13 @@ from django.utils.translation import gettext
 from raftdjango.applier import copy_database, open_for_editing, open_snapshot
 from raftdjango.backends.sqlite3.replication import replication_of
 from raftdjango.ops.adoption.adopt import copy_file
+from raftdjango.ops.backups.database_mark import check_source_database
+from raftdjango.ops.backups.shard_files import check_source_shard
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.files import file_notes
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
 from raftdjango.ops.missing_rows.plan import Plan
-from raftdjango.ops.restore.database_mark import check_source_database
-from raftdjango.ops.restore.shard_files import check_source_shard
 from raftdjango.sql.schema import database_path
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from raftdjango.ops.deploy.remote.releases import parse_json
 from raftdjango.ops.deploy.remote.system import quote_output
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.subcommands.formatting import format_size
-from raftdjango.ops.systemd.quoting import format_assignment
+from raftdjango.ops.text.systemd_quoting import format_assignment
 
 if TYPE_CHECKING:
     from raftdjango.ops.deploy.machine import Machine

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 from raftdjango.client.retirement import CUTOVER_TABLE, RETIRED_TABLE
 from raftdjango.conf import backed_up_aliases, replicated_aliases
+from raftdjango.ops.backups.paths import database_backup_path
 from raftdjango.ops.deploy import environment, preflight
 from raftdjango.ops.deploy.console import errors_of, on_each
 from raftdjango.ops.deploy.deployment import deploy
@@ -28,7 +29,6 @@ from raftdjango.ops.deploy.remote.releases import parse_json
 from raftdjango.ops.deploy.remote.system import quote_output
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.raftsite import manage
-from raftdjango.ops.restore.source import database_backup_path
 from raftdjango.ops.site_databases import excludable_aliases
 from raftdjango.ops.subcommands.formatting import format_size
 
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
     from raftdjango.ops.deploy.deployment import DeployRequest
     from raftdjango.ops.deploy.machine import Machine
+    from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.raftsite.session import Session
-    from raftdjango.ops.subcommands.operation import Dialog
 
 LIST_MIGRATIONS = """
 import json

@@ -16,8 +16,8 @@ from raftdjango.ops.deploy.remote import inspection
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.parallel import start_threads
 from raftdjango.ops.raftsite.session import NO_MACHINE
-from raftdjango.ops.restore.restore_points import now_ms
 from raftdjango.ops.text.times import local_time, parse_time
+from raftdjango.ops.timelines.restore_points import now_ms
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -9,19 +9,11 @@ order, and asks for confirmation between the second and the third:
 
 The stages print nothing. They report their progress to a listener, which `listener.py` defines.
 
-These modules provide the data (`backup --as-of`, `clone` and `history` use them too):
-
-    source.py           provides one SQLite file per database: local, downloaded or replayed
-    resolver.py         decides which timeline of the archive to read
-    sites.py            groups the archive's timelines into sites
-    local_cluster.py    finds the timeline that this machine's cluster writes
-    restore_points.py   resolves `--as-of` to a log entry in the chosen timelines
-    nightly_files.py    selects one of the nightly backups
+`source.py` provides one SQLite file per database: local, downloaded, or replayed up to the entry
+that `ops/timelines/` chooses. The `backup --as-of` and `clone` subcommands use it too.
 
 These modules check and preview the restore during planning:
 
-    database_mark.py    rejects the backup of another database
-    shard_files.py      keeps shard keys consistent with the shards
     empty_machine.py    decides whether this machine may start a new cluster
     preview.py          counts the rows that would change
     tasks.py            determines the effect on Celery tasks

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
     from raftdjango.ops.missing_rows.writing import WriteResult
     from raftdjango.ops.restore.preview import DatabasePreview
-    from raftdjango.ops.restore.restore_points import RestorePoint
     from raftdjango.ops.restore.undo import ArchiveUndo
+    from raftdjango.ops.timelines.restore_points import RestorePoint
 
 
 class SourceListener(Protocol):

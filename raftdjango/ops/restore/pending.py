@@ -30,12 +30,12 @@ from raftdjango.node.database.uploads import finalize_upload
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.link.remote import Caller
 from raftdjango.ops.adoption.adopt import prepare_file
+from raftdjango.ops.backups.shard_files import check_shard_keys_preserved, check_source_shard
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.health.status import get_status, wait_for_leader, wait_until_open
 from raftdjango.ops.local_node import node_client
 from raftdjango.ops.parallel import map_in_threads
-from raftdjango.ops.restore.shard_files import check_shard_keys_preserved, check_source_shard
 from raftdjango.ops.restore.undo import BackgroundIntegrityCheck
 from raftdjango.shards.databases import KEYS_ALIAS
 from raftdjango.wire.advice import gettext

@@ -26,6 +26,11 @@ from raftdjango.conf import database_path, get_settings, replicated_aliases
 from raftdjango.entries import RESTORE_FORMAT_VERSION
 from raftdjango.exceptions import ReplicationError
 from raftdjango.ops import clone
+from raftdjango.ops.backups.paths import scratch_directory
+from raftdjango.ops.backups.shard_files import (
+    check_shard_keys_preserved,
+    cluster_has_all_shard_keys,
+)
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable, get_status, wait_for_leader
 from raftdjango.ops.missing_rows.files import find_file_storage_aliases
@@ -39,13 +44,9 @@ from raftdjango.ops.restore.preview import (
     preview,
     translate_read_errors,
 )
-from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
-from raftdjango.ops.restore.shard_files import (
-    check_shard_keys_preserved,
-    cluster_has_all_shard_keys,
-)
-from raftdjango.ops.restore.source import SourceReader, scratch_directory
+from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.restore.tasks import prepare_tasks
+from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.adoption.adopt import prepare_file
 from raftdjango.ops.backups.replay import Replay, back_up_as_of, describe_skipped_files, replay_to
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore.local_cluster import own_timeline, wait_for_archive
+from raftdjango.ops.timelines.local_cluster import own_timeline, wait_for_archive
 from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:

@@ -5,18 +5,18 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.conf import group_of
+from raftdjango.ops.backups.nightly_files import newest_file
+from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
 from raftdjango.ops.backups.replay import back_up_as_of, describe_skipped_files
 from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import restore_points
-from raftdjango.ops.restore.nightly_files import newest_file
-from raftdjango.ops.restore.resolver import Scope, TimelineResolver
 from raftdjango.ops.site_databases import excludable_aliases
+from raftdjango.ops.timelines import restore_points
+from raftdjango.ops.timelines.resolver import Scope, TimelineResolver
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -137,15 +137,3 @@ class SourceReader:
         if self._source.storage is not None or os.path.exists(file):  # noqa: PTH110
             return file
         return newest_file(directory, group_of(alias)) or file
-
-
-def database_backup_path(directory: Path, alias: str) -> Path:
-    """Return the path at which `backup --all` saves a database."""
-    return directory / f"{alias}.sqlite3"
-
-
-@contextmanager
-def scratch_directory() -> Iterator[Path]:
-    """Yield a private temporary directory."""
-    with TemporaryDirectory(prefix="raftctl-") as directory:
-        yield Path(directory)

@@ -27,7 +27,7 @@ from raftdjango.ops.backups.backup import write_backup
 from raftdjango.ops.backups.plain_sqlite import CorruptCopy
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.parallel import start_threads
-from raftdjango.ops.restore.local_cluster import (
+from raftdjango.ops.timelines.local_cluster import (
     check_entries_are_own,
     own_timeline,
     wait_for_archive,

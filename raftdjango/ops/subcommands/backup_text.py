@@ -15,14 +15,14 @@ if TYPE_CHECKING:
     from collections import Counter
     from collections.abc import Mapping, Sequence
 
+    from raftdjango.ops.backups.comparison import TableChange
     from raftdjango.ops.history.counting import TableCount
     from raftdjango.ops.history.reading import Change
     from raftdjango.ops.history.summary import Summary
     from raftdjango.ops.history.window import Window
     from raftdjango.ops.missing_rows.plan import Plan
-    from raftdjango.ops.restore.preview import TableChange
-    from raftdjango.ops.restore.restore_points import RestorePoint
     from raftdjango.ops.restore.tasks import RestoredTasks
+    from raftdjango.ops.timelines.restore_points import RestorePoint
 
 TASK_NAMES_SHOWN_MAX = 10
 

@@ -21,6 +21,7 @@ from raftdjango.fileio.locations import SAFE_LOCATION_ADVICE, get_storage, unsaf
 from raftdjango.fileio.output import command_output
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up, backup_order
+from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
 from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.backups.storage import (
     NameAlreadyExists,
@@ -39,9 +40,7 @@ from raftdjango.ops.history.summary import summarize
 from raftdjango.ops.history.window import find_window
 from raftdjango.ops.missing_rows.plan import table_name
 from raftdjango.ops.restore.request import Source
-from raftdjango.ops.restore.resolver import Scope
-from raftdjango.ops.restore.restore_points import parse_target
-from raftdjango.ops.restore.source import SourceReader, database_backup_path, scratch_directory
+from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.site_databases import excludable_aliases, omits_uploads
 from raftdjango.ops.subcommands import backup_text
 from raftdjango.ops.subcommands.formatting import format_size, shell_quote
@@ -57,6 +56,8 @@ from raftdjango.ops.subcommands.operation import (
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.text.escaping import escape_unprintable
 from raftdjango.ops.text.times import local_time, parse_index
+from raftdjango.ops.timelines.resolver import Scope
+from raftdjango.ops.timelines.restore_points import parse_target
 from raftdjango.sql.schema import fold_case
 from raftdjango.wire.advice import gettext
 
@@ -64,10 +65,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from raftdjango.fileio.locations import StorageLocation
+    from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.health.overview import Overview
     from raftdjango.ops.history.summary import Summary
     from raftdjango.ops.history.window import Window
-    from raftdjango.ops.subcommands.operation import Dialog, Offer
+    from raftdjango.ops.subcommands.operation import Offer
 
 STANDARD_OUTPUT = "-"
 STALE_SUFFIX = "-possibly-stale"

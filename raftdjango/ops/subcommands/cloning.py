@@ -13,7 +13,6 @@ from raftdjango.ops.backups.storage import find_storage
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.health.audit_trail import record_event
 from raftdjango.ops.repair.recover import node_stopped
-from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.subcommands.backups import (
     ARCHIVE,
@@ -26,6 +25,7 @@ from raftdjango.ops.subcommands.backups import (
 from raftdjango.ops.subcommands.operation import YES, Argument
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.text.times import parse_index
+from raftdjango.ops.timelines.resolver import Scope
 from raftdjango.wire.advice import MANAGE, START_RAFTNODE
 
 if TYPE_CHECKING:

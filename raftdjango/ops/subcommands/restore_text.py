@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from raftdjango.fileio.progress import ProgressCallback
+    from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.errors import OperationAborted
     from raftdjango.ops.missing_rows.plan import Plan as RowPlan
     from raftdjango.ops.missing_rows.writing import WriteResult
     from raftdjango.ops.restore.plan import Plan
     from raftdjango.ops.restore.preview import DatabasePreview
-    from raftdjango.ops.restore.restore_points import RestorePoint
     from raftdjango.ops.restore.undo import ArchiveUndo
-    from raftdjango.ops.subcommands.operation import Dialog
+    from raftdjango.ops.timelines.restore_points import RestorePoint
 
 
 class SourcePrinter:

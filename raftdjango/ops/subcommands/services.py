@@ -16,8 +16,7 @@ from raftdjango.locks import lock, lock_database_alias
 from raftdjango.node.status.audit_trail.files import wall_time
 from raftdjango.ops.alerts.mail import admin_addresses, send_to_admins
 from raftdjango.ops.alerts.monitor import Monitor
-from raftdjango.ops.backups.backup import backup_order, check_not_diverged
-from raftdjango.ops.backups.daily import (
+from raftdjango.ops.autobackup.daily import (
     back_up_site,
     backups_of_other_series,
     check_accepts_file,
@@ -25,7 +24,8 @@ from raftdjango.ops.backups.daily import (
     local_series,
     open_destination,
 )
-from raftdjango.ops.backups.retry import ASKED_BY, BACKUP_JOB, DECLINED_EVENT, Retry
+from raftdjango.ops.autobackup.retry import ASKED_BY, BACKUP_JOB, DECLINED_EVENT, Retry
+from raftdjango.ops.backups.backup import backup_order, check_not_diverged
 from raftdjango.ops.cron.jobs import Job, JobNotRun, lock_name
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_event

@@ -8,5 +8,4 @@ files.py              renders the main units and the environment files, and writ
 proxy_units.py        renders the files of the proxy and of the web server's socket
 backup_and_alerts.py  renders the units for backups and alerts
 job_units.py          renders the timers and services of jobs
-quoting.py            quotes paths, commands and values according to systemd's rules
 """

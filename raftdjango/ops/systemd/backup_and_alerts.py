@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftdjango.ops.deploy.remote.site import ownership_line
-from raftdjango.ops.systemd.quoting import escape_line_value, format_command_line, quote_word
+from raftdjango.ops.text.systemd_quoting import escape_line_value, format_command_line, quote_word
 
 if TYPE_CHECKING:
     from raftdjango.ops.systemd.project import Project

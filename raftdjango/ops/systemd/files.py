@@ -17,7 +17,7 @@ from raftdjango.ops.systemd.backup_and_alerts import (
 )
 from raftdjango.ops.systemd.celery_needs import is_worker_command
 from raftdjango.ops.systemd.job_units import render_job_units, search_path_directive
-from raftdjango.ops.systemd.quoting import (
+from raftdjango.ops.text.systemd_quoting import (
     escape_line_value,
     format_assignment,
     format_command_line,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from django.utils import timezone
 
 from raftdjango.ops.cron.jobs import NOT_RUN_EXIT_STATUS
-from raftdjango.ops.systemd.quoting import format_command_line, quote_word
+from raftdjango.ops.text.systemd_quoting import format_command_line, quote_word
 
 if TYPE_CHECKING:
     from raftdjango.ops.systemd.project import Project

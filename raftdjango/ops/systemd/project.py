@@ -23,7 +23,7 @@ from raftdjango.fileio.locations import DirectoryLocation, LocationError, open_l
 from raftdjango.fileio.permissions import current_user_name
 from raftdjango.fileio.unix import IS_UNIX
 from raftdjango.ops.cron.schedule import Schedule
-from raftdjango.ops.deploy.config import Config, read_deploy_setting
+from raftdjango.ops.deploy.config import SECRET_VARIABLE, Config, read_deploy_setting
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.proxy.options import Proxy, is_proxy_configured, read_proxy
 from raftdjango.ops.systemd.celery_app import find_celery_app
@@ -39,7 +39,6 @@ from raftdjango.wire.advice import MANAGE
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-SECRET_VARIABLE = "RAFTDJANGO_SECRET"  # noqa: S105
 REQUEST_ALLOWANCE_S = 5
 """Time allowed for a request's own work, in addition to the time that it waits for the cluster."""
 DEFAULT_PORT = 8000

@@ -1,1 +1,1 @@
-"""Parses the times that operators enter, and escapes values for display in a terminal."""
+"""Parses the times that operators enter, and escapes values for terminals and for systemd."""

@@ -15,19 +15,20 @@ from raftdjango.fileio.progress import no_progress
 from raftdjango.node.archiving import other_timelines
 from raftdjango.node.archiving.other_timelines import OtherTimelines
 from raftdjango.ops.adoption.adopt import prepare_file
+from raftdjango.ops.backups import database_mark
+from raftdjango.ops.backups.database_mark import check_source_database
+from raftdjango.ops.backups.nightly_files import newest_file
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import database_mark, local_cluster
-from raftdjango.ops.restore.database_mark import check_source_database
-from raftdjango.ops.restore.nightly_files import newest_file
 from raftdjango.ops.restore.request import Source
-from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
-from raftdjango.ops.subcommands.operation import Dialog
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
+from raftdjango.ops.timelines import local_cluster
+from raftdjango.ops.timelines.resolver import Scope
 from raftdjango.system_tables.cache import SCHEMA
 from raftdjango.system_tables.transient import existing_transient_tables
 from tests.raftdjango.ops.archives import at
-from tests.raftdjango.ops.restore.test_sites import ALIASES, restored, site  # noqa: F401
+from tests.raftdjango.ops.timelines.test_sites import ALIASES, restored, site  # noqa: F401
 from tests.support.archive.writing import ArchivedDatabase
 
 # ruff: noqa: F811 - the fixture

@@ -11,7 +11,7 @@ import pytest
 from raftdjango.celery import tasks
 from raftdjango.celery.maintenance import maintenance
 from raftdjango.celery.tasks import back_up
-from raftdjango.ops.backups import daily
+from raftdjango.ops.autobackup import daily
 from raftdjango.ops.errors import OperationAborted
 
 

@@ -193,7 +193,14 @@ PRIMITIVES = {
     "concurrent.futures.ThreadPoolExecutor",
     "functools.cached_property",  # In Python 3.11, all instances share a lock. Use Django's.
 }
-NEVER_FORKED = ("node/", "ops/deploy/", "ops/restore/", "applier/checkpoints.py", "applier/gate.py")
+NEVER_FORKED = (
+    "node/",
+    "ops/deploy/",
+    "ops/restore/",
+    "ops/timelines/",
+    "applier/checkpoints.py",
+    "applier/gate.py",
+)
 """Code that only runs in raftnodes and operators' commands, which don't fork without `exec`."""
 EXPLAINED = {
     "Each web worker creates these after it is forked, and views cannot reach them.": {

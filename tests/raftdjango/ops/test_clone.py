@@ -17,9 +17,9 @@ from raftdjango.node.database.quarantine import is_lost
 from raftdjango.node.errors import StartupError
 from raftdjango.ops import clone
 from raftdjango.ops.adoption import adopt
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted, UsageError
 from raftdjango.ops.subcommands.cloning import Clone
-from raftdjango.ops.subcommands.operation import Dialog
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP, make_table, write
 from tests.support.node.notes import log_folder

@@ -9,11 +9,11 @@ from unittest import mock
 import pytest
 
 from raftdjango.conf import database_path
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.restore import preview
 from raftdjango.ops.subcommands import backups
-from raftdjango.ops.subcommands.operation import Dialog
 from raftdjango.ops.subcommands.restoring import Restore
 from tests.raftdjango.admin.test_cluster_page import status
 from tests.raftdjango.management.commands.test_raftctl import raftctl

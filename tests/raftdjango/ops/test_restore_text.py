@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import mock
 
-from raftdjango.ops.subcommands.operation import Dialog
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.subcommands.restore_text import RestorePrinter
 
 

@@ -21,7 +21,8 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.ops.deploy.remote.site import ownership_line
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.systemd import celery_needs, project, quoting
+from raftdjango.ops.systemd import celery_needs, project
+from raftdjango.ops.text import systemd_quoting
 
 ODD = """a b%h $HOME ${HOME} "c" 'd' \\n `e` ; é#"""
 NODES = {"a": "http://10.0.0.1:7001", "b": "http://10.0.0.2:7001", "c": "http://10.0.0.3:7001"}
@@ -345,12 +346,12 @@ def test_node_id_containing_a_path_is_rejected(write: Write, out: Path, settings
 @pytest.mark.parametrize(
     ("quote", "arguments"),
     [
-        (quoting.escape_line_value, ["/srv/a "]),
-        (quoting.escape_line_value, ["/srv/a\\"]),
-        (quoting.format_command_line, [["/srv/it's/python"]]),
-        (quoting.format_command_line, [["/srv/${a}/python"]]),
-        (quoting.format_assignment, ["A-B", ""]),
-        (quoting.format_assignment, ["A", "\udcff"]),
+        (systemd_quoting.escape_line_value, ["/srv/a "]),
+        (systemd_quoting.escape_line_value, ["/srv/a\\"]),
+        (systemd_quoting.format_command_line, [["/srv/it's/python"]]),
+        (systemd_quoting.format_command_line, [["/srv/${a}/python"]]),
+        (systemd_quoting.format_assignment, ["A-B", ""]),
+        (systemd_quoting.format_assignment, ["A", "\udcff"]),
     ],
 )
 def test_quoting_rejects_values_that_systemd_cannot_read(quote: Any, arguments: list[Any]) -> None:

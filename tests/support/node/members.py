@@ -7,8 +7,8 @@ from unittest import mock
 
 from raftdjango.entries import ApplyResultKind, ChangeMember, MemberRole, TransferLeadership
 from raftdjango.node.link.remote import Caller
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.subcommands import SUBCOMMANDS, members
-from raftdjango.ops.subcommands.operation import Dialog
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, make_table, member
 from tests.support.simulated_nodes.cluster import Cluster
 from tests.support.simulated_nodes.commands import run_command

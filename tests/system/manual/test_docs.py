@@ -17,8 +17,8 @@ from raftdjango import conf, exceptions
 from raftdjango.api.urls import urlpatterns
 from raftdjango.management.commands import raftctl
 from raftdjango.node.problems import ProblemKind, manual_entry
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.subcommands import SUBCOMMANDS
-from raftdjango.ops.subcommands.operation import Dialog
 from tests import ROOT
 
 DOCS = ROOT / "docs"

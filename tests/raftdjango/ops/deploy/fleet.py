@@ -49,8 +49,8 @@ from raftdjango.ops.deploy.remote import (
     workers,
 )
 from raftdjango.ops.deploy.remote.site import Site
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.operation import Dialog
 from tests.raftdjango.ops.deploy.proxy_model import PROXY, SOCKET, Caddy, Network
 from tests.raftdjango.ops.deploy.schema_model import Schema
 

@@ -3,8 +3,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftdjango.ops.deploy.console import Console, on_each
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.operation import Dialog
 
 
 @pytest.mark.parametrize("secret", ["hunter2", "first line\nsecond line", "back\\slash"])

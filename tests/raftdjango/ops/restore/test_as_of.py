@@ -15,8 +15,9 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
 from raftdjango.fileio.progress import no_progress
-from raftdjango.ops.restore import local_cluster, restore_points, undo
+from raftdjango.ops.restore import undo
 from raftdjango.ops.subcommands import backups
+from raftdjango.ops.timelines import local_cluster, restore_points
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of
 

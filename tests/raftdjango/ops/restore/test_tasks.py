@@ -11,10 +11,10 @@ from django.db import connection
 from django.utils import timezone
 
 from raftdjango.celery.models import Message, Notice, QueuedTask, WorkerLease
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import UsageError
 from raftdjango.ops.restore.tasks import HELD_REASON, RestoredTasks, prepare_tasks
 from raftdjango.ops.subcommands.backup_text import format_tasks
-from raftdjango.ops.subcommands.operation import Dialog
 from raftdjango.ops.subcommands.restoring import Adopt, Restore
 from tests.raftdjango.ops.databases import rows, stock_database
 

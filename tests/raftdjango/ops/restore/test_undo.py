@@ -13,11 +13,11 @@ import pytest
 
 from raftdjango.fileio.progress import no_progress
 from raftdjango.node.limits import LOG_RETAINED_BYTES_MAX
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import plan, undo
 from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.subcommands import restoring
-from raftdjango.ops.subcommands.operation import Dialog
 from raftdjango.sql.integrity import find_corruption
 from tests.raftdjango.ops.archives import Shop, contents_of
 from tests.raftdjango.ops.restore.test_as_of import create_undo_point, on_a_node, shop  # noqa: F401

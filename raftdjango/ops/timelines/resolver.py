@@ -108,8 +108,8 @@ from raftdjango.archive import ArchiveError
 from raftdjango.archive.reader import TimelineSelector, describe_timelines, has_writes, is_blank
 from raftdjango.conf import backed_up_aliases
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import local_cluster
-from raftdjango.ops.restore.sites import Site, SiteCatalog
+from raftdjango.ops.timelines import local_cluster
+from raftdjango.ops.timelines.sites import Site, SiteCatalog
 from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.models import JobRun
 from raftdjango.node.status.audit_trail.files import new_event, wall_time
-from raftdjango.ops.backups import daily, retry
+from raftdjango.ops.autobackup import daily, retry
 from raftdjango.ops.subcommands import services
 from raftdjango.shards.databases import KEYS_ALIAS
 

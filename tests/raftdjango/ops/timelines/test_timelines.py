@@ -15,9 +15,9 @@ from django.core.management import CommandError
 from raftdjango.data_dir.cluster_id import recovered_id
 from raftdjango.entries import Barrier, MigrationLock, WriteSet
 from raftdjango.node.archiving.other_timelines import ACTIVITY_WINDOW_MS, OtherTimelines
-from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.subcommands.backup_text import format_preview
+from raftdjango.ops.timelines import local_cluster
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at
 from tests.raftdjango.ops.restore.test_as_of import history, on_a_node, raftctl, shop, use_database  # noqa: F401

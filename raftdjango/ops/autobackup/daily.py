@@ -4,7 +4,7 @@ In a directory, a backup is named `GROUP-RUN.sqlite3`, and `restore DIRECTORY --
 newest backup of each database. In a remote storage, it is named `RUN/ALIAS.sqlite3`, so that
 `restore RUN --all --storage ALIAS` restores one day's backups.
 
-`RUN` is `TIME-SERIES`, where the series contains the cluster id (see `nightly_files.py`). Retention
+`RUN` is `TIME-SERIES`, where the series has the cluster id (`backups/nightly_files.py`). Retention
 deletes only backups of the same series, so a staging site that shares the location cannot delete
 production's backups. A recovered site also has a new cluster id, so its earlier backups remain
 until the operator deletes them, as do backups that have no series.
@@ -36,6 +36,15 @@ from raftdjango.fileio.durable import replacing
 from raftdjango.fileio.locations import DirectoryLocation, LocationError, is_alias, open_location
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up, backup_order
+from raftdjango.ops.backups.nightly_files import (
+    files_by_series,
+    format_run_name,
+    format_series,
+    migration_times,
+    series_of_run,
+    was_created_after,
+)
+from raftdjango.ops.backups.paths import database_backup_path, scratch_directory
 from raftdjango.ops.backups.staleness import catch_up_for_backup
 from raftdjango.ops.backups.storage import (
     check_private_path,
@@ -46,23 +55,14 @@ from raftdjango.ops.backups.storage import (
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.audit_trail import record_backup
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.restore.nightly_files import (
-    files_by_series,
-    format_run_name,
-    format_series,
-    migration_times,
-    series_of_run,
-    was_created_after,
-)
 from raftdjango.ops.restore.pending import begin_restore
-from raftdjango.ops.restore.source import database_backup_path, scratch_directory
 from raftdjango.sql.integrity import may_be_corruption
 from raftdjango.wire.advice import MANAGE
 
 if TYPE_CHECKING:
     from raftdjango.fileio.locations import StorageLocation
-    from raftdjango.ops.backups.retry import Retry
-    from raftdjango.ops.restore.nightly_files import Writer
+    from raftdjango.ops.autobackup.retry import Retry
+    from raftdjango.ops.backups.nightly_files import Writer
 
 logger = logging.getLogger("raftdjango")
 

@@ -10,11 +10,11 @@ import pytest
 from raftdjango.checks.storages import BACKEND
 from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.adoption.adopt import prepare_file
+from raftdjango.ops.backups import database_mark
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import database_mark
 from tests.raftdjango.ops.databases import cluster_database, rows
-from tests.raftdjango.ops.restore.test_sites import ALIASES
+from tests.raftdjango.ops.timelines.test_sites import ALIASES
 
 
 @pytest.mark.django_db(databases=ALIASES)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from raftdjango.applier import open_database
 from raftdjango.backends.sqlite3.shard_limits import auto_increment_range
 from raftdjango.conf import database_path
+from raftdjango.ops.backups.comparison import table_changes
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore.preview import table_changes
 from raftdjango.shards.databases import KEYS_ALIAS, KEYS_TABLE, all_shards
 from raftdjango.sql.schema import has_table
 from raftdjango.wire.advice import gettext

@@ -10,14 +10,14 @@ from raftdjango.archive import PointInTimeUnreachable
 from raftdjango.archive.reader import describe_timelines
 from raftdjango.archive.time_index import LocalClock
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import local_cluster
 from raftdjango.ops.text.times import format_time, parse_index, parse_time
+from raftdjango.ops.timelines import local_cluster
 from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
     from raftdjango.archive import Archive, PointInTime, Timeline
     from raftdjango.archive.reader import TimelineSelector
-    from raftdjango.ops.restore.resolver import TimelineResolver
+    from raftdjango.ops.timelines.resolver import TimelineResolver
 
 LATEST = "latest"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftdjango.ops.restore.preview import TableChange, table_changes
+from raftdjango.ops.backups.comparison import TableChange, table_changes
 from tests.raftdjango.ops.databases import cluster_database, stock_database
 
 

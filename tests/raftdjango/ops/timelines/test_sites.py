@@ -15,15 +15,16 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.checks.storages import BACKEND
 from raftdjango.entries import MigrationLock, Restore, WriteSet
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import local_cluster, plan, sites
+from raftdjango.ops.restore import plan
 from raftdjango.ops.restore.request import Source
-from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.subcommands import backups, restoring
-from raftdjango.ops.subcommands.operation import Dialog
 from raftdjango.ops.subcommands.restore_text import SourcePrinter
 from raftdjango.ops.subcommands.restoring import Restore as RestoreVerb
+from raftdjango.ops.timelines import local_cluster, sites
+from raftdjango.ops.timelines.resolver import Scope
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import at
 from tests.raftdjango.ops.databases import rows, stock_database

@@ -11,9 +11,9 @@ import pytest
 
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.request import Source
-from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
-from tests.raftdjango.ops.restore.test_sites import ALIASES
+from raftdjango.ops.timelines.resolver import Scope
+from tests.raftdjango.ops.timelines.test_sites import ALIASES
 
 
 def file_taken(directory, alias):

@@ -11,9 +11,9 @@ import pytest
 from raftdjango.archive import ArchiveError
 from raftdjango.entries import Barrier
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import local_cluster, resolver
-from raftdjango.ops.restore.resolver import Scope, scope_for_one_database
-from tests.raftdjango.ops.restore.test_sites import ALIASES, restored, site  # noqa: F401
+from raftdjango.ops.timelines import local_cluster, resolver
+from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database
+from tests.raftdjango.ops.timelines.test_sites import ALIASES, restored, site  # noqa: F401
 
 # ruff: noqa: F811 - the fixture
 

@@ -13,8 +13,8 @@ from django.core.management import CommandError
 from raftdjango.archive import ArchiveError, retention
 from raftdjango.archive.reader import TimelineSelector
 from raftdjango.entries import Barrier
-from raftdjango.ops.restore import local_cluster, restore_points
 from raftdjango.ops.text.times import format_time
+from raftdjango.ops.timelines import local_cluster, restore_points
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of
 from tests.raftdjango.ops.restore.test_as_of import raftctl, shop  # noqa: F401

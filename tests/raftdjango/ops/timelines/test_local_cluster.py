@@ -10,7 +10,7 @@ import pytest
 from raftdjango.archive.writing import write_segment
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.restore import local_cluster
+from raftdjango.ops.timelines import local_cluster
 from tests.raftdjango.ops.restore.test_as_of import shop  # noqa: F401
 
 # ruff: noqa: F811 - the fixture

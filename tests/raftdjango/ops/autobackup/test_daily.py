@@ -18,15 +18,15 @@ from django.core.management import CommandError, call_command
 
 from raftdjango.checks import check_backups
 from raftdjango.fileio.locations import StorageLocation
-from raftdjango.ops.backups import daily
+from raftdjango.ops.autobackup import daily
+from raftdjango.ops.backups.nightly_files import newest_file
+from raftdjango.ops.dialog import Dialog
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import Unreachable
-from raftdjango.ops.restore.nightly_files import newest_file
 from raftdjango.ops.restore.request import Source
-from raftdjango.ops.restore.resolver import Scope
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.subcommands import services
-from raftdjango.ops.subcommands.operation import Dialog
+from raftdjango.ops.timelines.resolver import Scope
 
 SERIES = "task-0123abcd"
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from raftdjango.archive import Timeline, open_archive
 from raftdjango.archive.reader import has_data, has_writes, is_blank, main_group
 from raftdjango.conf import backed_up_aliases, group_of
-from raftdjango.ops.restore import local_cluster
+from raftdjango.ops.timelines import local_cluster
 from raftdjango.shards.databases import KEYS_ALIAS
 
 if TYPE_CHECKING:

@@ -1,0 +1,1 @@
+"""`raftctl autobackup`: writes the daily backups, and checks that they can be restored."""

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.ops.health.site_view import Site
+    from raftdjango.ops.health.site_view import SiteView
     from raftdjango.ops.subcommands.operation import Offer
 
 SINGLE_DATABASE_SUBCOMMANDS = {"backup", "reject"}
@@ -63,7 +63,7 @@ def available_offers(overview: Overview) -> list[Offer]:
     return [offer for operation in OPERATIONS for offer in operation.offers(overview)]
 
 
-def site_actions(site: Site) -> list[Action]:
+def site_actions(site: SiteView) -> list[Action]:
     """Return the available actions for a site and its machines, in display order."""
     actions_by_key: dict[tuple[str, str], Action] = {}
     for overview in site.databases:
@@ -83,7 +83,7 @@ def site_actions(site: Site) -> list[Action]:
     return sorted(actions, key=lambda action: action.offer.button.position)
 
 
-def _actions_for_several_databases(actions: list[Action], site: Site) -> list[Action]:
+def _actions_for_several_databases(actions: list[Action], site: SiteView) -> list[Action]:
     available = []
     for action in actions:
         if site_backup.applies_to(action.offer.subcommand, action.aliases):
@@ -95,7 +95,7 @@ def _actions_for_several_databases(actions: list[Action], site: Site) -> list[Ac
     return available
 
 
-def _can_span_databases(action: Action, site: Site) -> bool:
+def _can_span_databases(action: Action, site: SiteView) -> bool:
     """Return whether an action may be offered as a single button for several databases."""
     offer = action.offer
     if offer.subcommand in SINGLE_DATABASE_SUBCOMMANDS:
@@ -108,7 +108,7 @@ def _can_span_databases(action: Action, site: Site) -> bool:
     return all(_accepts_member_change(overview, action) for overview in site.databases)
 
 
-def _has_data_at_risk(node: str, site: Site) -> bool:
+def _has_data_at_risk(node: str, site: SiteView) -> bool:
     return any(
         problem.machine == node and problem.severity is Severity.DATA_AT_RISK
         for problem in site.problems

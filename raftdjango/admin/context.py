@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from raftdjango.admin.actions import Action
     from raftdjango.node.problems import Problem
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.ops.health.site_view import Machine, Site
+    from raftdjango.ops.health.site_view import Machine, SiteView
     from raftdjango.wire.status import EventStatus
 
     Query = tuple[Callable[[str], Any], str]
@@ -91,7 +91,7 @@ def _query_raftnodes(aliases: Sequence[str]) -> tuple[list[Overview], dict[str, 
 
 
 def _site_context(
-    site: Site, members: list[dict[str, Any]], actions: Sequence[Action]
+    site: SiteView, members: list[dict[str, Any]], actions: Sequence[Action]
 ) -> dict[str, Any]:
     return {
         "cluster": site,
@@ -138,7 +138,7 @@ def _database_context(
     }
 
 
-def _database_table_context(site: Site, now: datetime) -> dict[str, Any]:
+def _database_table_context(site: SiteView, now: datetime) -> dict[str, Any]:
     return {
         "databases": [_database_row(overview, now) for overview in site.databases],
         "has_archive": any(overview.status.get("archive") for overview in site.databases),
@@ -191,7 +191,7 @@ def _member_context(machine: Machine, actions: Sequence[Action], now: datetime) 
     }
 
 
-def _replicas_context(site: Site) -> dict[str, Any] | None:
+def _replicas_context(site: SiteView) -> dict[str, Any] | None:
     """Return the replica tree as nested lists, or None if the site has no replicas."""
     overview = site.replica_tree_database
     if overview is None:

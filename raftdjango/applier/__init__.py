@@ -28,15 +28,15 @@ from raftdjango.applier.database import (
 )
 from raftdjango.applier.engine import Applier
 from raftdjango.applier.errors import Locked, OutOfOrder
-from raftdjango.applier.gate import Gate, Halted
+from raftdjango.applier.gate import ApplyGate, Halted
 from raftdjango.applier.log_entries import Applied, LogEntry
 from raftdjango.system_tables.errors import EnvironmentFault
 
 __all__ = [
     "Applied",
     "Applier",
+    "ApplyGate",
     "EnvironmentFault",
-    "Gate",
     "Halted",
     "Locked",
     "LogEntry",

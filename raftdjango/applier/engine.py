@@ -29,7 +29,7 @@ from raftdjango.applier.errors import (
     is_io_error,
 )
 from raftdjango.applier.file_check import DatabaseFileCheck
-from raftdjango.applier.gate import Gate
+from raftdjango.applier.gate import ApplyGate
 from raftdjango.applier.small_batches import has_large_row, small_batch
 from raftdjango.applier.sqlite_lock import SqliteWriteLock
 from raftdjango.applier.state_machine import StateMachine
@@ -92,7 +92,7 @@ class Applier:
         self._file_check = DatabaseFileCheck(connection)
         self._lock = SqliteWriteLock(self._cursor, timeout_s=lock_timeout_s)
         self._checkpoints = Checkpoints(connection)
-        self.gate = Gate()
+        self.gate = ApplyGate()
         """Determines which entries are rejected and which must wait for the members' decision."""
         self._state = AppliedState()
         self._foreign_keys_on: bool | None = None

@@ -24,7 +24,7 @@ class Halted(EnvironmentFault):
     """The applier has reached an entry that this node has promised not to apply."""
 
 
-class Gate:
+class ApplyGate:
     """A barrier that the applier checks before each entry and COMMIT. Any thread may close it."""
 
     def __init__(

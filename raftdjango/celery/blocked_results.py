@@ -31,7 +31,7 @@ from raftdjango.conf import replicated_aliases
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from raftdjango.backends.sqlite3.history import History
+    from raftdjango.backends.sqlite3.history import StatementHistory
     from raftdjango.backends.sqlite3.transaction import Transaction
 
 ADVICE = (
@@ -48,7 +48,7 @@ SNAPSHOT_MESSAGE = (
     "does not see results that workers store while it is running. " + ADVICE
 )
 
-_uncommitted_ids: WeakKeyDictionary[History, set[str]] = WeakKeyDictionary()
+_uncommitted_ids: WeakKeyDictionary[StatementHistory, set[str]] = WeakKeyDictionary()
 """The IDs of the tasks that each transaction has sent. Every transaction has a new history."""
 
 

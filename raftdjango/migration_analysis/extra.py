@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.db import connections
 
-from raftdjango.migration_analysis.history import History, key_of, load_files
+from raftdjango.migration_analysis.history import MigrationHistory, key_of, load_files
 from raftdjango.migration_analysis.reports import (
     MigrationProblem,
     abbreviate,
@@ -97,11 +97,13 @@ def _empty_report() -> ExtraReport:
     }
 
 
-def _history_for(files: MigrationLoader, rows: frozenset[Key], extra: frozenset[Key]) -> History:
+def _history_for(
+    files: MigrationLoader, rows: frozenset[Key], extra: frozenset[Key]
+) -> MigrationHistory:
     """Return a graph in which no squashed migration is only partly applied or only partly extra."""
-    current = History(files, rows)
+    current = MigrationHistory(files, rows)
     # Django uses the replaced migrations if it finds some of their rows, but not all.
-    return History(files, rows - extra.difference(current.graph.nodes))
+    return MigrationHistory(files, rows - extra.difference(current.graph.nodes))
 
 
 class _Comparison:
@@ -188,7 +190,7 @@ class _Database:
 
     def _check_history(self, keys: list[Key]) -> None:
         history = self._history
-        History(history.files, self._comparison.rows).check(self._alias)
+        MigrationHistory(history.files, self._comparison.rows).check(self._alias)
         if needed := set(keys) - self._comparison.extra:
             raise MigrationProblem(
                 f"The reversal would include {format_keys(needed)}, which the code still has."

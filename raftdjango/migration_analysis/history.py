@@ -49,7 +49,7 @@ def read_catalog(files: MigrationLoader | None = None) -> Catalog:
     }
 
 
-class History(MigrationLoader):
+class MigrationHistory(MigrationLoader):
     """The graph that `migrate` would build if `django_migrations` had the given rows."""
 
     graph: Any

@@ -12,7 +12,7 @@ from django.apps import apps
 
 from raftdjango.migration_analysis.databases import catch_up, migrated_aliases, read_states
 from raftdjango.migration_analysis.gaps import ModelCheck
-from raftdjango.migration_analysis.history import History, key_of, load_files, read_catalog
+from raftdjango.migration_analysis.history import MigrationHistory, key_of, load_files, read_catalog
 from raftdjango.migration_analysis.reports import to_set
 from raftdjango.migration_analysis.schema import managed_tables, tables_of
 from raftdjango.migration_analysis.steps import Effects, new_step
@@ -59,7 +59,7 @@ class Pending:
     """The unapplied migrations of the databases that have the given rows."""
 
     def __init__(self, files: MigrationLoader, rows: Iterable[Key]) -> None:
-        self._history = History(files, rows)
+        self._history = MigrationHistory(files, rows)
         applied = self._history.applied_migrations
         self.migrations = [item for item in self._history.in_order if key_of(item) not in applied]
 

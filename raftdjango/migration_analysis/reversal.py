@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftdjango.migration_analysis.history import History, key_of
+from raftdjango.migration_analysis.history import MigrationHistory, key_of
 from raftdjango.migration_analysis.reports import MigrationProblem, format_keys
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def find_commands(
-    history: History, rows: set[Key], keys: list[Key], alias: str
+    history: MigrationHistory, rows: set[Key], keys: list[Key], alias: str
 ) -> tuple[list[list[str]], list[Key]]:
     """Return the commands, and the order in which they reverse the migrations.
 
@@ -42,7 +42,7 @@ def find_commands(
     return commands, order
 
 
-def _targets(history: History, remaining: list[Key], app: str) -> list[str | None]:
+def _targets(history: MigrationHistory, remaining: list[Key], app: str) -> list[str | None]:
     files = {name: item for (label, name), item in history.disk_migrations.items() if label == app}
     parents = set().union(*map(history.parents, remaining))
     names = [name for name in sorted(files) if (app, name) in parents or files[name].replaces]
@@ -55,10 +55,10 @@ def _is_unambiguous(name: str, names: list[str]) -> bool:
 
 
 def _simulate(
-    history: History, rows: set[Key], remaining: list[Key], target: tuple[str, str | None]
+    history: MigrationHistory, rows: set[Key], remaining: list[Key], target: tuple[str, str | None]
 ) -> list[Key]:
     """Return the migrations that a command reverses, or an empty list if it is unsuitable."""
-    current = History(history.files, rows)
+    current = MigrationHistory(history.files, rows)
     if target[1] is not None and target not in current.applied_migrations:
         return []
     keys = [key_of(migration) for migration, _ in current.plan([target])]

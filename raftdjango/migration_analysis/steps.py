@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.migration_analysis.history import History
+    from raftdjango.migration_analysis.history import MigrationHistory
     from raftdjango.migration_analysis.reports import Step, Tables
 
 
@@ -166,7 +166,7 @@ def only_changes_models(migration: Migration) -> bool:
     return all(type(operation).__module__ in builtin_modules for operation in migration.operations)
 
 
-def new_step(history: History, migration: Migration, alias: str) -> Step:
+def new_step(history: MigrationHistory, migration: Migration, alias: str) -> Step:
     """Return a forward step that has no hazard and drops nothing."""
     connection = connections[alias]
     if hasattr(connection, "replication"):

@@ -27,7 +27,7 @@ from raftdjango.node.members.info_exchange import InfoExchange
 from raftdjango.node.members.join_requests import JoinRequests
 from raftdjango.node.members.majority import MemberComparer
 from raftdjango.node.raft.reapplying import Reapplying
-from raftdjango.node.raft.replication import Replication
+from raftdjango.node.raft.replication import RaftReplication
 from raftdjango.node.raft.stuck.rejection import Rejection
 from raftdjango.node.replica.member import MemberSource
 from raftdjango.node.status.activity.exchange import ActivityExchange
@@ -83,7 +83,7 @@ class Group:
         self._is_clean_stop = False
         self._reapplying = Reapplying(state)
         self.database = database = LocalDatabase(state, opened.connection, opened.applier, self)
-        self.raft = raft = Replication(state, database, self, retained.connection_limits)
+        self.raft = raft = RaftReplication(state, database, self, retained.connection_limits)
         self._bootstrap = Bootstrap(state, raft)
         self.rejection = Rejection(state, raft, database, retained.passed_index)
         self._healer = Healer(state, database, self.rejection)

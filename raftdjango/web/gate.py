@@ -37,7 +37,7 @@ ARRIVAL_S = 0.002
 """The time in which a new connection reaches the gate, unless it is a slow upload."""
 
 
-class Gate:
+class RequestGate:
     """Admits the threads of one process to the project's views."""
 
     def __init__(self, slots: int) -> None:

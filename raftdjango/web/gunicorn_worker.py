@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 from gunicorn.workers.sync import SyncWorker
 
-from raftdjango.web.gate import SWITCH_INTERVAL_S, Gate
+from raftdjango.web.gate import SWITCH_INTERVAL_S, RequestGate
 from raftdjango.web.threads import ThreadPool
 from raftdjango.web.visitors import has_left
 from raftdjango.web.wsgi import ProxiedApplication
@@ -54,7 +54,7 @@ class Worker(SyncWorker):  # type: ignore[misc]
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         # gunicorn would reject a request whose `X-Forwarded-Ssl` contradicts the proxy's header.
         self.cfg.set("secure_scheme_headers", {})
-        self._gate = Gate(self.cfg.threads)
+        self._gate = RequestGate(self.cfg.threads)
         self._pool = ThreadPool()
         self._hung_threads: set[int] = set()
         self._restart_deadline = math.inf

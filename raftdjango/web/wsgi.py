@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-    from raftdjango.web.gate import Gate
+    from raftdjango.web.gate import RequestGate
 
 HEALTH_PATHS = ("/raft/health", "/raft/health/writable")
 """The paths of `HealthCheckMiddleware`. gunicorn imports this module before Django is set up."""
@@ -30,7 +30,7 @@ class IncompleteRequest(Exception):
 class ProxiedApplication:
     """Wraps a WSGI application that gunicorn serves behind the proxy."""
 
-    def __init__(self, application: WSGIApplication, gate: Gate) -> None:
+    def __init__(self, application: WSGIApplication, gate: RequestGate) -> None:
         self._application = application
         self._gate = gate
         self._balancers = Balancers()

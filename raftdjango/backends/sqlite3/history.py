@@ -100,7 +100,7 @@ class HistoryStep:
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
-class History:
+class StatementHistory:
     """The statements that a transaction has executed so far."""
 
     steps: list[HistoryStep] = field(default_factory=list)

@@ -28,7 +28,7 @@ from raftdjango.system_tables.changes import TableChanges
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftdjango.backends.sqlite3.history import History, HistoryStep, StatementResult
+    from raftdjango.backends.sqlite3.history import HistoryStep, StatementHistory, StatementResult
     from raftdjango.backends.sqlite3.local_transaction import LocalTransaction, Snapshot
     from raftdjango.entries import Row, Table
 
@@ -37,7 +37,7 @@ _UNKNOWN_INDEX = -1
 
 
 def replay(
-    history: History,
+    history: StatementHistory,
     local: LocalTransaction,
     snapshot: Snapshot,
     *,
@@ -71,7 +71,7 @@ def replay(
 
 
 def _resume_without_steps(
-    history: History, local: LocalTransaction, *, has_new_writes: bool
+    history: StatementHistory, local: LocalTransaction, *, has_new_writes: bool
 ) -> TransactionConflict | None:
     """Resume a transaction whose history was discarded, unless any writes have occurred."""
     if has_new_writes or history.has_writes:

@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Concatenate, ParamSpec, Protocol, TypeVar
 
-from raftdjango.backends.sqlite3.history import History
+from raftdjango.backends.sqlite3.history import StatementHistory
 from raftdjango.backends.sqlite3.keys import KeyTracker
 from raftdjango.backends.sqlite3.local_transaction import LocalState
 from raftdjango.backends.sqlite3.modes import DEFERRED, Mode
@@ -100,7 +100,7 @@ class TransactionState:
         self._reset(Mode())
 
     def _reset(self, mode: Mode) -> None:
-        self.history = History()
+        self.history = StatementHistory()
         self.keys = KeyTracker(self._local)
         self.mode = mode
         self.is_suspended = True

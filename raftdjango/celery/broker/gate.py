@@ -44,7 +44,7 @@ If no acknowledgment arrives in this time, Celery is assumed to have dropped the
 """
 
 
-class Gate:
+class TaskGate:
     """Decides when the tasks prefetched by a `Holder` may start.
 
     `select_tasks()`, `predict_start()` and `revoked_ids()` run in the holder's thread. The other

@@ -49,7 +49,7 @@ from raftdjango.transaction import transaction_mode
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
-    from raftdjango.celery.broker.gate import Gate
+    from raftdjango.celery.broker.gate import TaskGate
     from raftdjango.celery.broker.queues import MessageKey
     from raftdjango.celery.models import Notice
 
@@ -153,7 +153,7 @@ class Holder:
         self.queues: list[str] = []
         self.prefetch_limit = 0
         """Maximum number of unacknowledged messages. If 0, `HELD_MESSAGES_MAX` is used."""
-        self.gate: Gate | None = None
+        self.gate: TaskGate | None = None
         self.held: dict[MessageKey, HeldMessage] = {}
         self.undelivered: deque[HeldMessage] = deque()
         """Prefetched messages that the channel has not yet delivered to a consumer."""
@@ -351,7 +351,7 @@ class Holder:
     def _has_just_written(self) -> bool:
         return self._clock() - self._last_write_at < POLL_INTERVAL_S
 
-    def _find_revoked(self, gate: Gate) -> None:
+    def _find_revoked(self, gate: TaskGate) -> None:
         """Look for scheduled tasks that were sent after they were revoked, such as retries.
 
         `revoke()` could not delete these tasks, and the workers may forget the revocation before

@@ -60,7 +60,7 @@ class GateStep(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def start(self, consumer: Any) -> None:
         """Attach a gate to the task consumer's channel."""
-        from raftdjango.celery.broker.gate import Gate
+        from raftdjango.celery.broker.gate import TaskGate
         from raftdjango.celery.broker.leases import MISSED_RENEWALS_MAX, RENEWAL_TIMEOUT_S
 
         if consumer.pool.is_green:
@@ -73,7 +73,7 @@ class GateStep(bootsteps.StartStopStep):  # type: ignore[misc]
             )
         holder = consumer.task_consumer.channel.holder
         self._holder = holder
-        holder.gate = Gate(
+        holder.gate = TaskGate(
             holder, consumer.pool, consumer.app.tasks, self._submit, self._has_crashed
         )
         # Don't flush the pool at shutdown, because flushing would discard any task that a pool

@@ -34,17 +34,17 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from raftdjango.migration_analysis.reports import Step
-    from raftdjango.ops.deploy.remote.cutover_command import Job, Result
+    from raftdjango.ops.deploy.remote.cutover_command import CutoverJob, CutoverResult
 
 
-def reverse(job: Job) -> None:
+def reverse(job: CutoverJob) -> None:
     """Reverse the migrations that the new release does not have, in the release that has them."""
     assert job["reversal"] is not None
     with _exclusive():
         _run(job, job["reversal"]["commands"])
 
 
-def migrate(job: Job) -> Result:
+def migrate(job: CutoverJob) -> CutoverResult:
     """Apply the new release's migrations, and conclude the cutover."""
     with _exclusive():
         _run(job, job["commands"])
@@ -56,7 +56,7 @@ def migrate(job: Job) -> Result:
     return result
 
 
-def conclude(job: Job) -> Result:
+def conclude(job: CutoverJob) -> CutoverResult:
     """Prevent any further migration by this cutover, and return its result.
 
     Afterwards, this machine has applied everything that the cutover wrote.
@@ -89,7 +89,7 @@ def catch_up(aliases: Iterable[str]) -> None:
                 applied_index = status.get("applied_index")
 
 
-def _decide(job: Job) -> Result:
+def _decide(job: CutoverJob) -> CutoverResult:
     with _exclusive():
         result = records.read_result(job["id"])
         if result is None:
@@ -120,13 +120,13 @@ def _exclusive() -> AbstractContextManager[object]:
     return migration_lock(replication_of(connections[main_alias()]), on_wait=lambda holder: None)
 
 
-def _aliases(job: Job) -> list[str]:
+def _aliases(job: CutoverJob) -> list[str]:
     # The release that reverses migrations may have databases that the raftnodes no longer serve.
     return [alias for alias in backed_up_aliases() if alias in job["aliases"]]
 
 
-def _run(job: Job, commands: Sequence[Sequence[str]]) -> None:
-    result: Result = records.read_result(job["id"]) or {"fit": None, "restore_points": {}}
+def _run(job: CutoverJob, commands: Sequence[Sequence[str]]) -> None:
+    result: CutoverResult = records.read_result(job["id"]) or {"fit": None, "restore_points": {}}
     if result["fit"] is not None:
         raise OperationAborted(
             "Another machine has ended the cutover, because it lost its connection to the deploy."
@@ -153,7 +153,7 @@ def _writing_as(release: str) -> Iterator[None]:
         del os.environ[RELEASE_VARIABLE]
 
 
-def _settle(job: Job) -> tuple[Fit, Step | None]:
+def _settle(job: CutoverJob) -> tuple[Fit, Step | None]:
     aliases = _aliases(job)
     records.retire(aliases, [job["id"]], cutover=job["id"])
     migrated = {step["alias"] for step in job["steps"]}

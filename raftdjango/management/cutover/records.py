@@ -22,7 +22,7 @@ from raftdjango.transaction import atomic_retry
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftdjango.ops.deploy.remote.cutover_command import Result
+    from raftdjango.ops.deploy.remote.cutover_command import CutoverResult
 
 CREATE_RETIRED_TABLE = (
     f"CREATE TABLE IF NOT EXISTS {RETIRED_TABLE} "
@@ -34,7 +34,7 @@ CREATE_CUTOVER_TABLE = (
 )
 
 
-def read_result(cutover: str) -> Result | None:
+def read_result(cutover: str) -> CutoverResult | None:
     """Return the record of a cutover, or None if it has neither migrated nor been cancelled."""
     if not _has_table(main_alias(), CUTOVER_TABLE):
         return None
@@ -44,7 +44,7 @@ def read_result(cutover: str) -> Result | None:
     return json.loads(row[0]) if row else None
 
 
-def write_result(cutover: str, result: Result) -> None:
+def write_result(cutover: str, result: CutoverResult) -> None:
     """Create or replace the record of a cutover."""
     insert = f"INSERT OR REPLACE INTO {CUTOVER_TABLE} (id, result) VALUES (%s, %s)"
     _write(main_alias(), [(CREATE_CUTOVER_TABLE, []), (insert, [cutover, json.dumps(result)])])

@@ -17,13 +17,13 @@ from raftdjango.ops.health.status import get_status
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftdjango.ops.deploy.remote.cutover_command import RestorePoint
+    from raftdjango.ops.deploy.remote.cutover_command import CutoverRestorePoint
 
 BACKUPS_KEPT = 2
 STATUS_TIMEOUT_S = 10.0
 
 
-def record(alias: str) -> RestorePoint:
+def record(alias: str) -> CutoverRestorePoint:
     """Return a log index if the archive covers the database, and otherwise make a backup."""
     index = replication_of(connections[alias]).refresh()
     if _is_archived(alias):

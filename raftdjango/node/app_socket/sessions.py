@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftdjango.node.app_socket.server import Responder
     from raftdjango.node.context import Context
     from raftdjango.node.database.local import LocalDatabase
-    from raftdjango.node.raft.replication import Replication
+    from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.node.status.activity.exchange import ActivityExchange
     from raftdjango.wire.status import Status
@@ -59,7 +59,7 @@ class ServedGroup(HasStatus, Protocol):
 
     state: GroupState
     database: LocalDatabase
-    raft: Replication
+    raft: RaftReplication
     activity: ActivityExchange
 
 

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
     from raftdjango.node.archiving.feed import Feed
     from raftdjango.node.database.comparing import Comparer
-    from raftdjango.node.raft.replication import Replication
+    from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.wire.status import ArchiveStatus, Status
 
@@ -109,7 +109,7 @@ class Archiver(Component):
     """Keeps one group's archive up to date, in cooperation with the archivers on other nodes."""
 
     def __init__(
-        self, state: GroupState, feed: Feed, comparer: Comparer, raft: Replication
+        self, state: GroupState, feed: Feed, comparer: Comparer, raft: RaftReplication
     ) -> None:
         self._state = state
         self._opened = state.opened

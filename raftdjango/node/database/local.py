@@ -39,7 +39,7 @@ WAL_CHECK_INTERVAL_S = 5.0
 """Interval between checks of the size of SQLite's write-ahead log."""
 
 
-class WriteLock(Protocol):
+class LocalWriteLock(Protocol):
     """The cluster's write lock, as used by the application processes on this machine."""
 
     @property
@@ -71,7 +71,7 @@ class LocalDatabase(Component):
         self.stale_indexes = IndexRebuilder(context, connection, applier, self.runner, loop)
         self.long_entry = LongEntryMonitor(context.name)
         self.background_sync = BackgroundSync(context.database)
-        self.write_lock: WriteLock | None = None
+        self.write_lock: LocalWriteLock | None = None
         self.is_in_use = True
         """Whether a thread may still be using the connection. Closing the connection while it is in
         use would crash the process."""

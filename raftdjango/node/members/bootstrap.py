@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftcore.types import Entry
-    from raftdjango.node.raft.replication import Replication
+    from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.status import Status
@@ -51,7 +51,7 @@ POLL_INTERVAL_S = 0.1
 class Bootstrap(Component):
     """Makes this node a member of one group, and stops the raftnode if the node is removed."""
 
-    def __init__(self, state: GroupState, raft: Replication) -> None:
+    def __init__(self, state: GroupState, raft: RaftReplication) -> None:
         self._state = state
         self._raft = raft
         self._roster = state.roster

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftcore import MemberStatus, Status
     from raftcore.changes import Change
     from raftdjango.conf import Settings
-    from raftdjango.node.raft.replication import Replication
+    from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
@@ -38,7 +38,7 @@ def contact_timeout_ms(settings: Settings) -> int:
 class MembershipChanges(Component):
     """Changes the Raft membership of one group."""
 
-    def __init__(self, state: GroupState, raft: Replication) -> None:
+    def __init__(self, state: GroupState, raft: RaftReplication) -> None:
         self._state = state
         self._core = state.core
         self._roster = state.roster

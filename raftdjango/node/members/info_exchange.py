@@ -31,7 +31,7 @@ from raftdjango.wire.peer_pb2 import MemberInfo, MemberReport
 if TYPE_CHECKING:
     from raftcore import Status
     from raftdjango.node.context import Handlers
-    from raftdjango.node.raft.replication import Replication
+    from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
 
 logger = logging.getLogger("raftdjango.node")
@@ -48,7 +48,7 @@ member may be downgraded."""
 class InfoExchange(Component):
     """Sends and receives the `MemberInfo` messages of one group."""
 
-    def __init__(self, state: GroupState, raft: Replication) -> None:
+    def __init__(self, state: GroupState, raft: RaftReplication) -> None:
         self._state = state
         self._raft = raft
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from raftdjango.applier import Applier, Gate, open_database
+from raftdjango.applier import Applier, ApplyGate, open_database
 from raftdjango.node.database.applier_runner import apply_log
 from raftdjango.node.raft.stuck.decision import rejections_in
 
@@ -23,7 +23,7 @@ def catch_up(database: Path, log: LogStore, last_index: int) -> None:
     with closing(open_database(database)) as connection:
         applier = Applier(connection)
         applier.prepare()
-        applier.gate = Gate(rejections_in(log, applier.state.applied_index))
+        applier.gate = ApplyGate(rejections_in(log, applier.state.applied_index))
         try:
             applier.rebuild_indexes()
             apply_log(applier, log, last_index)

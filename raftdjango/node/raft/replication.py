@@ -81,7 +81,7 @@ class ReplicationOwner(Protocol):
     def on_caught_up(self) -> None: ...
 
 
-class Replication(Component):
+class RaftReplication(Component):
     """Runs Raft for a group and acts as the transport's `Receiver`."""
 
     def __init__(

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftcore import MemberStatus as CoreMemberStatus
     from raftcore import Status as CoreStatus
     from raftdjango.node.database.local import LocalDatabase
-    from raftdjango.node.raft.replication import Replication
+    from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.peer_pb2 import MemberInfo, MemberProgress
@@ -33,7 +33,7 @@ class RaftStatus(Component):
     """Builds the status on demand, so that the write path does not spend time maintaining it."""
 
     state: GroupState
-    raft: Replication
+    raft: RaftReplication
     database: LocalDatabase
 
     def status(self) -> Status:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from raftdjango.node.problems import Problem
-    from raftdjango.ops.health.site_view import Site
+    from raftdjango.ops.health.site_view import SiteView
 
 SUBJECTS: dict[str, str] = {
     Health.HEALTHY: "Backups are overdue",
@@ -36,14 +36,14 @@ class Email(NamedTuple):
     body: str
 
 
-def compose_alert(site: Site, overdue_backups: Mapping[str, float | None]) -> Email:
+def compose_alert(site: SiteView, overdue_backups: Mapping[str, float | None]) -> Email:
     """Compose an email that says what is wrong, what still works and what to do next."""
     subject = SUBJECTS.get(site.state, "The state of the cluster is unknown")
     return Email(subject, _format_body(site, overdue_backups))
 
 
 def compose_recovery(
-    site: Site, overdue_backups: Mapping[str, float | None], resolved: frozenset[Condition]
+    site: SiteView, overdue_backups: Mapping[str, float | None], resolved: frozenset[Condition]
 ) -> Email:
     """Compose an email that says what has recovered, and lists any remaining problems."""
     if Condition.UNHEALTHY in resolved:
@@ -53,7 +53,7 @@ def compose_recovery(
     return Email(subject, _format_body(site, overdue_backups))
 
 
-def _format_body(site: Site, overdue_backups: Mapping[str, float | None]) -> str:
+def _format_body(site: SiteView, overdue_backups: Mapping[str, float | None]) -> str:
     paragraphs = [IMPACTS.get(site.state, UNKNOWN_IMPACT)]
     if len({overview.status["health"]["state"] for overview in site.databases}) > 1:
         lines = [f"  {item.alias}: {item.status['health']['state']}" for item in site.databases]

@@ -18,7 +18,14 @@ from raftdjango.node.status.audit_trail.files import new_event, submit_event, wa
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.alerts.mail import send_to_admins
 from raftdjango.ops.alerts.messages import Email, compose_alert, compose_recovery
-from raftdjango.ops.alerts.policy import Action, Condition, History, Observation, Schedule, decide
+from raftdjango.ops.alerts.policy import (
+    Action,
+    Condition,
+    Observation,
+    ObservationHistory,
+    Schedule,
+    decide,
+)
 from raftdjango.ops.alerts.proxy_messages import compose_proxy_email
 from raftdjango.ops.alerts.proxy_probes import State
 from raftdjango.ops.alerts.proxy_watch import ProxyWatch, find_targets
@@ -35,7 +42,7 @@ if TYPE_CHECKING:
 
     from raftdjango.node.status.audit_trail.files import Event
     from raftdjango.ops.alerts.policy import Decision
-    from raftdjango.ops.health.site_view import Site
+    from raftdjango.ops.health.site_view import SiteView
     from raftdjango.wire.status import AlertStatus, Status
 
 BACKUP_AGE_MAX_S = 26 * 3600
@@ -59,7 +66,7 @@ class Monitor:
         )
         self._log = log
         self._alias = replicated_aliases()[0]
-        self._history = History()
+        self._history = ObservationHistory()
         self._last_alert: AlertStatus = {"time": 0.0, "key": ""}
         """The newest known event. It is kept in memory too, because the disk may be full."""
         self._web_server = ServiceWatch(WEB_EVENT)
@@ -82,7 +89,7 @@ class Monitor:
             self._poll_proxies(_running_machines(site) if overviews[0].is_local else set())
         self._poll_services(site)
 
-    def _poll_services(self, site: Site) -> None:
+    def _poll_services(self, site: SiteView) -> None:
         self._web_server.observe(check_web_server(), time.monotonic())
         events = read_audit_trail(self._alias)
         for watch in (self._web_server, self._tasks, *self._jobs.values()):
@@ -106,7 +113,7 @@ class Monitor:
             _submit(self._alias, watch.mark_reported(text))
             self._log(text)
 
-    def _poll_cluster(self, site: Site, overviews: list[Overview]) -> None:
+    def _poll_cluster(self, site: SiteView, overviews: list[Overview]) -> None:
         overdue_backups = _find_overdue_backups(overviews)
         now = time.monotonic()
         observation = _observe(site, overdue_backups, can_publish=overviews[0].is_local)
@@ -190,13 +197,13 @@ def _fetch_overview(alias: str) -> Overview:
         return Overview(alias, status, source=None, local_problem=problem)
 
 
-def _running_machines(site: Site) -> set[str]:
+def _running_machines(site: SiteView) -> set[str]:
     silent = {MemberState.DOWN, MemberState.UNKNOWN}
     return {machine.row["id"] for machine in site.machines if machine.row["state"] not in silent}
 
 
 def _observe(
-    site: Site, overdue_backups: dict[str, float | None], *, can_publish: bool
+    site: SiteView, overdue_backups: dict[str, float | None], *, can_publish: bool
 ) -> Observation:
     conditions = set()
     affected_machines = set()

@@ -78,7 +78,7 @@ class Schedule:
 
 
 @dataclass(frozen=True)
-class History:
+class ObservationHistory:
     """A summary of one machine's observations. All times are from its monotonic clock."""
 
     present_since: Mapping[Condition, float] = field(default_factory=dict)
@@ -91,10 +91,10 @@ class History:
     If two machines disagree permanently, this limits them to one alert and recovery per day.
     """
 
-    def after_observing(self, observation: Observation, now: float) -> History:
+    def after_observing(self, observation: Observation, now: float) -> ObservationHistory:
         present = observation.conditions
         absent = set(Condition) - present
-        return History(
+        return ObservationHistory(
             present_since={key: self.present_since.get(key, now) for key in present},
             absent_since={key: self.absent_since.get(key, now) for key in absent},
             affected_since={
@@ -104,7 +104,7 @@ class History:
             already_sent=self.already_sent & present,
         )
 
-    def after_sending_alert(self) -> History:
+    def after_sending_alert(self) -> ObservationHistory:
         return replace(self, already_sent=frozenset(self.present_since))
 
 
@@ -123,7 +123,7 @@ class Decision(NamedTuple):
 
 
 def decide(
-    history: History,
+    history: ObservationHistory,
     reported: frozenset[Condition],
     schedule: Schedule,
     *,
@@ -150,7 +150,7 @@ def decide(
 
 
 def _decide_on_recovery(
-    history: History, reported: frozenset[Condition], schedule: Schedule, now: float
+    history: ObservationHistory, reported: frozenset[Condition], schedule: Schedule, now: float
 ) -> Decision | None:
     recovery_delay_s = min(schedule.alert_after_s, RECOVERY_DELAY_MAX_S)
     resolved = {
@@ -164,7 +164,9 @@ def _decide_on_recovery(
     return Decision(action, reported - resolved)
 
 
-def _is_due(condition: Condition, history: History, schedule: Schedule, now: float) -> bool:
+def _is_due(
+    condition: Condition, history: ObservationHistory, schedule: Schedule, now: float
+) -> bool:
     duration_s = now - history.present_since[condition]
     if condition is not Condition.UNHEALTHY:
         return duration_s >= schedule.alert_after_s

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from django.utils.translation import gettext
 
-from raftdjango.applier import Applier, EnvironmentFault, Gate, LogEntry, open_database
+from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, LogEntry, open_database
 from raftdjango.archive import ArchiveError
 from raftdjango.entries import decode_apply_result
 from raftdjango.fileio.progress import no_progress
@@ -77,7 +77,9 @@ class Replay:
     def apply(self, entries: Sequence[FeedEntry]) -> None:
         """Apply a batch. Raise `ReplayFailed` if an entry fails or produces a different result."""
         applier = self._applier
-        applier.gate = Gate({entry.index: entry.rejection for entry in entries if entry.rejection})
+        applier.gate = ApplyGate(
+            {entry.index: entry.rejection for entry in entries if entry.rejection}
+        )
         try:
             results = applier.apply_batch(
                 [

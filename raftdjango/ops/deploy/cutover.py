@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from raftdjango.ops.deploy.console import Console
     from raftdjango.ops.deploy.live_data import DataChanges
     from raftdjango.ops.deploy.machine import Machine
-    from raftdjango.ops.deploy.migration_plan import Plan
-    from raftdjango.ops.deploy.remote.cutover_command import Job, Result
+    from raftdjango.ops.deploy.migration_plan import MigrationPlan
+    from raftdjango.ops.deploy.remote.cutover_command import CutoverJob, CutoverResult
     from raftdjango.ops.deploy.remote.releases import Release
 
 
@@ -63,8 +63,8 @@ def record_upgrade(machines: Sequence[Machine]) -> None:
 
 
 def make_job(
-    machines: Sequence[Machine], release_id: str, plan: Plan, commands: list[list[str]]
-) -> Job:
+    machines: Sequence[Machine], release_id: str, plan: MigrationPlan, commands: list[list[str]]
+) -> CutoverJob:
     """Return the job of a new cutover to the given release."""
 
     def known_releases(machine: Machine) -> set[str]:
@@ -88,7 +88,7 @@ def make_job(
 class Cutover:
     """One cutover, from the deploy's point of view."""
 
-    job: Job
+    job: CutoverJob
     console: Console
     machines: Sequence[Machine]
     """The machines that have application processes."""
@@ -124,7 +124,7 @@ class Cutover:
         for machine in self.machines:
             self.changes[machine.node].imports = {}
 
-    def _hold_and_migrate(self) -> Result | None:
+    def _hold_and_migrate(self) -> CutoverResult | None:
         """Return the result, or None if each machine must ask the databases for it."""
         if not self._errors:
             self.console.say("Holding requests.")
@@ -144,7 +144,7 @@ class Cutover:
         uploads = self.changes[machine.node].imports
         machine.call(cutover.hold, self.release_by_node[machine.node], uploads, self.finish_s)
 
-    def _resume(self, machine: Machine, result: Result | None) -> None:
+    def _resume(self, machine: Machine, result: CutoverResult | None) -> None:
         if result and result["fit"] == Fit.NEW and machine is not self.migrating_machine:
             # The machine may still be applying the migrations. Asking its databases waits for that.
             result = None

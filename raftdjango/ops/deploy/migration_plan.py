@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 @dataclass
-class Plan:
+class MigrationPlan:
     """What a deploy does to the schemas of the databases."""
 
     steps: list[Step] = field(default_factory=list)
@@ -60,7 +60,7 @@ class Plan:
 
 def make_plan(
     machine: Machine, config: Config, release_id: str | None, *, keep_migrations: bool = False
-) -> Plan:
+) -> MigrationPlan:
     """Return the plan for a complete release, or for this computer's code if the id is None."""
     try:
         return _Planner(machine, config, release_id, keep_migrations=keep_migrations).run()
@@ -68,7 +68,7 @@ def make_plan(
         raise OperationAborted(f"{problem} Nothing was migrated.") from None
 
 
-def record_kept(machines: Sequence[Machine], plan: Plan) -> None:
+def record_kept(machines: Sequence[Machine], plan: MigrationPlan) -> None:
     """Store the migrations that the operator has chosen to keep, so that no deploy asks again.
 
     Call this for every plan. The choice then reaches new machines, and it expires when code that
@@ -90,9 +90,9 @@ class _Planner:
         self._kept_earlier = machine.call(analysis.read_record, analysis.KEPT)
         self._kept: dict[str, set[Key]] = {}
         self._gaps = self._target["gaps"]
-        self._plan = Plan(warnings=list(self._target["warnings"]))
+        self._plan = MigrationPlan(warnings=list(self._target["warnings"]))
 
-    def run(self) -> Plan:
+    def run(self) -> MigrationPlan:
         plan = self._plan
         if extra_migrations.find_extra(self._target, []):
             self._plan_extra_migrations()

@@ -97,7 +97,7 @@ class Rollout:
     release_id: str
     release_by_node: Mapping[str, Release]
     request: DeployRequest
-    _plan: migration_plan.Plan = field(init=False)
+    _plan: migration_plan.MigrationPlan = field(init=False)
     _migrating_machine: Machine = field(init=False)
     _is_cutover: bool = field(init=False)
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.deploy.config import Config
     from raftdjango.ops.deploy.console import Console
     from raftdjango.ops.deploy.machine import Machine
-    from raftdjango.ops.deploy.migration_plan import Plan
+    from raftdjango.ops.deploy.migration_plan import MigrationPlan
     from raftdjango.ops.deploy.remote.survey import MachineState
     from raftdjango.ops.deploy.request import DeployRequest
 
@@ -23,7 +23,9 @@ _KEEP_ADVICE = "If you are sure that the code works with them, add --keep-migrat
 _ROLLING_ADVICE = "If you are sure that the running code works with them, add --rolling."
 
 
-def needs_cutover(plan: Plan, request: DeployRequest, states: Mapping[str, MachineState]) -> bool:
+def needs_cutover(
+    plan: MigrationPlan, request: DeployRequest, states: Mapping[str, MachineState]
+) -> bool:
     """Return whether the running code must stop before the databases are migrated."""
     # A site that is down has no visitors to protect, so all machines can start at once.
     if _has_backward_steps(plan) or _is_down(states):
@@ -37,7 +39,7 @@ def _is_down(states: Mapping[str, MachineState]) -> bool:
     return not is_serving and any(state["is_in_maintenance"] for state in states.values())
 
 
-def show(plan: Plan, console: Console, *, is_cutover: bool) -> None:
+def show(plan: MigrationPlan, console: Console, *, is_cutover: bool) -> None:
     """List the migrations, and say how they are deployed."""
     for warning in plan.warnings:
         console.warn(warning)
@@ -50,7 +52,7 @@ def show(plan: Plan, console: Console, *, is_cutover: bool) -> None:
     console.say("\n".join([*plan.describe(), how]))
 
 
-def check_may_reverse(plan: Plan, request: DeployRequest, machine: Machine) -> None:
+def check_may_reverse(plan: MigrationPlan, request: DeployRequest, machine: Machine) -> None:
     """Raise `OperationAborted` if migrations would be reversed unasked, or cannot be reversed."""
     if not _has_backward_steps(plan):
         return
@@ -70,11 +72,11 @@ def check_may_reverse(plan: Plan, request: DeployRequest, machine: Machine) -> N
         )
 
 
-def _has_backward_steps(plan: Plan) -> bool:
+def _has_backward_steps(plan: MigrationPlan) -> bool:
     return any(step["is_backward"] for step in plan.steps)
 
 
-def _reversal_problem(plan: Plan, machine: Machine) -> str | None:
+def _reversal_problem(plan: MigrationPlan, machine: Machine) -> str | None:
     if plan.reversal is None:
         return plan.reversal_problem
     with errors_of(machine.node):
@@ -85,7 +87,7 @@ def _reversal_problem(plan: Plan, machine: Machine) -> str | None:
 
 
 def check_can_cut_over(
-    plan: Plan,
+    plan: MigrationPlan,
     config: Config,
     request: DeployRequest,
     machines: Sequence[Machine],
@@ -99,7 +101,7 @@ def check_can_cut_over(
         _check_completes_partial_step(plan, machines)
 
 
-def _check_completes_partial_step(plan: Plan, machines: Sequence[Machine]) -> None:
+def _check_completes_partial_step(plan: MigrationPlan, machines: Sequence[Machine]) -> None:
     identify = itemgetter("alias", "app", "name", "is_backward")
     planned = set(map(identify, plan.steps))
     for step in on_each(machines, lambda item: item.call(cutover.get_partial_step)).values():

@@ -26,7 +26,7 @@ from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from raftdjango.ops.health.queues import Queue
-    from raftdjango.ops.health.site_view import Site
+    from raftdjango.ops.health.site_view import SiteView
 
 MAINTENANCE_DIRECTORY = Path("/var/lib")
 SYSTEMCTL_TIMEOUT_S = 5
@@ -40,7 +40,7 @@ Findings = list[Problem] | None
 """The problems that a check has found, or None if the check cannot tell at present."""
 
 
-def with_problems(site: Site, problems: list[Problem]) -> Site:
+def with_problems(site: SiteView, problems: list[Problem]) -> SiteView:
     """Return a view that lists the given problems after those of the cluster."""
     if problems and site.state == Health.HEALTHY:
         site = site._replace(state=Health.DEGRADED, headline=f"Degraded: {problems[0].text}")
@@ -113,7 +113,7 @@ def _is_stable(unit: dict[str, str]) -> bool:
 # -- Celery ----------------------------------------------------------------------------------------
 
 
-def check_tasks(site: Site) -> Findings:
+def check_tasks(site: SiteView) -> Findings:
     """Return a problem for each queue whose due tasks no worker takes."""
     if not _expects_workers():
         return []
@@ -141,7 +141,7 @@ def _expects_workers() -> bool:
     )
 
 
-def _can_write(site: Site) -> bool:
+def _can_write(site: SiteView) -> bool:
     """Return whether workers could take tasks, and this machine would see them do so."""
     is_ready = all(item.is_local and item.status.get("ready") for item in site.databases)
     return is_ready and site.state in {Health.HEALTHY, Health.DEGRADED}
@@ -173,7 +173,7 @@ def declared_jobs() -> list[str]:
     return sorted(deploy.get("JOBS") or ())
 
 
-def check_job(site: Site, job: str) -> Findings:
+def check_job(site: SiteView, job: str) -> Findings:
     """Return a problem if the last run of a job that has an exit status was unsuccessful."""
     if not _can_write(site):
         return None

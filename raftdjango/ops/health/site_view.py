@@ -49,7 +49,7 @@ class Machine(NamedTuple):
     """A phrase such as "in 2 of 5 databases", or "" if the state applies to all databases."""
 
 
-class Site(NamedTuple):
+class SiteView(NamedTuple):
     """The combined state of several databases, usually all databases of the project."""
 
     state: str
@@ -85,7 +85,7 @@ class Site(NamedTuple):
         return database
 
 
-def build_site_view(overviews: Sequence[Overview]) -> Site:
+def build_site_view(overviews: Sequence[Overview]) -> SiteView:
     """Return the combined view of one or more databases."""
     # If no raftnode responded for a database, the states of its members are only a guess.
     reported_overviews = [overview for overview in overviews if overview.source]
@@ -100,7 +100,7 @@ def build_site_view(overviews: Sequence[Overview]) -> Site:
     headline = health["summary"]
     if problems:
         headline = f"{health['state'].capitalize()}: {problems[0].text}"
-    return Site(
+    return SiteView(
         state=health["state"],
         headline=headline,
         impact=_site_impact(databases),

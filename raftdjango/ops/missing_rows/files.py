@@ -27,14 +27,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.ops.missing_rows.plan import Plan
+    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.missing_rows.scratch_tables import MissingRows
 
 NAMES_SHOWN_MAX = 20
 """Maximum number of file names in a list. Warnings about reused names are never truncated."""
 
 
-def file_notes(plan: Plan, alias: str, restore_point_ms: int) -> Iterator[str]:
+def file_notes(plan: RowPlan, alias: str, restore_point_ms: int) -> Iterator[str]:
     """Yield messages about the restored files, and about the files that restored rows refer to."""
     missing = plan.missing
     if FILE_TABLE in missing.scratch_names_by_table:

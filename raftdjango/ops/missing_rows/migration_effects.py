@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from django.db.migrations import Migration
     from django.db.migrations.state import ProjectState
 
-    from raftdjango.ops.missing_rows.plan import Plan
+    from raftdjango.ops.missing_rows.plan import RowPlan
 
 _WRITE_ACTIONS = {sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE}
 _SCHEMA_OPERATION_MODULES = {fields.__name__, models.__name__}
@@ -170,7 +170,7 @@ def _key_fields(state: ProjectState, label: tuple[str, str]) -> set[str]:
     return {name for name, model_field in model_fields.items() if model_field.primary_key}
 
 
-def check_effects(effects: Sequence[Effect], plan: Plan, *, is_trusted: bool) -> None:
+def check_effects(effects: Sequence[Effect], plan: RowPlan, *, is_trusted: bool) -> None:
     """Raise `OperationAborted` if the migrations may have produced incorrect rows for the plan."""
     source_tables = plan.source_tables()
     parent_tables = plan.parent_tables()

@@ -30,8 +30,8 @@ from raftdjango.ops.missing_rows.scratch_tables import (
     ROW_NUMBER,
     SELECTED,
     TO_RESTORE,
+    LinkStep,
     MissingRows,
-    Step,
     column_list,
 )
 from raftdjango.sql.quoting import quote
@@ -69,7 +69,7 @@ def table_name(name: str) -> str:
         return name
 
 
-class Plan:
+class RowPlan:
     """The rows to restore, along with any conflicts and warnings.
 
     Creating a plan modifies the connection's `main` database. Afterwards, that database contains
@@ -235,7 +235,7 @@ class Plan:
 
     def _steps(
         self, *, to_children: Collection[LinkKind], to_parents: Collection[LinkKind]
-    ) -> list[Step]:
+    ) -> list[LinkStep]:
         """Return the steps for propagating a mark along links.
 
         `to_children` and `to_parents` are the kinds of link to follow in each direction.
@@ -243,9 +243,9 @@ class Plan:
         steps = []
         for link in self.links:
             if link.kind in to_children:
-                steps.append(Step(link, to_children=True))
+                steps.append(LinkStep(link, to_children=True))
             if link.kind in to_parents:
-                steps.append(Step(link, to_children=False))
+                steps.append(LinkStep(link, to_children=False))
         return steps
 
     def _select_rows(self) -> None:

@@ -17,7 +17,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.files import file_notes
 from raftdjango.ops.missing_rows.migrating import migrate_file
 from raftdjango.ops.missing_rows.migration_effects import check_effects
-from raftdjango.ops.missing_rows.plan import Plan
+from raftdjango.ops.missing_rows.plan import RowPlan
 from raftdjango.sql.schema import database_path
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def plan_missing_rows(
     trust_migrations: bool,
     progress: ProgressCallback,
     restore_point_ms: int | None = None,
-) -> Iterator[Plan]:
+) -> Iterator[RowPlan]:
     """Yield a plan that restores the missing rows of `tables`, using the backup `source`.
 
     The scratch databases are created in `directory`. `restore_point_ms` is the time of the data in
@@ -60,7 +60,7 @@ def plan_missing_rows(
         with open_for_editing(current_path) as scratch:
             scratch.execute("PRAGMA synchronous = OFF")
             scratch.execute("ATTACH ? AS old", (str(old_path),))
-            plan = Plan(scratch, tables)
+            plan = RowPlan(scratch, tables)
             check_effects(effects, plan, is_trusted=trust_migrations)
             plan.notes += file_notes(
                 plan, live.alias, restore_point_ms or int(source.stat().st_mtime * 1000)

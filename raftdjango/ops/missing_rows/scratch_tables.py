@@ -48,7 +48,7 @@ TO_RESTORE = f"{SELECTED} IS NOT NULL AND {EXCLUDED} IS NULL"
 """SQL condition that matches the rows that will be restored."""
 
 
-class Step(NamedTuple):
+class LinkStep(NamedTuple):
     """A link, and the direction in which marks propagate along it."""
 
     link: Link
@@ -132,7 +132,7 @@ class MissingRows:
         return self.connection.execute(sql, (self.round,)).rowcount
 
     def propagate(
-        self, mark: str, tables: Iterable[str], steps: Sequence[Step], eligible_sql: str
+        self, mark: str, tables: Iterable[str], steps: Sequence[LinkStep], eligible_sql: str
     ) -> None:
         """Propagate a mark along `steps` until no more rows can be reached.
 

@@ -22,7 +22,7 @@ from raftdjango.ops.missing_rows.scratch_tables import (
     BATCHED,
     ROW_NUMBER,
     TO_RESTORE,
-    Step,
+    LinkStep,
     column_list,
 )
 from raftdjango.sql.quoting import quote
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     import sqlite3
     from collections.abc import Callable, Iterator, Sequence
 
-    from raftdjango.ops.missing_rows.plan import Plan
+    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.sql.schema import TableDefinition
 
     Rows = Sequence[tuple[Any, ...]]
@@ -72,7 +72,7 @@ class RowWriter:
     scratch tables.
     """
 
-    def __init__(self, alias: str, plan: Plan) -> None:
+    def __init__(self, alias: str, plan: RowPlan) -> None:
         self._alias = alias
         self._plan = plan
         self._missing = plan.missing
@@ -86,7 +86,7 @@ class RowWriter:
             for link in plan.links
             if {link.child, link.parent} <= set(tables) and link is not FILE_LINK
         ]
-        self._steps_to_parents = [Step(link, to_children=False) for link in self._links]
+        self._steps_to_parents = [LinkStep(link, to_children=False) for link in self._links]
         self._total_rows = sum(table.restored for table in plan.tables)
         queries = [_SCHEMA_SQL]
         if has_table(self._scratch, "django_migrations"):
@@ -139,14 +139,14 @@ class RowWriter:
             yield "1"
             return
         steps_to_relatives = self._steps_to_parents + [
-            Step(link, to_children=True)
+            LinkStep(link, to_children=True)
             for link in self._links
             if link.kind not in {LinkKind.SET_NULL, LinkKind.SET_OTHER}
         ]
         for table in self._tables:
             yield from self._table_batches(table, steps_to_relatives, bytes_max)
 
-    def _table_batches(self, table: str, steps: list[Step], bytes_max: int) -> Iterator[str]:
+    def _table_batches(self, table: str, steps: list[LinkStep], bytes_max: int) -> Iterator[str]:
         """Yield batches for the unwritten rows of a table, adjusting the row count to fit."""
         row_count = self._total_rows
         while remaining := self._missing.count(table, f"{TO_RESTORE} AND {BATCHED} IS NULL"):
@@ -166,7 +166,7 @@ class RowWriter:
                 row_count = max(1, row_count * bytes_max * 9 // (size * 10))
             yield batch_sql
 
-    def _mark_batch(self, table: str, row_count: int, steps: list[Step]) -> str:
+    def _mark_batch(self, table: str, row_count: int, steps: list[LinkStep]) -> str:
         """Mark the next batch of rows, and return an SQL condition that selects the batch.
 
         The batch consists of rows from `table` and their related rows.

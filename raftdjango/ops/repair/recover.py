@@ -20,7 +20,7 @@ from raftcore import align
 from raftcore.storage.errors import LogDamaged, StorageError
 from raftcore.storage.wal import WriteAheadLog
 from raftcore.types import Membership, SnapshotMeta
-from raftdjango.applier import Applier, EnvironmentFault, Gate, open_database
+from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, open_database
 from raftdjango.client.local_database import connect_read_only
 from raftdjango.conf import database_path, get_settings, group_of, replicated_aliases
 from raftdjango.data_dir import layout
@@ -303,7 +303,7 @@ def apply_whole_log(
         applier.prepare()
         applier.rebuild_indexes()
         applier.find_file = UploadedFiles(uploads_parent_dir or group_dir, database).find
-        applier.gate = Gate(
+        applier.gate = ApplyGate(
             rejections_in(log, max(applier.state.applied_index, log.first_index - 1))
         )
         apply_log(applier, log, log.last_index)

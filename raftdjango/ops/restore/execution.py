@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
     from raftdjango.ops.restore.listener import RestoreListener
     from raftdjango.ops.restore.pending import PendingRestore
-    from raftdjango.ops.restore.plan import Plan
+    from raftdjango.ops.restore.plan import RestorePlan
 
 
-def execute(plan: Plan, listener: RestoreListener) -> None:
+def execute(plan: RestorePlan, listener: RestoreListener) -> None:
     """Carry out a plan. Call this inside the `plan_restore()` context that produced the plan."""
     match plan:
         case ReplacementPlan():

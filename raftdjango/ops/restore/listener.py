@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.errors import OperationAborted
-    from raftdjango.ops.missing_rows.plan import Plan as RowPlan
+    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.missing_rows.writing import WriteResult
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.undo import ArchiveUndo

@@ -52,7 +52,7 @@ from raftdjango.shards.databases import KEYS_ALIAS
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from raftdjango.ops.missing_rows.plan import Plan as RowPlan
+    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.restore.listener import RestoreListener
     from raftdjango.ops.restore.pending import PendingRestore
     from raftdjango.ops.restore.request import RestoreRequest
@@ -130,11 +130,11 @@ class AwaitClusterPlan:
     first_node_id: str
 
 
-Plan = ReplacementPlan | MissingRowsPlan | NewClusterPlan | AwaitClusterPlan
+RestorePlan = ReplacementPlan | MissingRowsPlan | NewClusterPlan | AwaitClusterPlan
 
 
 @contextmanager
-def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator[Plan]:
+def plan_restore(request: RestoreRequest, listener: RestoreListener) -> Iterator[RestorePlan]:
     """Yield the plan for a request. On exit, release the locks and delete the temporary files."""
     with ExitStack() as resources:
         if request.missing_rows:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from raftdjango.ops.missing_rows.plan import Plan as RowPlan
+    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.restore.tasks import RestoredTasks
 
 

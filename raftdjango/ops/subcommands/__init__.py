@@ -9,7 +9,7 @@ from __future__ import annotations
 from raftdjango.conf import get_settings
 from raftdjango.data_dir.replica_marker import is_replica
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.subcommands.backups import Backup, History
+from raftdjango.ops.subcommands.backups import Backup, ShowHistory
 from raftdjango.ops.subcommands.cloning import Clone
 from raftdjango.ops.subcommands.deploying import Deploy
 from raftdjango.ops.subcommands.health import ShowMembers, ShowStatus
@@ -34,7 +34,7 @@ OPERATIONS: tuple[type[Operation], ...] = (
     Restore,
     Adopt,
     Clone,
-    History,
+    ShowHistory,
     Verify,
     Resync,
     Reject,

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftdjango.ops.history.reading import Change
     from raftdjango.ops.history.summary import Summary
     from raftdjango.ops.history.window import Window
-    from raftdjango.ops.missing_rows.plan import Plan
+    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.restore.tasks import RestoredTasks
     from raftdjango.ops.timelines.restore_points import RestorePoint
 
@@ -125,7 +125,7 @@ def _format_task_names(counts: Counter[str]) -> str:
     return "\n".join(lines)
 
 
-def format_missing_rows_plan(plan: Plan) -> str:
+def format_missing_rows_plan(plan: RowPlan) -> str:
     """Format the preview that `restore --missing-rows` shows before asking for confirmation."""
     headings = ["table", "rows to restore", "rows to relink", "conflicts"]
     rows = [[table.name, *map(format_number, table[1:])] for table in plan.tables]

@@ -510,7 +510,7 @@ def _positive_int(text: str) -> int:
     return value
 
 
-class History(Operation):
+class ShowHistory(Operation):
     """Lists past transactions and shows how to undo the most destructive change."""
 
     name = "history"

@@ -24,7 +24,7 @@ from raftdjango.wire.status import Health
 
 if TYPE_CHECKING:
     from raftdjango.ops.health.overview import Overview
-    from raftdjango.ops.health.site_view import Site
+    from raftdjango.ops.health.site_view import SiteView
 
 
 class ShowStatus(Operation):
@@ -81,7 +81,7 @@ class ShowStatus(Operation):
         overviews = run_concurrently((fetch, alias) for alias in aliases)
         return dict(zip(aliases, overviews, strict=True))
 
-    def _add_service_problems(self, site: Site) -> Site:
+    def _add_service_problems(self, site: SiteView) -> SiteView:
         # The JSON output is the raftnode's own status, and `--database` asks about one database.
         if self.options.database or (self.options.json and not self.options.check):
             return site
@@ -109,7 +109,7 @@ class ShowStatus(Operation):
         elif overviews[self.alias].is_local:
             self.dialog.report(overviews[self.alias].status, indent=2)
 
-    def _print_site(self, site: Site, *, is_reachable: bool) -> None:
+    def _print_site(self, site: SiteView, *, is_reachable: bool) -> None:
         if not is_reachable:
             # Omit the notes that would duplicate the `Unreachable` error raised by `run()`.
             site = site._replace(
@@ -119,7 +119,7 @@ class ShowStatus(Operation):
             self.dialog.say(format_site(site, self.dialog.style, show_all=self.options.all))
 
 
-def _check_healthy(site: Site) -> None:
+def _check_healthy(site: SiteView) -> None:
     """Raise `OperationAborted` if the site is unhealthy or the local replica is not ready."""
     if site.state != Health.HEALTHY:
         raise OperationAborted(health_lines(site)[0])

@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback
     from raftdjango.ops.dialog import Dialog
     from raftdjango.ops.errors import OperationAborted
-    from raftdjango.ops.missing_rows.plan import Plan as RowPlan
+    from raftdjango.ops.missing_rows.plan import RowPlan
     from raftdjango.ops.missing_rows.writing import WriteResult
-    from raftdjango.ops.restore.plan import Plan
+    from raftdjango.ops.restore.plan import RestorePlan
     from raftdjango.ops.restore.preview import DatabasePreview
     from raftdjango.ops.restore.undo import ArchiveUndo
     from raftdjango.ops.timelines.restore_points import RestorePoint
@@ -131,7 +131,7 @@ class RestorePrinter(SourcePrinter):
 
     # Confirmation
 
-    def confirm_plan(self, plan: Plan) -> None:
+    def confirm_plan(self, plan: RestorePlan) -> None:
         """Ask for confirmation if the plan requires it. Raise `OperationAborted` if declined."""
         match plan:
             case ReplacementPlan():
@@ -232,7 +232,7 @@ class RestorePrinter(SourcePrinter):
         self._results[alias]["undo"] = command
         self._dialog.say(f"To undo this restore and all writes made after it, run:\n    {command}")
 
-    def print_next_steps(self, plan: Plan) -> None:
+    def print_next_steps(self, plan: RestorePlan) -> None:
         """Print the steps that the operator must take after the plan has been executed."""
         if not isinstance(plan, NewClusterPlan):
             return

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from django.core.management.color import Style
 
     from raftdjango.node.problems import Problem
-    from raftdjango.ops.health.site_view import Site
+    from raftdjango.ops.health.site_view import SiteView
     from raftdjango.wire.status import MemberStatus, Status
 
 
@@ -35,7 +35,7 @@ DATABASES_SHOWN_MAX = 9
 off the screen."""
 
 
-def health_lines(site: Site) -> list[str]:
+def health_lines(site: SiteView) -> list[str]:
     """Return the headline with the first problem, followed by one line per remaining problem."""
     if not site.problems:
         return [site.headline]
@@ -48,7 +48,7 @@ def _format_problem(problem: Problem) -> str:
     return " ".join(filter(None, (problem.text, problem.next_step, problem.scope)))
 
 
-def format_site(site: Site, style: Style, *, show_all: bool) -> str:
+def format_site(site: SiteView, style: Style, *, show_all: bool) -> str:
     """Format the output of `raftctl status`: the site's health, machines and databases."""
     lines = _format_health(site, style)
     if len(site.databases) == 1 and not show_all:
@@ -58,7 +58,7 @@ def format_site(site: Site, style: Style, *, show_all: bool) -> str:
     return "\n".join(lines)
 
 
-def _format_health(site: Site, style: Style) -> list[str]:
+def _format_health(site: SiteView, style: Style) -> list[str]:
     """Return the colored lines for the problems and notes, and the documentation links."""
     headline_styles: dict[str, Callable[[str], str]] = {
         Health.HEALTHY: style.SUCCESS,
@@ -77,7 +77,7 @@ def _format_health(site: Site, style: Style) -> list[str]:
     return lines
 
 
-def _format_single_database(site: Site) -> list[str]:
+def _format_single_database(site: SiteView) -> list[str]:
     overview = site.databases[0]
     status = overview.status
     lines = []
@@ -92,7 +92,7 @@ def _format_single_database(site: Site) -> list[str]:
     return lines
 
 
-def _format_several_databases(site: Site, limit: int | None) -> list[str]:
+def _format_several_databases(site: SiteView, limit: int | None) -> list[str]:
     lines = _format_local_replica(site.databases[0].status)
     if site.machines:
         lines += ["", _format_machines(site)]
@@ -133,7 +133,7 @@ def _format_database_details(alias: str, status: Status) -> list[str]:
     return lines
 
 
-def _format_machines(site: Site) -> str:
+def _format_machines(site: SiteView) -> str:
     headings = ["", "machine", "address", "leads", "lag", "free space", "health"]
     rows = [
         [
@@ -154,13 +154,13 @@ def _format_machines(site: Site) -> str:
     return format_table(headings, rows, right_aligned={"leads", "lag", "free space"})
 
 
-def _format_leads(count: int, site: Site) -> str:
+def _format_leads(count: int, site: SiteView) -> str:
     total = len(site.databases)
     noun = "database" if total == 1 else "databases"
     return f"{count} of {total} {noun}"
 
 
-def _format_databases(site: Site, limit: int | None) -> list[str]:
+def _format_databases(site: SiteView, limit: int | None) -> list[str]:
     headings = ["database", "health", "leader", "applied", "size"]
     rows = [
         [

@@ -26,7 +26,7 @@ entry. The latter is the case after an adoption or a recovery, and also after th
 pruned. A site that has run for longer than the retention period therefore counts as seeded.
 
 A site **continues** an earlier site if it is seeded in each database in which the earlier site has
-data (`Site.continues()` has two exceptions).
+data (`ArchivedSite.continues()` has two exceptions).
 
 The **candidates** are found by going through the sites from oldest to newest. A used site is always
 a candidate. An unused site is a candidate if it continues the latest candidate so far or, if there
@@ -109,7 +109,7 @@ from raftdjango.archive.reader import TimelineSelector, describe_timelines, has_
 from raftdjango.conf import backed_up_aliases
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.timelines import local_cluster
-from raftdjango.ops.timelines.sites import Site, SiteCatalog
+from raftdjango.ops.timelines.sites import ArchivedSite, SiteCatalog
 from raftdjango.wire.advice import gettext
 
 if TYPE_CHECKING:
@@ -163,7 +163,7 @@ class TimelineResolver:
         """
         self._timeline_name = timeline_name
         self._catalog: SiteCatalog | None = None
-        self._site: Site | None = None
+        self._site: ArchivedSite | None = None
         if scope is not Scope.DATABASE:
             ignore_local = scope is Scope.NEW_CLUSTER or bool(timeline_name)
             self._catalog = SiteCatalog(archive_location, ignore_local=ignore_local)
@@ -191,7 +191,9 @@ class TimelineResolver:
         return self._catalog is not None and alias != self._catalog.main_alias
 
 
-def _choose_site(catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | None) -> Site:
+def _choose_site(
+    catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | None
+) -> ArchivedSite:
     """Choose the site to read, following rows S1 to S5 in the module docstring."""
     if name:  # S1
         return _newest(_named_sites(catalog.sites, name), time_ms)
@@ -207,7 +209,7 @@ def _choose_site(catalog: SiteCatalog, scope: Scope, name: str, time_ms: int | N
 
 def _choose_candidate(
     catalog: SiteCatalog, time_ms: int | None, *, trusts_local: bool, is_read_only: bool
-) -> Site:
+) -> ArchivedSite:
     """Choose among the candidate sites, following rows S2 to S5 in the module docstring."""
     local = catalog.local
 
@@ -237,12 +239,12 @@ def _choose_candidate(
     return chosen
 
 
-def _candidates(catalog: SiteCatalog) -> list[Site]:
+def _candidates(catalog: SiteCatalog) -> list[ArchivedSite]:
     """Return the sites that are candidates for a restore, oldest first."""
     sites = list(catalog.sites)
     if catalog.local.main is None:
         sites.append(catalog.local)
-    candidates: list[Site] = []
+    candidates: list[ArchivedSite] = []
     for site in sites:
         if site.is_used:
             is_candidate = True
@@ -255,7 +257,7 @@ def _candidates(catalog: SiteCatalog) -> list[Site]:
     return candidates
 
 
-def _named_sites(sites: list[Site], name: str) -> list[Site]:
+def _named_sites(sites: list[ArchivedSite], name: str) -> list[ArchivedSite]:
     """Return the sites that have a timeline called `name`, falling back to a prefix match."""
     for matches in (str.__eq__, str.startswith):
         matching_sites = [
@@ -269,7 +271,7 @@ def _named_sites(sites: list[Site], name: str) -> list[Site]:
     raise ArchiveError(f"The archive has no timeline {name}. Available timelines: {available}.")
 
 
-def _newest(sites: list[Site], time_ms: int | None) -> Site:
+def _newest(sites: list[ArchivedSite], time_ms: int | None) -> ArchivedSite:
     """Return the site that started last. If `time_ms` is given, prefer sites started by then.
 
     `TimelineSelector` raises an error if an older site was still writing. See note (*) in the
@@ -280,7 +282,7 @@ def _newest(sites: list[Site], time_ms: int | None) -> Site:
     return next(site for site in sites if site.main is main)
 
 
-def _check_continues_previous(chosen: Site, candidates: list[Site]) -> None:
+def _check_continues_previous(chosen: ArchivedSite, candidates: list[ArchivedSite]) -> None:
     """Raise `OperationAborted` if `chosen` started without the data of the previous candidate."""
     position = candidates.index(chosen)
     if position == 0 or chosen.continues(candidates[position - 1]):
@@ -297,7 +299,9 @@ def _check_continues_previous(chosen: Site, candidates: list[Site]) -> None:
     )
 
 
-def _timelines_of_other_site(catalog: SiteCatalog, site: Site, alias: str) -> TimelineSelector:
+def _timelines_of_other_site(
+    catalog: SiteCatalog, site: ArchivedSite, alias: str
+) -> TimelineSelector:
     """Return the timelines of a database when the chosen site is not the local site (row D1)."""
     if timelines := site.timelines[alias]:
         return TimelineSelector(timelines)
@@ -350,5 +354,5 @@ def _other_timelines_or_all(timelines: list[Timeline], own: Timeline | None) -> 
     return others or timelines
 
 
-def _main_timelines(sites: list[Site]) -> list[Timeline]:
+def _main_timelines(sites: list[ArchivedSite]) -> list[Timeline]:
     return [site.main for site in sites if site.main is not None]

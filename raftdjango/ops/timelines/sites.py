@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
-class Site:
+class ArchivedSite:
     """The timelines that one installation of the project has archived."""
 
     def __init__(
@@ -55,7 +55,7 @@ class Site:
             if any(timeline.has_external_data for timeline in timelines)
         }
 
-    def continues(self, earlier: Site) -> bool:
+    def continues(self, earlier: ArchivedSite) -> bool:
         """Return whether this site was seeded in each database in which `earlier` has data.
 
         At least one database must be seeded. This is a heuristic, because the archive does not
@@ -94,7 +94,7 @@ class SiteCatalog:
         self._marks = cache(Timeline.marks)
         self.timelines = self._list_timelines()
         """All timelines by database alias, oldest first."""
-        self.local = Site(None, {})
+        self.local = ArchivedSite(None, {})
         if ignore_local:
             return
         self.local = self._local_site()
@@ -105,7 +105,7 @@ class SiteCatalog:
             self.local = self._local_site(has_unarchived_entries=not is_complete)
 
     @cached_property
-    def sites(self) -> list[Site]:
+    def sites(self) -> list[ArchivedSite]:
         """One site for each timeline of the main database, oldest first."""
         return [
             self.local if main is self.local.main else self._site_of(main)
@@ -115,21 +115,21 @@ class SiteCatalog:
     def _list_timelines(self) -> dict[str, list[Timeline]]:
         return {alias: archive.timelines() for alias, archive in self._archives.items()}
 
-    def _local_site(self, *, has_unarchived_entries: bool = False) -> Site:
+    def _local_site(self, *, has_unarchived_entries: bool = False) -> ArchivedSite:
         own = {}
         for alias, archive in self._archives.items():
             if timeline := local_cluster.own_timeline(alias, archive, self.timelines[alias]):
                 own[alias] = [timeline]
         main = own[self.main_alias][0] if self.main_alias in own else None
-        return Site(main, own, has_unarchived_entries=has_unarchived_entries)
+        return ArchivedSite(main, own, has_unarchived_entries=has_unarchived_entries)
 
-    def _site_of(self, main: Timeline) -> Site:
+    def _site_of(self, main: Timeline) -> ArchivedSite:
         timelines = {self.main_alias: [main]}
         for alias in self.timelines:
             if alias != self.main_alias:
                 marked = self._match_by_marks(main, alias)
                 timelines[alias] = marked or self._match_by_time(main, alias)
-        return Site(main, timelines)
+        return ArchivedSite(main, timelines)
 
     def _match_by_marks(self, main: Timeline, alias: str) -> list[Timeline]:
         """Return the timelines of `alias` that were written on the same machines as `main`."""

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from raftdjango.applier import Applier, EnvironmentFault, Gate, Halted
+from raftdjango.applier import Applier, ApplyGate, EnvironmentFault, Halted
 from raftdjango.applier.errors import may_be_caused_by_entry
 from raftdjango.entries import (
     FORMAT_VERSION,
@@ -38,7 +38,7 @@ def keys(node):
 def test_rejected_entry_changes_nothing_and_keeps_its_result(replica, way):
     node = replica(SCHEMA)
     node.batch(inserts(node, 0))
-    node.applier.gate = Gate({4: "no"})
+    node.applier.gate = ApplyGate({4: "no"})
     commands = inserts(node, 1, 2, 3)
     applied = getattr(node.applier, way)(node.entries(commands))
     assert [each.result.message for each in applied] == ["", "no", ""]
@@ -48,7 +48,7 @@ def test_rejected_entry_changes_nothing_and_keeps_its_result(replica, way):
 
 def test_an_entry_is_rejected_without_being_decoded_or_restored(replica):
     node = replica(SCHEMA)
-    node.applier.gate = Gate({2: "unknown", 3: "no file"})
+    node.applier.gate = ApplyGate({2: "unknown", 3: "no file"})
     unknown_field = b"\xf8\x07\x01"
     applied = node.batch([inserts(node, 1)[0] + unknown_field, node.wrap(Restore(bytes(32)))])
     assert [each.result.message for each in applied] == ["unknown", "no file"]

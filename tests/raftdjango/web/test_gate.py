@@ -33,7 +33,7 @@ def test_when_a_second_view_starts(monkeypatch, slots, cpu_share, admitted_at):
     clock = Clock(cpu_share)
     monkeypatch.setattr(gate, "time", clock)
     monkeypatch.setattr(gate, "CHECK_INTERVAL_S", 0)
-    views = gate.Gate(slots)
+    views = gate.RequestGate(slots)
 
     def second_view():
         with views.admit():
@@ -46,7 +46,7 @@ def test_when_a_second_view_starts(monkeypatch, slots, cpu_share, admitted_at):
 def test_a_view_is_overdue_from_its_timeout_until_it_ends(monkeypatch):
     clock = Clock(0)
     monkeypatch.setattr(gate, "time", clock)
-    views = gate.Gate(1)
+    views = gate.RequestGate(1)
     with views.admit():
         clock.now = 59
         assert not views.running_longer_than(60)

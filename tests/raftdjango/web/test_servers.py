@@ -215,8 +215,8 @@ def configure_immediate_hangs(site, *lines):
     """
     site.configure_gunicorn(
         "import os",
-        "find = gate.Gate.running_longer_than",
-        "gate.Gate.running_longer_than = (",
+        "find = gate.RequestGate.running_longer_than",
+        "gate.RequestGate.running_longer_than = (",
         "    lambda self, limit: find(self, 0 if os.path.exists('hanging') else limit))",
         "gunicorn_worker.LONG_REQUEST_S = 0",
         *lines,

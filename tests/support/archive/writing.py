@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from raftdjango.applier import Applier, Gate, LogEntry, open_database
+from raftdjango.applier import Applier, ApplyGate, LogEntry, open_database
 from raftdjango.archive import Archive, ArchiveFile, Timeline, files
 from raftdjango.archive.writing import split_into_segments, write_base, write_segment
 from raftdjango.entries import (
@@ -90,7 +90,7 @@ class ArchivedDatabase:
             if not isinstance(body, Command | None):
                 body = Command(index.to_bytes(24, "big"), cluster_ms + 10_000, body)
             log.append(LogEntry(index, term, cluster_ms, body and encode_command(body)))
-        self.applier.gate = Gate({each.index: rejection for each in log if rejection})
+        self.applier.gate = ApplyGate({each.index: rejection for each in log if rejection})
         for entry, done in zip(log, self.applier.apply_batch(log), strict=True):
             self.last = FeedEntry(
                 entry.index, term, entry.time_ms, time_ms, entry.command, done.recorded, rejection

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 PROPOSAL_ID_BYTES_MAX = 64
 
 
-class Proposer(Protocol):
+class ProposingCore(Protocol):
     """The subset of `RaftCore` that `Intake` uses."""
 
     def propose(self, data: bytes, now_ms: int) -> tuple[int, int]: ...
@@ -39,7 +39,7 @@ class Intake:
 
     def __init__(
         self,
-        core: Proposer,
+        core: ProposingCore,
         *,
         command_bytes_max: int,
         overloaded: Callable[[], bool],

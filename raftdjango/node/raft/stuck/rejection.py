@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from raftcore import NotLeader, ProposalRefused
 from raftcore.types import Role
-from raftdjango.applier import Gate
+from raftdjango.applier import ApplyGate
 from raftdjango.applier.errors import may_be_caused_by_entry
 from raftdjango.client import proposal_ids
 from raftdjango.entries import Barrier, Command, MemberRole, Reject, encode_command, member_name
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from raftdjango.entries import Body
     from raftdjango.node.context import Handlers
     from raftdjango.node.database.local import LocalDatabase
-    from raftdjango.node.raft.replication import Replication
+    from raftdjango.node.raft.replication import RaftReplication
     from raftdjango.node.raft.state import GroupState
     from raftdjango.wire.status import Status, StuckEntryStatus
 
@@ -80,7 +80,7 @@ class Rejection(Component):
     def __init__(
         self,
         state: GroupState,
-        raft: Replication,
+        raft: RaftReplication,
         database: LocalDatabase,
         passed_index: int | None,
     ) -> None:
@@ -96,7 +96,7 @@ class Rejection(Component):
         self._applier = database.applier
         self._record = opened.rejections
         self._crash_counter = CrashCounter(state.directory, last_index=opened.store.last_index)
-        self._applier.gate = Gate(self._record.rejected, self._crash_counter.on_entry)
+        self._applier.gate = ApplyGate(self._record.rejected, self._crash_counter.on_entry)
         self._previous_run_index = opened.store.last_index if passed_index is None else passed_index
         """The index of the last entry that the raftnode may have applied before it restarted."""
         self._next_report_at = 0.0

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from raftdjango.migration_analysis.reports import Step
 
-    from .cutover_command import Job, Result
+    from .cutover_command import CutoverJob, CutoverResult
     from .releases import Release
     from .site import Site
 
@@ -57,12 +57,12 @@ AFTER_RESTORE_ADVICE = (
 class Record(TypedDict):
     """The state of an unfinished cutover on this machine."""
 
-    job: Job
+    job: CutoverJob
     earlier_problem: str | None
     """The reason why the machine was in maintenance already, if it was."""
     is_stopped: bool
     """Whether the deploy may have learned that the old code has stopped here."""
-    result: Result | None
+    result: CutoverResult | None
 
 
 def can_hold(site: Site) -> bool:
@@ -84,7 +84,7 @@ def add_upgraded_nodes(site: Site, nodes: list[str]) -> None:
         durable.write_text(site.records / UPGRADED_NODES_RECORD, text, mode=0o600)
 
 
-def begin(site: Site, job: Job) -> None:
+def begin(site: Site, job: CutoverJob) -> None:
     """Arrange for the cutover to end in any case, and stop the workers."""
     watchdog.install(site)
     earlier_problem = read_text(site.maintenance_file)
@@ -147,7 +147,7 @@ def get_partial_step(site: Site) -> Step | None:
     return json.loads(text) if text else None
 
 
-def resume(site: Site, result: Result | None) -> Fit | None:
+def resume(site: Site, result: CutoverResult | None) -> Fit | None:
     """Serve visitors with the code that fits, and return which code that is.
 
     Without a result, ask the databases. If no code works, leave the machine in maintenance and
@@ -177,7 +177,7 @@ def resume(site: Site, result: Result | None) -> Fit | None:
     return result["fit"]
 
 
-def _find_result(site: Site, record: Record) -> Result:
+def _find_result(site: Site, record: Record) -> CutoverResult:
     if not record["is_stopped"]:
         return {"fit": Fit.PREVIOUS, "restore_points": {}}
     try:
@@ -191,7 +191,7 @@ def _find_result(site: Site, record: Record) -> Result:
         raise StepFailed(problem) from None
 
 
-def _start_web_server(site: Site, record: Record, result: Result) -> None:
+def _start_web_server(site: Site, record: Record, result: CutoverResult) -> None:
     if result["fit"] == Fit.NEW:
         activation.start_after_cutover(site, record["job"]["release"])
     elif result["fit"] == Fit.NEITHER or record["earlier_problem"] is not None:
@@ -208,7 +208,7 @@ def _start_previous_web_server(site: Site) -> None:
     StartedUnit(site.web_unit).wait(site, "The previous web server", find_problem)
 
 
-def _describe_failure(site: Site, record: Record, result: Result, error: Exception) -> str:
+def _describe_failure(site: Site, record: Record, result: CutoverResult, error: Exception) -> str:
     if result["fit"] == Fit.PREVIOUS and record["earlier_problem"]:
         return record["earlier_problem"]
     lines = [
@@ -224,7 +224,7 @@ def _describe_failure(site: Site, record: Record, result: Result, error: Excepti
     return "\n".join(lines)
 
 
-def describe_restore_points(site: Site, result: Result) -> list[str]:
+def describe_restore_points(site: Site, result: CutoverResult) -> list[str]:
     """Return a sentence for each restore point, with the command that restores it."""
     sentences = []
     for alias, point in result["restore_points"].items():

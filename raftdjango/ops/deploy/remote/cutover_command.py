@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .site import Site
 
 
-class Job(TypedDict):
+class CutoverJob(TypedDict):
     """What one cutover is to do."""
 
     id: str
@@ -40,7 +40,7 @@ class Fit(StrEnum):
     NEITHER = "neither"
 
 
-class RestorePoint(TypedDict):
+class CutoverRestorePoint(TypedDict):
     """The state of a database before a cutover."""
 
     source: str
@@ -49,12 +49,12 @@ class RestorePoint(TypedDict):
     """The machine that has the backup, or None if the archive has the data."""
 
 
-class Result(TypedDict):
+class CutoverResult(TypedDict):
     """What a cutover has done to the databases."""
 
     fit: Fit | None
     """None while the cutover may still migrate."""
-    restore_points: dict[str, RestorePoint]
+    restore_points: dict[str, CutoverRestorePoint]
     partial_step: NotRequired[Step | None]
     """A non-atomic step that may have committed some of its changes."""
 
@@ -67,19 +67,19 @@ def check_code_loads(site: Site, release_id: str) -> None:
     call(site, release_id, "load", celery_app[1] if celery_app else "", failure)
 
 
-def migrate(site: Site, job: Job) -> Result:
+def migrate(site: Site, job: CutoverJob) -> CutoverResult:
     """Record the restore points, and perform the job's steps."""
     progress("Migrating.")
     if reversal := job["reversal"]:
         call(site, reversal["release"], "reverse", job, "The migrations could not be reversed")
-    result: Result = call(site, job["release"], "migrate", job, "The migrations failed")
+    result: CutoverResult = call(site, job["release"], "migrate", job, "The migrations failed")
     return result
 
 
-def conclude(site: Site, job: Job) -> Result:
+def conclude(site: Site, job: CutoverJob) -> CutoverResult:
     """Wait for a migration that is running on any machine, and prevent further migrations."""
     failure = "This machine cannot find out whether the cutover has migrated the databases"
-    result: Result = call(site, job["release"], "conclude", job, failure)
+    result: CutoverResult = call(site, job["release"], "conclude", job, failure)
     return result
 
 

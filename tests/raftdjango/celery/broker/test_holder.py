@@ -17,7 +17,7 @@ from django.db import connection, transaction
 
 from raftdjango.celery.broker import holder as holder_module
 from raftdjango.celery.broker import leases, queues
-from raftdjango.celery.broker.gate import Gate
+from raftdjango.celery.broker.gate import TaskGate
 from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask, WorkerLease
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, ReplicationError
@@ -59,7 +59,7 @@ class Worker:
         self.holder = Holder("default", lambda: None, lambda: world.now)
         self.holder.queues, self.holder.prefetch_limit = list(names), prefetch
         self.pool = SimpleNamespace(num_processes=size, is_green=False)
-        self.gate = self.holder.gate = Gate(self.holder, self.pool, TASKS, self._run)
+        self.gate = self.holder.gate = TaskGate(self.holder, self.pool, TASKS, self._run)
         self.running: list[Request] = []
         self.crashes_on = ""
         """The id of a message that kills this worker while it is decoded."""
@@ -359,7 +359,7 @@ def test_task_dropped_by_an_exiting_worker_is_requeued(
 ) -> None:
     put("task")
     worker = Worker(SimpleNamespace(now=0.0, runs=[]), 1, 1, "a")
-    worker.gate = worker.holder.gate = Gate(
+    worker.gate = worker.holder.gate = TaskGate(
         worker.holder, worker.pool, TASKS, worker._run, lambda: has_crashed
     )
     worker.step()

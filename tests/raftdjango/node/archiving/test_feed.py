@@ -10,7 +10,7 @@ import pytest
 
 from raftcore.storage.memory import MemoryLog
 from raftcore.types import Entry, EntryKind
-from raftdjango.applier import Applier, Gate, open_database
+from raftdjango.applier import Applier, ApplyGate, open_database
 from raftdjango.entries import Barrier, Command, KeyLease, encode_command
 from raftdjango.node.archiving import feed as feed_module
 from raftdjango.node.archiving.applied import FeedGap
@@ -39,7 +39,7 @@ class Node:
         self.connection = open_database(directory / "db")
         self.applier = Applier(self.connection)
         self.applier.prepare()
-        self.applier.gate = Gate(REJECTED)
+        self.applier.gate = ApplyGate(REJECTED)
         self.restart()
 
     def restart(self):

@@ -7,7 +7,14 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from raftdjango.ops.alerts.policy import Action, Condition, History, Observation, Schedule, decide
+from raftdjango.ops.alerts.policy import (
+    Action,
+    Condition,
+    Observation,
+    ObservationHistory,
+    Schedule,
+    decide,
+)
 
 NAMES = ("n1", "n2", "n3")
 ALERT_AFTER_S = 180
@@ -22,7 +29,7 @@ class Machine:
     schedule: Schedule
     clock_offset: float
     next_poll: float
-    history: History = field(default_factory=History)
+    history: ObservationHistory = field(default_factory=ObservationHistory)
     record: tuple = (0, RECOVERED)
 
 
@@ -62,7 +69,7 @@ class Simulation:
                     machine.record = newest
             for name, machine in self.machines.items():
                 if name in self.services_down:
-                    machine.history = History()
+                    machine.history = ObservationHistory()
                 elif self.now >= machine.next_poll:
                     self.poll(name, running)
         return self.emails

@@ -4,7 +4,7 @@ A project's `schema` is the number of its migrations, and its code works only wi
 """
 
 from raftdjango.management.cutover.migrating import choose_fit, find_partial_step
-from raftdjango.ops.deploy.migration_plan import Plan
+from raftdjango.ops.deploy.migration_plan import MigrationPlan
 from raftdjango.ops.deploy.remote.system import StepFailed
 
 
@@ -40,11 +40,13 @@ class Schema:
         wanted = projects.get(release_id, self.fleet.project)["schema"]
         if wanted >= self.applied or keep_migrations:
             numbers = range(self.applied + 1, wanted + 1)
-            return Plan([migration_step(number, is_atomic=self.is_atomic) for number in numbers])
+            return MigrationPlan(
+                [migration_step(number, is_atomic=self.is_atomic) for number in numbers]
+            )
         numbers = range(self.applied, wanted, -1)
         newest = max(projects, key=lambda release: projects[release]["schema"])
         steps = [migration_step(number, is_backward=True, drops=["a column"]) for number in numbers]
-        return Plan(steps, {"release": newest, "commands": []})
+        return MigrationPlan(steps, {"release": newest, "commands": []})
 
     def call(self, site, release_id, action, argument, failure):
         if action == "load":

@@ -3,7 +3,7 @@ import re
 import pytest
 
 from raftdjango.checks.pending_migrations import DEPLOYING_VARIABLE
-from raftdjango.ops.deploy.migration_plan import Plan, record_kept
+from raftdjango.ops.deploy.migration_plan import MigrationPlan, record_kept
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.deploy.tiny_site import TinySite, migration, model
 from tests.support.harness import free_ports, releases
@@ -72,7 +72,7 @@ def test_rows_of_deleted_migrations_cost_no_further_process(site):
     old = site.deploy(V1)
     site.sql("INSERT INTO django_migrations VALUES (0, 'shop', 'old', 0), (9, 'gone', '0001', 0)")
     for release in (old, site.build(V1))[::-1]:
-        assert site.plan(release) == Plan()
+        assert site.plan(release) == MigrationPlan()
     assert site.process_count == 1
 
 
@@ -83,7 +83,7 @@ def test_rollback_reverses_only_what_the_code_cannot_tolerate(site):
     assert summary(plan) == ["-0003"]
     assert "This drops the data in the column shop.Order.paid." in plan.describe()
     reverse(site, plan)
-    assert site.plan(old) == Plan(tolerated=[["shop", "0002"]])
+    assert site.plan(old) == MigrationPlan(tolerated=[["shop", "0002"]])
 
 
 def test_diverged_branch_is_reversed_although_it_is_tolerated(site):
@@ -106,7 +106,7 @@ def test_kept_migrations_are_remembered_until_the_code_has_them_again(site):
     new = site.deploy(V3)
     old = site.build(V2)
     plan = site.plan(old, keep_migrations=True)
-    assert plan == Plan(kept={"default": [["shop", "0003"]]})
+    assert plan == MigrationPlan(kept={"default": [["shop", "0003"]]})
     record_kept([site], plan)
     assert site.plan(old) == plan
     assert site.process_count == 1
@@ -195,11 +195,11 @@ def test_removed_app_must_not_leave_a_foreign_key_behind(site):
 
 def test_every_stage_of_squashing_can_be_deployed(site):
     unsquashed = site.deploy(V3)
-    assert site.plan(site.build(SQUASH | MODELS_3)) == Plan()
+    assert site.plan(site.build(SQUASH | MODELS_3)) == MigrationPlan()
     site.deploy(V3 | SQUASH)
     final = migration("shop.squash", CREATE, ADD_NOTE, ADD_PAID) | MODELS_3
-    assert site.plan(site.build(final)) == Plan()
-    assert site.plan(unsquashed) == Plan()
+    assert site.plan(site.build(final)) == MigrationPlan()
+    assert site.plan(unsquashed) == MigrationPlan()
 
 
 def test_partly_applied_squash(site):
@@ -217,7 +217,7 @@ def test_rollback_into_a_squash(site):
     plan = site.plan(old)
     assert summary(plan) == ["-0004", "-0003"]
     reverse(site, plan)
-    assert site.plan(old) == Plan()
+    assert site.plan(old) == MigrationPlan()
 
 
 def test_renamed_migration(site):
@@ -226,7 +226,7 @@ def test_renamed_migration(site):
     plan = site.plan(site.build(base | migration("shop.new", ADD_NOTE, after=["shop.0001"])))
     assert "'replaces'" in plan.warnings[0]
     fixed = migration("shop.new", ADD_NOTE, after=["shop.0001"], replaces=["shop.0002"])
-    assert site.plan(site.build(base | fixed)) == Plan()
+    assert site.plan(site.build(base | fixed)) == MigrationPlan()
 
 
 @pytest.mark.parametrize(
@@ -303,7 +303,7 @@ def test_long_plan_is_abbreviated_but_shows_hazards_and_all_dropped_data():
         for shard in range(16)
         for number in range(200)
     ]
-    lines = Plan(steps).describe()
+    lines = MigrationPlan(steps).describe()
     assert lines[0].endswith("shard_4 and 11 more):")
     assert lines[10:] == [
         "  shop.150: Reason.",

@@ -20,7 +20,7 @@ from raftdjango.node.status.summary import down_health
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health import overview
 from raftdjango.ops.health.overview import Overview
-from raftdjango.ops.health.site_view import Site, build_site_view
+from raftdjango.ops.health.site_view import SiteView, build_site_view
 from raftdjango.ops.subcommands.members import Transfer
 from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.ops.subcommands.repairs import Resync
@@ -50,7 +50,7 @@ def site(*rows: dict[str, Any], **own: dict[str, Any]) -> dict[str, Any]:
     return {alias: own.get(alias) or status(*rows) for alias in ALIASES}
 
 
-def view(statuses: dict[str, Any]) -> Site:
+def view(statuses: dict[str, Any]) -> SiteView:
     return build_site_view([Overview(alias, each, "n1") for alias, each in statuses.items()])
 
 

@@ -17,7 +17,7 @@ from raftdjango.fileio.progress import no_progress
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows import writing
-from raftdjango.ops.missing_rows.plan import Plan
+from raftdjango.ops.missing_rows.plan import RowPlan
 from raftdjango.ops.missing_rows.preparation import plan_missing_rows
 from raftdjango.ops.missing_rows.writing import RowWriter, WriteResult
 from raftdjango.sql.schema import database_path
@@ -61,7 +61,7 @@ class Backup:
         back_up(Path(database_path(connection.connection)), directory / "backup", no_progress)
 
     @contextmanager
-    def plan(self, *tables: str, trust_migrations: bool = False) -> Iterator[Plan]:
+    def plan(self, *tables: str, trust_migrations: bool = False) -> Iterator[RowPlan]:
         (self.directory / "now.sqlite3").unlink(missing_ok=True)
         with plan_missing_rows(
             connection,

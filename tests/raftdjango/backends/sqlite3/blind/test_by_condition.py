@@ -34,7 +34,7 @@ from django.test.utils import isolate_apps
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftdjango.applier import Gate
+from raftdjango.applier import ApplyGate
 from raftdjango.backends.sqlite3.planner import DELETED_ROWS_MIN
 from raftdjango.exceptions import TransactionConflict
 from raftdjango.node.raft.stuck.rejection import OPERATOR_REJECTION_REASON
@@ -453,7 +453,7 @@ def test_a_change_that_the_nodes_have_rejected_is_not_sent_again(model_of, monke
     odd.create(id=1, other=1)
     applier = InProcessCluster.of(str(connection.settings_dict["NAME"])).applier
     monkeypatch.setattr(
-        applier, "gate", Gate({applier.state.applied_index + 1: OPERATOR_REJECTION_REASON})
+        applier, "gate", ApplyGate({applier.state.applied_index + 1: OPERATOR_REJECTION_REASON})
     )
     with pytest.raises(OperationalError, match="an operator rejected it"):
         odd.filter(other__gt=0).update(other=2)

@@ -179,7 +179,6 @@ class NamedLock(InternalModel, ReplicatedModel):
 
     name = models.CharField(_("name"), max_length=200, primary_key=True)
     last_token = models.PositiveBigIntegerField(_("last token"), default=0)
-    lockplace_set: models.Manager[LockPlace]
 
     class Meta:
         db_table = "raft_named_lock"  # The prefix "raftdjango_" is reserved for system tables.

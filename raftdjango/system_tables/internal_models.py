@@ -11,7 +11,7 @@ them. Multi-table inheritance is not supported.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
 from django.db import models, router, transaction
 from django.db.models import DEFERRED, base
@@ -46,10 +46,20 @@ class InternalQuerySet(models.QuerySet[M]):
     delete.queryset_only = True  # type: ignore[attr-defined]
 
 
+class InternalManager(models.Manager[M]):
+    """The equivalent of `InternalQuerySet.as_manager()`, as a class that mypy can look up.
+
+    django-stubs does not cache its registry of generated managers. With `as_manager()`, it reports
+    `django-manager-missing` whenever mypy rechecks a model but loads this module from its cache.
+    """
+
+    _queryset_class = InternalQuerySet
+
+
 class InternalModel(models.Model):
     """A model whose instances are created, saved and deleted without sending signals."""
 
-    objects = InternalQuerySet.as_manager()
+    objects: ClassVar[InternalManager[Self]] = InternalManager()
 
     class Meta:
         abstract = True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -11,6 +10,7 @@ from django.db.migrations.exceptions import CircularDependencyError, NodeNotFoun
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
+from django.utils.functional import cached_property
 
 from raftdjango.migration_analysis.reports import MigrationProblem, format_keys, to_json, to_set
 

@@ -5,10 +5,11 @@ The running code is assumed to use all tables and columns that the applied migra
 
 from __future__ import annotations
 
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 from django.apps import apps
+from django.utils.functional import cached_property
 
 from raftdjango.migration_analysis.databases import catch_up, migrated_aliases, read_states
 from raftdjango.migration_analysis.gaps import ModelCheck

@@ -239,6 +239,7 @@ EXPLAINED = {
         "celery/broker/holder.py": 2,
         "celery/broker/transport.py": 1,
         "celery/sender.py": 3,
+        "celery/unit_status.py": 1,
         "locks.py": 2,
         "management/migration_lease.py": 2,
     },

@@ -69,13 +69,13 @@ def test_code_fails_after_its_migration_and_is_rolled_back(site: ShopSite) -> No
         assert_in_maintenance(site)
         wait_for_alert(site, "raftsite rollback", alert_count)
 
-        offer = site.checkout.raftsite("rollback")
+        offer = site.checkout.raftsite("rollback", "--yes")
 
         assert offer.status == 1, offer.output
         assert "--reverse-migrations" in offer.output
         assert_in_maintenance(site)
 
-        rollback = site.checkout.raftsite("rollback", "--reverse-migrations")
+        rollback = site.checkout.raftsite("rollback", "--yes", "--reverse-migrations")
 
         site.revert()
         site.assert_deployed(rollback)

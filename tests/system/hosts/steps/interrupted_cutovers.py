@@ -18,10 +18,15 @@ from tests.system.hosts.host import Host
 from tests.system.hosts.shop import ShopSite
 from tests.system.hosts.waiting import wait_until
 
+STOPPING = "Stopping the workers."
+HOLDING = "Holding requests."
 MIGRATING = "n1: Migrating."
 STARTING = "Starting release"
-STEPS = ["Stopping the workers.", "Holding requests.", MIGRATING, STARTING]
+STEPS = [STOPPING, HOLDING, MIGRATING, STARTING]
 """What the deploy prints at the start of each step."""
+WATCHDOG = "/etc/systemd/system/mysite-cutover.service"
+MARKERS = {STOPPING: WATCHDOG, HOLDING: "/run/mysite.holding"}
+"""The files that show that a machine has begun a step."""
 
 
 @contextmanager
@@ -37,7 +42,10 @@ def deploy_frozen_at(site: ShopSite, step: str) -> Iterator[tuple[Command, fault
         if step == STARTING:
             migration.end()
         deploy.wait_for(step)
-        if step == MIGRATING:
+        if step in MARKERS:
+            paths = [host.path(MARKERS[step]) for host in site.hosts]
+            wait_until(lambda: all(path.exists() for path in paths), MARKERS[step])
+        elif step == MIGRATING:
             migration.wait_until_reached()
         deploy.send_signal(signal.SIGSTOP)
         yield deploy, migration
@@ -46,7 +54,7 @@ def deploy_frozen_at(site: ShopSite, step: str) -> Iterator[tuple[Command, fault
 def wait_for_outcome(site: ShopSite, hosts: list[Host]) -> str:
     """Wait until these machines have ended the cutover, and return which code they all run."""
     for host in hosts:
-        unit = host.path("/etc/systemd/system/mysite-cutover.service")
+        unit = host.path(WATCHDOG)
         wait_until(lambda unit=unit: not unit.exists(), f"the end of the cutover on {host}")
     site.route_to(hosts)
     about, *others = [site.get(host, "/about/") for host in hosts]

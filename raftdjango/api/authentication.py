@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from rest_framework.authentication import BasicAuthentication, get_authorization_header
 from rest_framework.exceptions import AuthenticationFailed, Throttled
 
-from raftdjango.api.errors import RequestRejected, unknown_group
+from raftdjango.api.errors import DatabaseClosed, RequestRejected, unknown_group
 from raftdjango.node.errors import MustJoin
 from raftdjango.node.link.http.server import REQUEST_KEY
 from raftdjango.node.link.signing import SCHEME, InvalidSignature
@@ -80,7 +80,7 @@ def find_served(request: HttpRequest, name: str) -> Group | Replica:
         # Omit `wait_reason` because it quotes other nodes' error responses. If several nodes were
         # closed, they would quote each other recursively.
         detail = with_reason("The database is temporarily closed.", life_cycle.closed_reason)
-        raise RequestRejected(HTTPStatus.SERVICE_UNAVAILABLE, "healing", detail)
+        raise DatabaseClosed(detail, life_cycle.closed_finding)
     return served
 
 

@@ -27,6 +27,14 @@ class RequestRejected(exceptions.APIException):
         self.status_code = status_code
 
 
+class DatabaseClosed(RequestRejected):
+    """The database is temporarily closed. `finding` is the corruption that closed it, or ""."""
+
+    def __init__(self, detail: str, finding: str) -> None:
+        super().__init__(status.HTTP_503_SERVICE_UNAVAILABLE, "healing", detail)
+        self.finding = finding
+
+
 def unknown_group(group: str, available_groups: list[str]) -> RequestRejected:
     """Return the error to raise for a group that does not exist on this node."""
     names = ", ".join(sorted(available_groups)) or "none"
@@ -81,8 +89,11 @@ def error_response(error: Exception, *, challenge: str | None = None) -> Respons
         headers["WWW-Authenticate"] = challenge
     if isinstance(error, exceptions.Throttled):
         headers["Retry-After"] = str(error.wait)  # type: ignore[attr-defined]
+    body = error_body(code, detail)
+    if isinstance(error, DatabaseClosed):
+        body["finding"] = error.finding
     return Response(
-        error_body(code, detail),
+        body,
         status=status_code,
         headers=headers,
         content_type="application/json",

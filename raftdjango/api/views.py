@@ -157,6 +157,7 @@ class SignedView(EndpointView):
             state = group.state
             response.data["leader"] = member_name(state.leader or "") or None
             if isinstance(exc, PeerRejected):
+                response.data["is_expected"] = exc.is_expected
                 response.data["applied_index"] = state.applied_index
                 response.data["terms"] = state.history.SerializeToString().hex()
             envelope = exc.envelope if isinstance(exc, StaleBoot) else self.envelope

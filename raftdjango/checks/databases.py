@@ -15,7 +15,7 @@ from django.db import connections, router
 from raftdjango import conf
 from raftdjango.checks.lenient_settings import database_name_setting
 from raftdjango.checks.messages import error, warning
-from raftdjango.client.local_database import adoption_instructions
+from raftdjango.client.local_database import adoption_problem, how_to_adopt
 from raftdjango.fileio.permissions import first_inaccessible
 from raftdjango.shards.current import using_shard
 from raftdjango.shards.databases import all_shards, is_sharded
@@ -131,9 +131,10 @@ def check_unadopted_files(**kwargs: Any) -> list[CheckMessage]:
         name = database_name_setting(alias)
         if name and name != ":memory:" and not name.startswith("file:"):
             with suppress(sqlite3.Error):  # The raftnode reports unreadable files on startup.
-                if message := adoption_instructions(Path(name).absolute()):
-                    problem, _, hint = message.partition(" The file was not modified. ")
-                    messages.append(warning("W023", problem, hint + _uploads_hint(alias)))
+                path = Path(name).absolute()
+                if problem := adoption_problem(path):
+                    hint = how_to_adopt(path) + _uploads_hint(alias)
+                    messages.append(warning("W023", problem, hint))
     return messages
 
 

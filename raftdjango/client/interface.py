@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from raftdjango.entries.immutable import immutable
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -20,11 +21,6 @@ INTERRUPTED = (
     "raftnode, so this call was rejected. Set a flag in the handler instead, and write after the "
     "handler returns."
 )
-NOTHING_WRITTEN = "Nothing was written: "
-"""The prefix of error messages for writes that definitely failed.
-
-Do not reword it. Raftnodes send the same prefix, and clients of all supported releases match on it.
-"""
 
 
 def unavailable_error(

@@ -63,12 +63,16 @@ def has_project_tables(path: Path) -> bool:
 
 
 def adoption_instructions(path: Path) -> str | None:
-    """Return instructions for adopting the file, or None if it does not need to be adopted.
+    """Return instructions for adopting the file, or None if it does not need to be adopted."""
+    problem = adoption_problem(path)
+    return f"{problem} The file was not modified. {how_to_adopt(path)}" if problem else None
+
+
+def adoption_problem(path: Path) -> str | None:
+    """Return the reason why the file must be adopted, or None if it does not need to be adopted.
 
     A file must be adopted if it contains tables but does not belong to a cluster. Raise
     `sqlite3.Error` if the file cannot be read.
-
-    System check W023 splits the message at "The file was not modified." to obtain its hint.
     """
     if not path.exists():
         return None
@@ -80,13 +84,11 @@ def adoption_instructions(path: Path) -> str | None:
     table_names = ", ".join(sorted(tables)[:5])
     if len(tables) > 5:
         table_names += ", ..."
-    return (
-        f"Database file {path} contains tables ({table_names}) but does not belong to a cluster. "
-        f"The file was not modified. {_how_to_adopt(path)}"
-    )
+    return f"Database file {path} contains tables ({table_names}) but does not belong to a cluster."
 
 
-def _how_to_adopt(path: Path) -> str:
+def how_to_adopt(path: Path) -> str:
+    """Return the steps that import the file into the cluster."""
     command = raftctl("adopt", path)
     if not lists_several_nodes():
         return (

@@ -22,7 +22,6 @@ from raftdjango import __version__
 from raftdjango.client import pool
 from raftdjango.client.interface import (
     INTERRUPTED,
-    NOTHING_WRITTEN,
     LockedOut,
     Outcome,
     failure_reason,
@@ -50,6 +49,7 @@ from raftdjango.system_tables.schema import OUTCOME_GRACE_MS
 from raftdjango.wire import application_pb2
 from raftdjango.wire.advice import START_RAFTNODE, quoted_start_command
 from raftdjango.wire.commit_token import CommitToken
+from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
 from raftdjango.wire.releases import describe_old_release, is_supported
 from raftdjango.wire.wording import sentence
 
@@ -558,7 +558,9 @@ class SocketClient:
         if reason == ErrorResponse.STOPPING:
             self._disconnect()
             return sentence(message)
-        if reason == ErrorResponse.TOO_LARGE and not maybe_accepted:
+        if reason == ErrorResponse.TOO_LARGE:
+            if maybe_accepted:
+                raise UnknownOutcome("A retry of the write exceeded TRANSACTION_BYTES_MAX.")
             raise TransactionTooLarge(message)
         if reason == ErrorResponse.NOT_POSSIBLE:
             raise OperationalError(message)
@@ -591,7 +593,6 @@ class SocketClient:
         cluster_id = _cluster_id(local_state(self._database))
         expires_at_ms = decode_command(command).expires_at_ms
         token = CommitToken(self._alias, proposal_id, expires_at_ms, cluster_id)
-        # The demo site's middleware matches on the prefix of this message.
         return CommitUncertain(
             f"The write may or may not have been made: {cause}",
             str(token),

@@ -12,17 +12,13 @@ from typing import TYPE_CHECKING
 
 from raftdjango.data_dir import layout
 from raftdjango.fileio.durable import write_atomically
+from raftdjango.wire.legacy_texts import FORK_REASONS_IN_0_3
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 logger = logging.getLogger("raftdjango.node")
 
-FORK_REASONS_IN_0_3 = ("its cluster was recovered", "its cluster has gone back to an earlier state")
-"""Values of `differs` that imply `has_forked` in markers written by release 0.3.
-
-That release did not store `has_forked`. These strings are matched exactly, so do not reword them.
-"""
 RESYNCS_MAX = 3
 """Maximum number of automatic resyncs per day.
 

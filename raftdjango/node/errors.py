@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftdjango.data_dir.errors import LogLost, SnapshotNeeded, StartupError
+from raftdjango.wire.legacy_texts import corruption_clause
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -45,12 +46,10 @@ class MustJoin(SnapshotNeeded):
 class DatabaseCorrupt(SnapshotNeeded):
     """SQLite cannot read the database."""
 
-    def __init__(self, database: Path, corruption: str, index_min: int) -> None:
-        # Do not reword this text. Members of all supported releases search for it in each other's
-        # error responses to find out whether they share the corruption (`members/majority.py`).
-        reason = f"its database is damaged ({corruption})"
-        text = f"This node cannot start because its database is corrupt ({corruption})."
-        super().__init__(reason, index_min, f"{text} {self.remedy(database)}")
+    def __init__(self, database: Path, finding: str, index_min: int) -> None:
+        text = f"This node cannot start because its database is corrupt ({finding})."
+        super().__init__(corruption_clause(finding), index_min, f"{text} {self.remedy(database)}")
+        self.finding = finding
 
     @staticmethod
     def remedy(database: Path) -> str:

@@ -48,6 +48,8 @@ class LifeCycle(ABC, Generic[SnapshotT]):
         settings = context.settings
         self.closed_reason = "The raftnode is starting."
         """The reason why the database is closed, as one or more complete sentences."""
+        self.closed_finding = ""
+        """The corruption that prevents a member from opening the database, or ""."""
         self.first_ready = asyncio.Event()
         self.app_socket = AppSocketServer(
             settings.socket_path(context.name),

@@ -251,6 +251,8 @@ class Member(LifeCycle[FetchedSnapshot]):
             self._visible_index = watermarks.read_watermarks(context.directory).applied_index
             remedy = _RESYNC_NOTICE
         self._mark_closed(snapshot_needed.reason, remedy)
+        if isinstance(snapshot_needed, DatabaseCorrupt):
+            self.closed_finding = snapshot_needed.finding
         self._log_closed(join_sentences(snapshot_needed.reason, remedy))
 
     def _describe_corruption(self, snapshot_needed: SnapshotNeeded) -> str:
@@ -334,6 +336,7 @@ class Member(LifeCycle[FetchedSnapshot]):
 
     def _mark_closed(self, reason: str, remedy: str = "", *, is_disk_full: bool = False) -> None:
         self.closed_reason = reason
+        self.closed_finding = ""
         self._closed_status = _ClosedStatus(remedy=remedy, is_disk_full=is_disk_full)
         # Creating the socket fails if the disk is full. In that case, `_open` tries again later.
         with suppress(OSError):

@@ -316,7 +316,7 @@ class LockMessage(_message.Message):
     def __init__(self, token: _Optional[bytes] = ..., kind: _Optional[_Union[LockMessage.Kind, str]] = ..., index: _Optional[int] = ..., hold_limit_ms: _Optional[int] = ..., rows: _Optional[bytes] = ..., request_number: _Optional[int] = ..., wait_policy: _Optional[_Union[LockMessage.WaitPolicy, str]] = ..., unavailable_positions: _Optional[_Iterable[int]] = ..., released_up_to: _Optional[int] = ..., holder: _Optional[str] = ..., held_ms: _Optional[int] = ..., may_lock_rows_locally: bool = ..., locked_tables: _Optional[_Iterable[str]] = ..., holds_other_write_lock: bool = ..., yields_promptly: bool = ..., release_after: _Optional[_Iterable[bytes]] = ..., holds_yielded_rows: bool = ...) -> None: ...
 
 class CallEnvelope(_message.Message):
-    __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "error", "until_ms", "compared", "resync", "reject", "history")
+    __slots__ = ("name", "offset", "size", "digest", "meta", "data", "index_min", "error", "until_ms", "compared", "resync", "reject", "history", "finding")
     NAME_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -330,6 +330,7 @@ class CallEnvelope(_message.Message):
     RESYNC_FIELD_NUMBER: _ClassVar[int]
     REJECT_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
+    FINDING_FIELD_NUMBER: _ClassVar[int]
     name: bytes
     offset: int
     size: int
@@ -343,7 +344,8 @@ class CallEnvelope(_message.Message):
     resync: bool
     reject: StuckEntry
     history: History
-    def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., error: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ..., reject: _Optional[_Union[StuckEntry, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ...) -> None: ...
+    finding: str
+    def __init__(self, name: _Optional[bytes] = ..., offset: _Optional[int] = ..., size: _Optional[int] = ..., digest: _Optional[bytes] = ..., meta: _Optional[bytes] = ..., data: _Optional[bytes] = ..., index_min: _Optional[int] = ..., error: _Optional[str] = ..., until_ms: _Optional[int] = ..., compared: _Optional[int] = ..., resync: bool = ..., reject: _Optional[_Union[StuckEntry, _Mapping]] = ..., history: _Optional[_Union[History, _Mapping]] = ..., finding: _Optional[str] = ...) -> None: ...
 
 class StuckEntry(_message.Message):
     __slots__ = ("index", "progress", "is_first_attempt", "promised_until_ms", "lost", "reason", "is_response", "has_restarted", "restarted")

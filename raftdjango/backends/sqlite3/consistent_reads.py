@@ -13,9 +13,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftdjango.client.consistency_scopes import active_scope
-from raftdjango.client.interface import NOTHING_WRITTEN
 from raftdjango.conf import get_settings
 from raftdjango.exceptions import ClusterUnavailable
+from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
 from raftdjango.wire.wording import sentence
 
 if TYPE_CHECKING:

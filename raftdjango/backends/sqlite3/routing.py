@@ -19,6 +19,7 @@ from raftdjango.backends.sqlite3.blind.by_key import set_insert_result
 from raftdjango.backends.sqlite3.cursor import BlindResult
 from raftdjango.backends.sqlite3.planner import BlindPlan, WriteContext
 from raftdjango.entries import ApplyResultKind, BlindInsert, ChangeWhere, WriteSet
+from raftdjango.wire.legacy_texts import is_rejected_entry
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -29,12 +30,6 @@ if TYPE_CHECKING:
     from raftdjango.backends.sqlite3.executor import Executor
     from raftdjango.entries import ApplyResult, Operation, WaitPolicy
     from raftdjango.sql.classify import StatementKind
-
-_REJECTED_PREFIX = "Nothing was written"
-"""Message prefix for an entry that all nodes rejected. Such a write must not be retried.
-
-Do not reword this prefix: it is stored in the log, and older releases also match on it.
-"""
 
 
 class StatementRouter:
@@ -142,5 +137,5 @@ def _should_retry_as_transaction(result: ApplyResult, operation: Operation) -> b
     return (
         result.kind is ApplyResultKind.OPERATIONAL_ERROR
         and not isinstance(operation, BlindInsert)
-        and not result.message.startswith(_REJECTED_PREFIX)
+        and not is_rejected_entry(result.message)
     )

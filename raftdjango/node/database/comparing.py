@@ -91,8 +91,8 @@ class Comparer(Component, ABC):
         """This node's digests, keyed by the index of the `Compare` entry."""
         self._running_checks: dict[int, IntegrityCheck] = {}
         """The integrity checks in progress, keyed by the index of the `Compare` entry."""
-        self._errors_by_index: dict[int, str] = {}
-        """The error messages of the most recent failed comparisons, keyed by log index."""
+        self._errors_by_index: dict[int, tuple[str, str]] = {}
+        """The message and any corruption finding of each recent failure, keyed by log index."""
         self._corruption_lock = asyncio.Lock()
         self._last_intact_index = 0
         """The index of the latest comparison whose check found no corruption on this node."""
@@ -147,11 +147,9 @@ class Comparer(Component, ABC):
         index = call.compared
         context = self._context
         if index in self._errors_by_index:
-            # Quote the error verbatim, because peers search it for the text of `CorruptionFound`.
+            message, finding = self._errors_by_index[index]
             raise Declined(
-                with_reason(
-                    "The database comparison failed on the node.", self._errors_by_index[index]
-                )
+                with_reason("The database comparison failed on the node.", message), finding=finding
             )
         if index in self._digests_by_index:
             return encode_digests(self._digests_by_index[index])
@@ -162,7 +160,7 @@ class Comparer(Component, ABC):
             reason := context.problems.blocking(Blocks.APPLYING)
             or context.problems[ProblemKind.DAMAGED]
         ):
-            raise Declined(reason)
+            raise Declined(reason, finding=self._corruption_monitor.finding)
         if index < context.applied_index:
             raise Declined(f"The node has no comparison result for entry {index}.")
         return CallEnvelope()
@@ -202,7 +200,8 @@ class Comparer(Component, ABC):
         except Exception as error:
             self._digests_by_index.pop(index, None)
             _evict_oldest(self._errors_by_index)
-            self._errors_by_index[index] = str(error)
+            finding = error.finding if isinstance(error, CorruptionFound) else ""
+            self._errors_by_index[index] = str(error), finding
             logger.warning("The comparison of %s failed: %s", self._context.database, error)
             if isinstance(error, CorruptionFound):
                 await self._handle_corruption(index, error)

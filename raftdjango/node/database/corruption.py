@@ -66,6 +66,8 @@ class CorruptionMonitor(Component):
         """A callback that proposes a comparison and returns True on success."""
         self.on_stale_indexes: Callable[[set[str]], None] = lambda names: None
         """Called with the names of any stale computed indexes found by an integrity check."""
+        self.finding = ""
+        """The corruption that has taken this node out of service, which peers may ask for."""
         self.shared_finding = ""
         """The corruption that a majority, including this node, reported in the last comparison."""
         is_reported = is_corruption_reported(context.directory)
@@ -78,7 +80,7 @@ class CorruptionMonitor(Component):
 
     def on_corruption(self, finding: str) -> None:
         """Request a replacement for the database because an integrity check found corruption."""
-        self._mark_corrupt(CorruptionFound(finding).message)
+        self._mark_corrupt(CorruptionFound(finding).message, finding)
 
     def on_shared_corruption(self, finding: str) -> None:
         """Keep the database in service because most members have the same corruption."""
@@ -105,10 +107,11 @@ class CorruptionMonitor(Component):
             self._mark_corrupt("The database file was deleted or replaced.")
         return has_lost_files
 
-    def _mark_corrupt(self, reason: str) -> None:
+    def _mark_corrupt(self, reason: str, finding: str = "") -> None:
         context = self._context
         if not context.corruption and not self._tasks.is_closed:
             context.corruption = reason
+            self.finding = finding
             # Record the corruption on disk so that the file is checked again after a restart.
             report_corruption(context.directory)
             self._heal(reason)
@@ -120,6 +123,7 @@ class CorruptionMonitor(Component):
         self.on_corruption(finding)
 
     def _on_no_corruption(self) -> None:
+        self.finding = ""
         self._context.problems[ProblemKind.MAY_BE_DAMAGED] = ""
 
     def _tick(self) -> None:

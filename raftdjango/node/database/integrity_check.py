@@ -26,6 +26,7 @@ from raftdjango.applier.database import open_snapshot, register_functions
 from raftdjango.applier.digests import Digests, database_digests
 from raftdjango.sql.estimates import CHECK_STEPS_PER_VALUE, ProgressEstimator
 from raftdjango.sql.integrity import find_corruption
+from raftdjango.wire.legacy_texts import corruption_clause
 
 if TYPE_CHECKING:
     from raftdjango.fileio.progress import ProgressCallback
@@ -64,14 +65,12 @@ class CorruptionFound(OSError):
     """Raised when SQLite's integrity check finds corruption."""
 
     def __init__(self, finding: str) -> None:
-        # Do not reword this text. Members of all supported releases search for it in each other's
-        # error responses to find out whether they share the corruption (`members/majority.py`).
-        super().__init__(f"its database is damaged ({finding})")
+        super().__init__(corruption_clause(finding))
         self.finding = finding
 
     @property
     def message(self) -> str:
-        """The error as a complete sentence that includes the text that other members search for."""
+        """The error as a complete sentence."""
         return f"The node found that {self}."
 
 

@@ -32,9 +32,11 @@ INITIAL_MEMBER_CODE = "first_member"
 class Declined(Exception):
     """Raised by a handler to decline a call. The message gives the reason."""
 
-    def __init__(self, reason: str, code: str = "declined") -> None:
+    def __init__(self, reason: str, code: str = "declined", *, finding: str = "") -> None:
         super().__init__(reason)
         self.code = code
+        self.finding = finding
+        """The corruption that prevents the node from handling the call, or ""."""
 
 
 @dataclass(frozen=True)
@@ -238,7 +240,7 @@ async def handle_call(handlers: Handlers, call: Call[Any], caller: PeerIdentity)
     except Declined as error:
         if call.field != "call":
             raise
-        return Batch(call=CallEnvelope(error=str(error)))
+        return Batch(call=CallEnvelope(error=str(error), finding=error.finding))
 
 
 def _to_json(value: object) -> Batch:

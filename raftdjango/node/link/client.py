@@ -24,10 +24,10 @@ from raftdjango.node.link.direct import DirectAdapter, DirectSession, direct_soc
 from raftdjango.node.link.http.tls import UnusableFile, client_context, describe_tls_error
 from raftdjango.node.link.http.wire import exchange
 from raftdjango.node.link.lookup import HostLookup
-from raftdjango.node.link.roster import is_expected_rejection
 from raftdjango.node.link.signing import RESPONSE_HEADER
 from raftdjango.node.link.sockets import disable_write_buffering, wrap_in_streams
 from raftdjango.node.link.stream import SILENT
+from raftdjango.wire import legacy_texts
 from raftdjango.wire.peer_pb2 import Batch
 
 if TYPE_CHECKING:
@@ -105,6 +105,16 @@ class CallFailed(OSError):
         """The encoded `History` of the rejecting node."""
         self.is_rejection = sender is not None
         """Whether the error came from a raftnode that may have the database."""
+        self.is_expected = False
+        """Whether the rejection is a normal step in adding or replacing a machine."""
+        self.finding: str | None = None
+        """The corruption that the node reported, or None if the response had no such field."""
+
+    def reports_corruption(self, finding: str) -> bool:
+        """Return whether the call failed because the node's database has the given corruption."""
+        if self.finding is None:
+            return legacy_texts.reports_corruption(self.detail, finding)
+        return self.finding == finding
 
 
 class Peer:
@@ -197,6 +207,7 @@ class Peer:
         *,
         is_rejection: bool = False,
         is_timeout: bool = False,
+        is_expected: bool = False,
     ) -> None:
         """Record a failure or a rejection on a lane, and log it unless it was already logged.
 
@@ -209,11 +220,7 @@ class Peer:
         is_new = self._is_new_failure(url, code)
         self._failures[lane, url] = code, reason
         if is_new:
-            level = (
-                logging.INFO
-                if code == STOPPING or is_expected_rejection(reason)
-                else logging.WARNING
-            )
+            level = logging.INFO if code == STOPPING or is_expected else logging.WARNING
             logger.log(level, "Peer %s (%s): %s", self.node_id, url, reason)
         if code != UNREACHABLE:
             self._is_stopped = code == STOPPING
@@ -291,11 +298,12 @@ class SignedRequest:
         """
         header = headers.get(RESPONSE_HEADER.lower())
         if header is None:
-            # An unsigned response could be forged, so use it only for logging and for deciding
-            # whether to wait.
+            # An unsigned response could be forged, so use it only for logging, for deciding whether
+            # to wait, and for counting the closed databases that share this node's corruption.
             failure = _unsigned_response_error(status, content)
             fields = _parse_json_object(content)
             failure.is_rejection = "leader" in fields and fields.get("code") not in NO_CLUSTER_CODES
+            failure.finding = fields.get("finding")
             raise failure
         peer = self._peer
         envelope = self._signer.verify_response(
@@ -308,14 +316,21 @@ class SignedRequest:
         fields = _parse_json_object(content)
         if fields.get("code") == "stale_boot":
             return None
-        applied_index = fields.get("applied_index")
-        raise CallFailed(
-            code=str(fields.get("code", "refused")),
-            detail=str(fields.get("detail", "The node rejected the request.")),
-            sender=envelope.sender,
-            applied_index=applied_index if isinstance(applied_index, int) else 0,
-            terms=bytes.fromhex(fields.get("terms", "")),
-        )
+        raise _signed_response_error(envelope.sender, fields)
+
+
+def _signed_response_error(sender: PeerIdentity, fields: dict[str, Any]) -> CallFailed:
+    applied_index = fields.get("applied_index")
+    detail = str(fields.get("detail", "The node rejected the request."))
+    failure = CallFailed(
+        code=str(fields.get("code", "refused")),
+        detail=detail,
+        sender=sender,
+        applied_index=applied_index if isinstance(applied_index, int) else 0,
+        terms=bytes.fromhex(fields.get("terms", "")),
+    )
+    failure.is_expected = fields.get("is_expected", legacy_texts.is_expected_rejection(detail))
+    return failure
 
 
 def _parse_reply(sender: PeerIdentity, content: bytes) -> Reply:

@@ -466,7 +466,9 @@ class Lane:
         elif stream is self.incoming:
             self.incoming = None
         if reason:
-            self._peer.record_failure(self.name, code, reason)
+            self._peer.record_failure(
+                self.name, code, reason, is_expected=stream.is_rejection_expected
+            )
         if self._loop is not None:
             self._owner.on_disconnected(self._peer.node_id)
 
@@ -538,9 +540,14 @@ class Lane:
                 )
                 code = "error"
                 detail = "A batch was dropped because of an unexpected error. See the node's log."
-        is_timeout = isinstance(error, TimeoutError)
         self._peer.record_failure(
-            self.name, code, detail, self._url, is_rejection=is_rejection, is_timeout=is_timeout
+            self.name,
+            code,
+            detail,
+            self._url,
+            is_rejection=is_rejection,
+            is_timeout=isinstance(error, TimeoutError),
+            is_expected=isinstance(error, CallFailed | PeerRejected) and error.is_expected,
         )
         undelivered = self._items_in_flight
         self._items_in_flight = []

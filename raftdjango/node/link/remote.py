@@ -192,7 +192,11 @@ def _combine_failures(failures: list[CallFailed]) -> CallFailed:
     if not relevant:
         relevant = failures[:1]
     details = dict.fromkeys(f"{failure.detail.rstrip('.')}." for failure in relevant)
-    return CallFailed(relevant[0].code if relevant else UNREACHABLE, " ".join(details))
+    combined = CallFailed(relevant[0].code if relevant else UNREACHABLE, " ".join(details))
+    for failure in relevant:
+        if failure.finding is not None:
+            combined.finding = failure.finding
+    return combined
 
 
 def read_result(call: Call[Result], batch: Batch) -> Result:
@@ -200,5 +204,8 @@ def read_result(call: Call[Result], batch: Batch) -> Result:
     if not batch.HasField(call.field):
         raise CallFailed(NO_ANSWER, "The node's response does not contain a result.")
     if batch.call.error:
-        raise CallFailed("declined", batch.call.error)
+        failure = CallFailed("declined", batch.call.error)
+        if batch.call.HasField("finding"):
+            failure.finding = batch.call.finding
+        raise failure
     return call.decode_result(batch)

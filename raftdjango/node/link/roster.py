@@ -40,6 +40,7 @@ from raftdjango.fileio.durable import write_atomically
 from raftdjango.node.link.signing import PeerIdentity
 from raftdjango.system_tables.members import MemberRow
 from raftdjango.wire.advice import MANAGE
+from raftdjango.wire.legacy_texts import EXPECTED_REJECTION_SUFFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Mapping
@@ -57,12 +58,6 @@ REJOIN_ADVICE = (
     f"it with '{MANAGE} raftnode --join'."
 )
 
-EXPECTED_REJECTION_SUFFIX = "nothing needs to be done."
-"""The suffix that marks a rejection as expected while a machine is being added or replaced.
-
-Do not reword this text: `is_expected_rejection` looks for it in messages from other nodes.
-"""
-
 NOT_MEMBER_CODES = frozenset({"not_a_member", "other_incarnation"})
 """The error codes for rejecting a machine that is not a member or is no longer a member."""
 
@@ -76,10 +71,12 @@ class PeerRejected(Exception):
     `detail` gives the reason and explains how to fix the problem.
     """
 
-    def __init__(self, code: str, detail: str) -> None:
+    def __init__(self, code: str, detail: str, *, is_expected: bool = False) -> None:
         super().__init__(detail)
         self.code = code
         self.detail = detail
+        self.is_expected = is_expected
+        """Whether the rejection is a normal step in adding or replacing a machine."""
 
 
 def sorted_nodes(nodes: Mapping[str, str] | Iterable[tuple[str, str]]) -> Nodes:
@@ -107,32 +104,27 @@ def removed(node_id: str) -> str:
     return f"Node {node_id!r} was removed from the cluster. {REJOIN_ADVICE}"
 
 
-def is_expected_rejection(detail: str) -> bool:
-    """Return whether a rejection with this message is expected and needs no warning in the log.
-
-    The error code cannot convey this, because earlier releases depend on the existing codes.
-    """
-    return detail.endswith(EXPECTED_REJECTION_SUFFIX)
-
-
-def _describe_other_incarnation(peer: PeerIdentity) -> str:
-    """Return the error message for a machine with a member's name but a different DATA_DIR."""
+def _other_incarnation(peer: PeerIdentity) -> PeerRejected:
+    """Return the rejection of a machine with a member's name but a different DATA_DIR."""
     node_id = peer.node_id
     if not peer.cluster and not peer.logged:
-        return (
+        return PeerRejected(
+            "other_incarnation",
             f"Node {node_id!r} has a new, empty DATA_DIR, so it will ask to join the cluster. If "
             "this is an additional machine, assign it a unique NODE_ID. If the previous DATA_DIR "
             "and database file still exist, use them, but never a backup of them. If the node "
             f"replaces the previous machine at a different address, run '{MANAGE} raftctl "
-            f"replace {node_id}'. If the address is the same, {EXPECTED_REJECTION_SUFFIX}"
+            f"replace {node_id}'. If the address is the same, {EXPECTED_REJECTION_SUFFIX}",
+            is_expected=True,
         )
-    return (
+    return PeerRejected(
+        "other_incarnation",
         f"A machine that identifies itself as {node_id!r} is not a member, because its DATA_DIR "
         "is not the directory that the member with this name was using. If this is an additional "
         "machine, assign it a unique NODE_ID. If the previous DATA_DIR and database file still "
         "exist, use them, but never a backup of them. If the previous DATA_DIR is lost, the "
         "machine joins automatically as long as it has the member's address. If the machine has a "
-        f"different address, first run '{MANAGE} raftctl replace {node_id}'."
+        f"different address, first run '{MANAGE} raftctl replace {node_id}'.",
     )
 
 
@@ -328,6 +320,7 @@ class Roster:
                 error.code,
                 f"Node {peer.node_id!r} does not have the database yet. It is an expected "
                 f"member and will join automatically, so {EXPECTED_REJECTION_SUFFIX}",
+                is_expected=True,
             ) from None
 
     def _is_joining(self, peer: PeerIdentity) -> bool:
@@ -344,7 +337,7 @@ class Roster:
         if self.identity.cluster and member is None:
             raise self._not_a_member(peer)
         if member is not None and member.incarnation not in (b"", peer.incarnation):
-            raise PeerRejected("other_incarnation", _describe_other_incarnation(peer))
+            raise _other_incarnation(peer)
         self._check_nodes_setting(peer, peer_nodes)
         if member is None:
             raise self._not_a_member(peer)
@@ -408,7 +401,7 @@ class Roster:
             self._incarnation_by_name[peer.node_id] = peer.incarnation
             self._save()
         elif known != peer.incarnation:
-            raise PeerRejected("other_incarnation", _describe_other_incarnation(peer))
+            raise _other_incarnation(peer)
 
     def _check_reported_cluster(self, peer: PeerIdentity) -> None:
         if self.identity.cluster or not peer.cluster:

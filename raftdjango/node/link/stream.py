@@ -204,6 +204,8 @@ class PeerStream(SignedStream):
     ) -> None:
         super().__init__(keys, keepalive_s=keepalive_s)
         self._owner = owner
+        self.is_rejection_expected = False
+        """Whether the stream was closed by a `PeerRejected` error that needs no warning."""
         self._sender = sender
         self._sent_identity: PeerIdentity | None = None
         self._assembler = BatchAssembler(large_bytes_max)
@@ -245,6 +247,7 @@ class PeerStream(SignedStream):
                 items = decode_batch(batch)
             self._owner.deliver(self._sender, items)
         except PeerRejected as error:
+            self.is_rejection_expected = error.is_expected
             self.end(error.code, error.detail)
         except (DecodeError, Malformed) as error:
             self.end("malformed", f"Received a frame that is not a valid batch: {error}")

@@ -31,7 +31,7 @@ from raftdjango.node.link.calls import decode_call, handle_call
 from raftdjango.node.link.client import CallFailed, Peer
 from raftdjango.node.link.lanes import ConnectionLimits, PeerLink
 from raftdjango.node.link.remote import Caller
-from raftdjango.node.link.roster import NOT_MEMBER_CODES, PeerRejected, is_expected_rejection
+from raftdjango.node.link.roster import NOT_MEMBER_CODES, PeerRejected
 from raftdjango.node.link.signing import Signer
 from raftdjango.node.problems import CLONE_ADVICE
 from raftdjango.system_tables.members import MemberRow
@@ -345,7 +345,7 @@ class Transport:
         machine = sender.node_id, sender.incarnation
         if self._rejection_code_by_machine.get(machine) != error.code:
             self._rejection_code_by_machine[machine] = error.code
-            if is_expected_rejection(error.detail):
+            if error.is_expected:
                 logger.info("Group %r: %s", self.group, error.detail)
             else:
                 logger.warning("Group %r rejected a peer: %s", self.group, error.detail)

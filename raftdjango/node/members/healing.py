@@ -144,7 +144,7 @@ class Healer(CorruptionMonitor):
         indexes and can then provide snapshots to the other members.
         """
         state = self._state
-        # Other members search this message for their own finding (see `majority.py`).
+        self.finding = corruption.finding
         state.problems[ProblemKind.DAMAGED] = corruption.message
         if not await self.is_corruption_shared(corruption):
             self.on_corruption(corruption.finding)

@@ -19,6 +19,7 @@ from raftdjango.data_dir.divergence_marker import RESYNCS_MAX, DivergenceMarker
 from raftdjango.entries import RESTORE_FORMAT_VERSION, Compare
 from raftdjango.node.database.comparing import Comparer, diverging_tables, fetch_digests
 from raftdjango.node.link.calls import Declined
+from raftdjango.node.link.client import CallFailed
 from raftdjango.node.link.remote import TIMEOUT_S
 from raftdjango.node.problems import ProblemKind, join_sentences
 from raftdjango.node.tasks import run_periodically
@@ -39,7 +40,7 @@ logger = logging.getLogger("raftdjango.node")
 HOUR_MS = 3_600_000
 CORRUPTION_PROBE_INDEX = 1
 """A log index that never holds a `Compare` entry. A member with a corrupt database responds to a
-request for the digests at this index with a description of the corruption."""
+request for the digests at this index with the finding of its integrity check."""
 
 
 class MemberComparer(Comparer):
@@ -109,17 +110,18 @@ class MemberComparer(Comparer):
         if self._state.is_alone:
             return False
         intact_digests, errors = await self._fetch_peer_digests(index)
-        # In all supported releases, a member that cannot provide digests because of corruption
-        # includes the text of `CorruptionFound` in its error response.
-        affected_count = 1 + sum(str(corruption) in error for error in errors)
+        affected_count = 1 + sum(
+            isinstance(error, CallFailed) and error.reports_corruption(corruption.finding)
+            for error in errors
+        )
         if affected_count < majority(1 + len(intact_digests) + len(errors)):
             return False
         # An index can be rebuilt in place. Any other corruption is repaired with a snapshot, as
         # long as at least one member has an intact database.
         return bool(index_named_in(corruption.finding)) or not intact_digests
 
-    async def _fetch_peer_digests(self, index: int) -> tuple[list[Digests], list[str]]:
-        """Request digests from all other members. Return the digests and the error messages."""
+    async def _fetch_peer_digests(self, index: int) -> tuple[list[Digests], list[OSError]]:
+        """Request digests from all other members. Return the digests and the errors."""
         state = self._state
         digests = []
         errors = []
@@ -131,7 +133,7 @@ class MemberComparer(Comparer):
                     digests.append(await fetch_digests(member, index, self._new_deadline()))
             except OSError as error:
                 logger.info("%s is excluded from the comparison: %s", name, error)
-                errors.append(str(error))
+                errors.append(error)
         return digests, errors
 
     def _on_diverged(self, tables: str) -> None:

@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftdjango import __version__
-from raftdjango.client.interface import NOTHING_WRITTEN
 from raftdjango.node.app_socket.sessions import REQUEST_TIMEOUT_S_MAX, check_hello
 from raftdjango.node.problems import describe_not_ready, join_sentences
 from raftdjango.node.raft.proposals.pending import PROGRESS_NOTICE_INTERVAL_S
@@ -32,6 +31,7 @@ from raftdjango.wire.application_pb2 import (
     Response,
     Unlock,
 )
+from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
 from raftdjango.wire.replica_pb2 import Frame, Relayed
 from raftdjango.write_lock.fairness import LockFairness
 from raftdjango.write_lock.node import LAG_MAX

@@ -20,6 +20,7 @@ from raftdjango.node.status.clocks import ROUND_TRIP_S_MAX, describe_wrong_clock
 from raftdjango.node.status.condition import LAG_ENTRIES_MAX, ApplyDelay, evaluate_condition
 from raftdjango.node.status.readiness import readiness_problem
 from raftdjango.node.status.summary import SERVING_STATES, summarize
+from raftdjango.wire.legacy_texts import unreached_prefix
 from raftdjango.wire.peer_pb2 import MemberReport
 from raftdjango.wire.status import MemberState, unreported_row
 
@@ -238,11 +239,8 @@ class MemberReports(Component):
         for peer in status["unreached"]:
             if peer not in faults:
                 # Both machines must report the same text, so that `summary.py` shows it only once.
-                first, second = sorted([status["node"], peer])
-                detail = (
-                    f"{first} and {second} cannot reach each other, although the leader can reach "
-                    "both."
-                )
+                machines = unreached_prefix(status["node"], peer)
+                detail = f"{machines} cannot reach each other, although the leader can reach both."
                 yield problems.record(ProblemKind.UNREACHED, detail)
 
     def _describe_peer(self, row: MemberStatus, now: float) -> None:

@@ -15,7 +15,6 @@ metrics all display this result, and none of them evaluates the cluster itself.
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -34,6 +33,12 @@ SERVING_STATES = (MemberState.UP, MemberState.BEHIND)
 SPLIT_BRAIN_KINDS = (ProblemKind.YIELDS, ProblemKind.OTHER_CLUSTER)
 NOT_JOINED_KINDS = (ProblemKind.LEFT_OUT, ProblemKind.BEING_ADDED, ProblemKind.NOT_FORMED)
 WRITE_DELAYING_KINDS = (ProblemKind.ELECTING, ProblemKind.STUCK_ENTRY)
+ONCE_PER_CLUSTER_KINDS = (
+    ProblemKind.STUCK_ENTRY,
+    ProblemKind.ARCHIVE_IS_SHARED,
+    ProblemKind.ARCHIVE_HAS_THE_SITE,
+)
+"""All reports of such a kind describe the same problem, even if the members word it differently."""
 
 
 def summarize(status: Status) -> HealthStatus:
@@ -220,12 +225,14 @@ class _Cluster:
     def _likeliest_cause(self) -> Problem | None:
         """Return the reported problem that most likely explains an outage, or None.
 
-        A problem that several members report identically, such as a stuck entry, is a more likely
-        cause than a problem that affects only one machine.
+        An entry on which several members are stuck is a more likely cause than a problem that
+        affects only one machine.
         """
         problems = [problem for member in self._members for problem in self._reported_by(member)]
-        report_counts = Counter(problem.text for problem in problems)
-        return max(problems, key=lambda problem: report_counts[problem.text], default=None)
+        stuck = [problem for problem in problems if problem.kind is ProblemKind.STUCK_ENTRY]
+        if len(stuck) > 1:
+            return stuck[0]
+        return problems[0] if problems else None
 
     # -- Problems of individual members ---------------------------------------------------------
 
@@ -383,10 +390,11 @@ def _member_rank(member: MemberStatus) -> tuple[Severity, tuple[int, int], str]:
 
 def _deduplicate(problems: Iterable[Problem]) -> list[Problem]:
     """Return the problems without duplicates, keeping the first occurrence of each."""
-    problem_by_text: dict[str, Problem] = {}
+    problem_by_key: dict[str, Problem] = {}
     for problem in problems:
-        problem_by_text.setdefault(problem.text, problem)
-    return list(problem_by_text.values())
+        key = problem.code if problem.kind in ONCE_PER_CLUSTER_KINDS else problem.text
+        problem_by_key.setdefault(key, problem)
+    return list(problem_by_key.values())
 
 
 def _overload_advice(names: Sequence[str]) -> str:

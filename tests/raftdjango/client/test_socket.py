@@ -66,6 +66,19 @@ def test_commit_is_uncertain_if_the_node_dies_with_the_proposal(cluster):
         asking.result()
 
 
+def test_timeout_in_the_node_states_the_uncertainty_once(cluster):
+    client = cluster.client(commit_nothing(cluster))
+    with pytest.raises(CommitUncertain, match="submitted the write") as caught:
+        client.propose(*command(Barrier(), client=client), timeout_s=1.0)
+    assert str(caught.value).count("may or may not") == 1
+
+
+def test_oversized_retry_is_uncertain_and_omits_nothing_was_written(node):
+    rejection = application_pb2.ErrorResponse(reason="TOO_LARGE", message="Nothing was written.")
+    with pytest.raises(UnknownOutcome, match=r"^A retry .* TRANSACTION_BYTES_MAX\.$"):
+        node.client()._handle_rejection(rejection, maybe_accepted=True)
+
+
 def test_commit_stays_uncertain_if_the_restarted_node_rejects_the_handshake(cluster):
     leader, client = cluster.leader(), cluster.client(cluster.leader())
     proposal = command(insert(cluster.version, 1, "made"), client=client)

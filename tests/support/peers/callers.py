@@ -62,7 +62,8 @@ def with_node(scenario: Callable[[Node, Caller], Any], **settings: Any) -> Any:
 def refusal(response: requests.Response) -> tuple[int, str]:
     """Check that an error response has the common shape, and return its status and code."""
     fields = response.json()
-    assert set(fields) - {"applied_index", "terms"} == {"code", "detail", "leader"}
+    optional_fields = {"applied_index", "terms", "is_expected", "finding"}
+    assert set(fields) - optional_fields == {"code", "detail", "leader"}
     assert fields["detail"]
     assert response.headers["Content-Type"] == "application/json"
     return response.status_code, fields["code"]

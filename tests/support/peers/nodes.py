@@ -43,6 +43,7 @@ class Group:
     applied_index: int = 0
     history = History()
     closed_reason: str = ""
+    closed_finding: str = ""
     context = SimpleNamespace(snapshot_needed=None, process=SimpleNamespace(stop=asyncio.Event()))
 
     @property

@@ -172,7 +172,13 @@ class SimulatedLink:
         if not self._runs:
             return
         if isinstance(answer, CallFailed):
-            self.peer.record_failure("stream", answer.code, answer.detail, is_rejection=True)
+            self.peer.record_failure(
+                "stream",
+                answer.code,
+                answer.detail,
+                is_rejection=True,
+                is_expected=answer.is_expected,
+            )
             if answer.sender.cluster:
                 self.owner.on_rejected(answer.sender, answer)
         else:
@@ -239,6 +245,7 @@ class Request:
         except PeerRejected as error:
             index, terms = served.state.applied_index, served.state.history.SerializeToString()
             answer = CallFailed(error.code, error.detail, answer, index, terms)
+            answer.is_expected = error.is_expected
         if not self._network.loses(receiver.name, self._sender.name):
             self._sender.after(self._network.delay_s(), self._link.on_answer, answer)
 
@@ -317,4 +324,6 @@ def _reject_unless_served(node, name: str) -> None:
     try:
         find_group(SimpleNamespace(META={REQUEST_KEY: SimpleNamespace(node=node)}), name)
     except RequestRejected as error:
-        raise CallFailed(error.detail.code, str(error.detail)) from error
+        failure = CallFailed(error.detail.code, str(error.detail))
+        failure.finding = getattr(error, "finding", None)
+        raise failure from error

@@ -22,11 +22,11 @@ from enum import IntEnum
 from typing import TYPE_CHECKING
 
 from raftdjango.client import proposal_ids
-from raftdjango.client.interface import NOTHING_WRITTEN
 from raftdjango.entries import Command, encode_command
 from raftdjango.node.limits import WAITING_BYTES_MAX, WAITING_PROPOSALS_MAX
 from raftdjango.node.problems import Blocks, ProblemKind, sentence
 from raftdjango.wire import application_pb2
+from raftdjango.wire.legacy_texts import NOTHING_WRITTEN
 from raftdjango.wire.peer_pb2 import ForwardResponse
 from raftdjango.wire.placement import NotAppended, Placement
 
@@ -82,11 +82,7 @@ ProposalCallback = Callable[["Applied | RequestFailure"], None]
 
 
 def nothing_written(reason: str) -> str:
-    """Return the error message for a write that definitely did not happen.
-
-    Do not reword the prefix. Application processes of all releases strip it from the message when
-    an earlier attempt may have succeeded.
-    """
+    """Return the error message for a write that definitely did not happen."""
     return NOTHING_WRITTEN + sentence(reason)
 
 
@@ -499,8 +495,7 @@ class Proposals:
             cause = self._describe_timeout_cause(lock_holder)
             return RequestFailure(FailureReason.UNAVAILABLE, nothing_written(cause))
         message = (
-            f"Node {self._state.node_id} submitted the write but timed out waiting for the result. "
-            "The write may or may not have been committed."
+            f"Node {self._state.node_id} submitted the write but timed out waiting for the result."
         )
         if lock_holder:
             message += f" {describe_sqlite_lock(lock_holder)}"
@@ -536,6 +531,6 @@ def _too_large_failure(proposal: PendingProposal, *, is_certain: bool) -> Reques
     return RequestFailure(
         FailureReason.UNCERTAIN,
         f"The transaction is {size} bytes, which exceeds the current leader's limit. An earlier "
-        "attempt was sent to another node, so it may or may not have been committed. Set "
+        "attempt was sent to another node, which may have a higher limit. Set "
         "RAFTDJANGO['TRANSACTION_BYTES_MAX'] to the same value on all nodes.",
     )

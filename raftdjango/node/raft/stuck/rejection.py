@@ -40,6 +40,7 @@ from raftdjango.node.raft.stuck.crashes import CRASH_RETRY_DELAY_S, CrashCounter
 from raftdjango.node.raft.stuck.decision import Decision
 from raftdjango.node.raft.stuck.record import Promise
 from raftdjango.node.tasks import run_periodically
+from raftdjango.wire.legacy_texts import REJECTED_ENTRY_PREFIX, stuck_entry_prefix
 from raftdjango.wire.peer_pb2 import StuckEntry
 
 if TYPE_CHECKING:
@@ -66,12 +67,10 @@ INTERRUPT_TIMEOUT_S = 30.0
 """Time after which the raftnode exits if the applier does not respond to being interrupted."""
 REASON_LENGTH_MAX = 1000
 
-# The reason for a rejection must begin with "Nothing was written", because application processes of
-# all releases recognize a rejected write by this prefix.
 OPERATOR_REJECTION_REASON = (
-    "Nothing was written: All nodes were stuck on this write, so an operator rejected it."
+    f"{REJECTED_ENTRY_PREFIX}: All nodes were stuck on this write, so an operator rejected it."
 )
-_ALL_NODES_FAILED_REASON = "Nothing was written because no node could apply this write."
+_ALL_NODES_FAILED_REASON = f"{REJECTED_ENTRY_PREFIX} because no node could apply this write."
 
 
 class Rejection(Component):
@@ -237,7 +236,7 @@ class Rejection(Component):
         is_applied = any(report.progress == StuckEntry.APPLIED for report in reports)
         if is_applied or self._state.problems[ProblemKind.DAMAGED]:
             return ""
-        return f"No member has applied entry {index} yet, and later writes are waiting for it."
+        return f"{stuck_entry_prefix(index)}, and later writes are waiting for it."
 
     def _describe_left_behind(self) -> str:
         state = self._state

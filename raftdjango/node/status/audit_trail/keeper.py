@@ -10,6 +10,7 @@ are deduplicated by key, and every member retains the same version of each event
 
 from __future__ import annotations
 
+import os
 import zlib
 from contextlib import suppress
 from copy import copy
@@ -26,6 +27,7 @@ from raftdjango.node.status.audit_trail.files import (
     wall_time,
     write_events,
 )
+from raftdjango.wire.legacy_texts import OUTAGE_START_SUFFIX, is_outage_start
 from raftdjango.wire.peer_pb2 import AuditTrail
 from raftdjango.wire.status import MemberState
 
@@ -36,10 +38,6 @@ if TYPE_CHECKING:
     from raftdjango.node.status.audit_trail.files import Event
     from raftdjango.system_tables.members import MemberRow
     from raftdjango.wire.status import AlertStatus, EventStatus, MemberStatus, Status
-
-OUTAGE_START_SUFFIX = "stopped answering."
-"""The suffix that identifies an event as the start of an outage. Do not reword it: all
-supported releases match this suffix in stored events to determine whether an outage is ongoing."""
 
 
 class AuditTrailKeeper:
@@ -151,21 +149,32 @@ class AuditTrailKeeper:
         name = row["id"]
         is_down = row["state"] == MemberState.DOWN
         last_event = self._last_outage_event(name)
-        was_down = last_event is not None and last_event.text.endswith(OUTAGE_START_SUFFIX)
+        was_down = last_event is not None and _starts_outage(last_event)
         event_time = row["since"] if is_down else wall_time()
         if event_time is None or is_down == was_down:
             return
         if last_event is not None:
             # Keep the events in order, even if the previous event was stamped by a fast clock.
             event_time = max(event_time, last_event.time + 0.001)
+        self._record_outage(name, event_time, is_down=is_down)
+
+    def _record_outage(self, name: str, event_time: float, *, is_down: bool) -> None:
         text = f"{name} {OUTAGE_START_SUFFIX}" if is_down else f"{name} is responding again."
-        self.record("outage", text, node=name, at=event_time)
+        state = MemberState.DOWN if is_down else MemberState.UP
+        key = f"{os.urandom(8).hex()}.{state.value}"
+        self.record("outage", text, node=name, at=event_time, key=key)
 
     def _last_outage_event(self, node: str) -> Event | None:
         for event in self.events:
             if event.node == node and event.kind == "outage":
                 return event
         return None
+
+
+def _starts_outage(event: Event) -> bool:
+    """Return whether an `outage` event marks the start of an outage rather than its end."""
+    _, _, state = event.key.partition(".")
+    return state == MemberState.DOWN if state else is_outage_start(event.text)
 
 
 def _joined_members(rows: Mapping[str, MemberRow]) -> dict[str, MemberRow]:

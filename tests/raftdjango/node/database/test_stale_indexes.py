@@ -286,7 +286,10 @@ def test_a_mismatch_that_a_majority_shares_is_repaired_in_place(
 
 
 @pytest.mark.parametrize("running", [["n1", "n2"], ["n1", "n2", "n3"]], ids=["most", "all"])
-def test_write_succeeds_after_repair_of_mismatch_shared_by_all_members(cluster, software, running):
+def test_write_succeeds_after_repair_of_mismatch_shared_by_all_members(
+    cluster, software, running, monkeypatch
+):
+    monkeypatch.setattr(integrity_check, "corruption_clause", lambda finding: "any wording")
     spoil_plain_index(cluster, cluster.names)
     if "n3" not in running:
         cluster.stop("n3")

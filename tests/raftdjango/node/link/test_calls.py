@@ -127,7 +127,7 @@ async def decline(call, caller):
 
 @pytest.mark.parametrize("call", [GetSnapshot(7), GetDigests(9), Resync()], ids=name_of)
 def test_declined_call_uses_the_error_field_that_0_5_reads(call):
-    assert answered(call, decline) == copy(error="not now")
+    assert answered(call, decline) == copy(error="not now", finding="")
     with pytest.raises(CallFailed, match=r"^not now$"):
         read_result(call, copy(error="not now"))
 

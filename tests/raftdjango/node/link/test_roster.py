@@ -130,6 +130,7 @@ def test_a_successor_is_told_to_wait_and_not_to_change_anything() -> None:
     ):
         host.set_members([*first, row])
         assert "nothing needs to be done" in rejection(host, new).detail
+        assert rejection(host, new).is_expected
     assert "a new, empty DATA_DIR" in rejection(host, stray).detail
 
 

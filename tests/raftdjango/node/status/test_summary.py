@@ -100,6 +100,13 @@ def test_degraded_cluster_says_whether_writes_work_and_survive_the_next_failure(
     assert status["health"].get("impact") == impact
 
 
+def test_differently_worded_reports_of_a_stuck_entry_are_one_cause():
+    reworded = {"stuck_warning": "Entry 9 is stuck."}
+    status = cluster(leader=None, read_only=True, n1=FULL, n2=STUCK, n3=reworded)
+    codes = [problem["code"] for problem in status["health"]["problems"]]
+    assert codes == ["stuck_entry", "disk_full"]
+
+
 def test_no_replacement_is_advised_that_could_not_be_committed():
     assert "raftctl replace n3" in str(cluster(n3=DOWN)["health"])
     assert "replace" not in str(cluster(n2=DOWN, n3=DOWN)["health"])

@@ -79,7 +79,13 @@ class ModelCheck:
         if (table, column) in self._new_columns:
             return True
         is_dropped = (table, column) in self._before and (table, column) not in self._after
-        return not is_dropped and column.lower() in self._existing.get(table, ())
+        return not is_dropped and self._exists(table, column.lower())
+
+    def _exists(self, table: str, column: str) -> bool:
+        if column == "rowid" and connections[self._alias].vendor == "sqlite":
+            # `SELECT *` omits this implicit column, which is the key of a full-text table.
+            return table in self._existing
+        return column in self._existing.get(table, ())
 
     def _is_stored_here(self, model: Any) -> bool:
         meta = model._meta
@@ -107,7 +113,7 @@ class ModelCheck:
         limit = connections[self._alias].ops.max_name_length()
         is_truncated = limit is not None and len(field.column) > limit
         is_custom = not type(field).db_type.__module__.startswith("django.")
-        return is_truncated or is_custom or field.column == "rowid" or '"' in field.column
+        return is_truncated or is_custom or '"' in field.column
 
 
 def _migrated_columns(state: ProjectState, alias: str) -> dict[tuple[str, str], Any]:

@@ -270,6 +270,16 @@ def test_uncertain_model_changes_only_cause_warnings(site):
     assert site.plan(release).warnings == [removed]
 
 
+def test_implicit_rowid_is_not_reported_as_missing(site):
+    """Wagtail's search index has such a model."""
+    key = "IntegerField(primary_key=True, db_column='rowid')"
+    state = f"CreateModel('Entry', [('id', {key})])"
+    sql = f"RunSQL('CREATE VIRTUAL TABLE shop_entry USING fts5(body)', state_operations=[{state}])"
+    release = site.build(migration("shop.0001", sql) | model("shop.Entry", f"id = {key}"))
+    site.manage(release, "migrate")
+    assert site.plan(release).warnings == []
+
+
 def test_database_that_the_running_code_does_not_use_has_no_hazards(site):
     aliases = ["other", "default"]
     site.deploy(V2, aliases=aliases)

@@ -89,7 +89,7 @@ class Terminal(Dialog):
         if not sys.stdin.isatty():
             raise OperationAborted(
                 "Nothing was changed. This command requires confirmation, but standard input is "
-                "not a terminal. Pass --yes to proceed."
+                f"not a terminal. Pass --yes to confirm the following: {question}"
             )
         try:
             answer = input(f"{question} [y/N] ")

@@ -1,4 +1,4 @@
-"""`raftctl` shows progress and the remaining time, but only on a terminal."""
+"""`raftctl` shows progress and prompts for confirmation only on a terminal."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from django.core.management.base import BaseCommand
 
 from raftdjango.fileio.progress import no_progress
 from raftdjango.management import terminal as module
+from raftdjango.ops.errors import OperationAborted
 from tests.support.waiting import wait_until
 
 
@@ -46,3 +47,12 @@ def test_progress_line_shows_remaining_time_and_updates_between_reports(monkeypa
 @pytest.mark.parametrize("options", [{"is_tty": False}, {"wants_json": True}])
 def test_progress_is_hidden_without_a_tty_or_with_json(options):
     assert make_terminal(**options)[0].step("Copying") is no_progress
+
+
+def test_error_without_a_terminal_shows_the_question_that_yes_would_answer(monkeypatch):
+    monkeypatch.setattr("sys.stdin", io.StringIO())
+    question = "Return to release abc?"
+    with pytest.raises(OperationAborted, match="Pass --yes") as error:
+        module.Terminal(BaseCommand(), wants_json=False, assume_yes=False).confirm(question)
+    assert question in str(error.value)
+    module.Terminal(BaseCommand(), wants_json=False, assume_yes=True).confirm(question)

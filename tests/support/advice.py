@@ -40,12 +40,13 @@ def await_problem(kind: ProblemKind, get_status: Callable[[], dict]) -> str:
     """Wait until the health in a status shows this problem, and return its text and next step."""
 
     def shown() -> str | None:
-        status, code = get_status(), kind.name.lower()
+        status = get_status()
+        code = kind.name.lower()
         # A node that has not joined a cluster yet reports the code only in its own row.
         reasons = [row["reason"] for row in status.get("members", ()) if row["reason_code"] == code]
-        for each in status.get("health", {}).get("problems", ()):
-            if each["code"] == code or any(reason in each["text"] for reason in reasons):
-                return f"{each['text']} {each['next_step']}"
+        for problem in status.get("health", {}).get("problems", ()):
+            if problem["code"] == code or any(reason in problem["text"] for reason in reasons):
+                return f"{problem['text']} {problem['next_step']}"
         return None
 
     advice = wait_until(shown, f"the problem {kind.name}")
@@ -57,8 +58,10 @@ def await_health(*get_statuses: Callable[[], dict]) -> None:
     """Wait until all these statuses say "Healthy" at once."""
 
     def why_not() -> str:
-        summaries = (f"{each().get('health', {}).get('summary')}" for each in get_statuses)
-        return next((each for each in summaries if not each.startswith("Healthy")), "")
+        summaries = (
+            f"{get_status().get('health', {}).get('summary')}" for get_status in get_statuses
+        )
+        return next((summary for summary in summaries if not summary.startswith("Healthy")), "")
 
     assert get_statuses
     wait_while(why_not, "health")

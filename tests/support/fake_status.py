@@ -1,4 +1,4 @@
-"""A fake raftnode that answers `status` as a test chooses, or does not answer."""
+"""A fake raftnode that returns the status that a test chooses, or does not respond."""
 
 from __future__ import annotations
 
@@ -82,13 +82,14 @@ WARNINGS = {"stuck_warning": ProblemKind.STUCK_ENTRY, "disk_low": ProblemKind.DI
 
 
 def not_ready(kind: ProblemKind, text: str) -> dict[str, Any]:
-    """Return the keys by which a fake status says that its node is not ready."""
+    """Return the status fields that mark a node as not ready."""
     return {"not_ready_reason": text, "reason_code": kind.name.lower()}
 
 
 def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, Any]:
-    """Return the keys of its own row that a node with this status would report."""
-    text, code = status.get("not_ready_reason", ""), status.get("reason_code", "")
+    """Return the fields that a node with this status would report in its own member row."""
+    text = status.get("not_ready_reason", "")
+    code = status.get("reason_code", "")
     record = Problems(status["node"], "default").record
     reason = record(ProblemKind[code.upper()], text) if text else None
     warnings = [record(kind, status[key]) for key, kind in WARNINGS.items() if key in status]
@@ -98,7 +99,7 @@ def own_facts(status: dict[str, Any], *, is_behind: bool = False) -> dict[str, A
 
 
 def with_health(status: dict[str, Any]) -> dict[str, Any]:
-    """Return the status with the members' states that fit its figures, and with their `health`."""
+    """Return the status with `health` and member states derived from its other fields."""
     if "health" in status:
         return status
 
@@ -134,7 +135,7 @@ class FakeClient:
 
 @contextmanager
 def raftnode_says(status: dict[str, Any] | None, alias: str = "default") -> Iterator[None]:
-    """Make the raftnode of one alias give this status, or no answer for None. Writes still work."""
+    """Fake an alias's raftnode status, or no response if `status` is None. Writes still work."""
     before = status_module.node_client
 
     def client(asked: str) -> Any:

@@ -8,13 +8,13 @@ import tomllib
 from pathlib import Path
 
 OWN_EXTRAS = {"bench", "demo", "dev", "dist", "docs"}
-"""The extras that are for work on raftdjango, and not for its users."""
+"""The extras that are for developing raftdjango rather than for using it."""
 
 
 def lowest() -> list[str]:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    wanted = [each for extra in extras.keys() - OWN_EXTRAS for each in extras[extra]]
+    wanted = [requirement for extra in extras.keys() - OWN_EXTRAS for requirement in extras[extra]]
     pins = []
     for requirement in sorted([*project["dependencies"], *wanted]):
         pin, count = re.subn(r">=([\w.]+)[^;]*", r"==\1", requirement, count=1)

@@ -14,7 +14,7 @@ SIZES_OF_INTERNED_STRINGS = {32 + 4 * 2**n + 16 * (2 ** (n + 1) // 3) for n in r
 
 @contextmanager
 def allocating_less_than(size):
-    """Assert that the block never holds `size` bytes more than were held before it."""
+    """Assert that the block's peak memory use is less than `size` bytes above the baseline."""
     modules = set(sys.modules)
     tracemalloc.start()
     try:

@@ -1,7 +1,7 @@
-"""What `make test-all` needs besides Python and make, and how to get it.
+"""The programs that `make test-all` needs besides Python and make, and how to install them.
 
-A test that needs any of it has the marker `needs`, or is a case on real clusters without the marker
-`smoke`. `make test` runs neither.
+A test that needs any of these programs is either marked `needs`, or is a real-cluster test that is
+not marked `smoke`. `make test` runs neither kind.
 
 `python3 -P tests/support/needs.py debian` prints the missing packages.
 """
@@ -47,7 +47,7 @@ ONLY_PYTHON = "RAFTDJANGO_ONLY_PYTHON"
 def which(program: str) -> str | None:
     """Return the path of a program, also searching Debian's directories outside `PATH`."""
     assert ONLY_PYTHON not in os.environ, f"mark this test with needs({program!r})"
-    # Debian's RabbitMQ in /usr/sbin is a wrapper that changes the user and forgets the environment.
+    # Debian's RabbitMQ in /usr/sbin is a wrapper that switches user and clears the environment.
     postgresql = Path("/usr/lib/postgresql").glob("*/bin")
     directories = ["/usr/lib/rabbitmq/bin", os.environ["PATH"], "/usr/sbin", *map(str, postgresql)]
     return shutil.which(program, path=os.pathsep.join(directories))
@@ -67,9 +67,9 @@ def missing_packages(packages: dict[str, str]) -> list[str]:
 def advice(programs: list[str]) -> list[str]:
     """Return the commands that install these programs."""
     commands = []
-    if debian := [DEBIAN_PACKAGES[each] for each in programs if each in DEBIAN_PACKAGES]:
+    if debian := [DEBIAN_PACKAGES[program] for program in programs if program in DEBIAN_PACKAGES]:
         commands.append(f"apt-get install --no-install-recommends {' '.join(debian)}")
-    if conda := [CONDA_PACKAGES[each] for each in programs if each in CONDA_PACKAGES]:
+    if conda := [CONDA_PACKAGES[program] for program in programs if program in CONDA_PACKAGES]:
         commands.append(f"micromamba create -p ~/tools -c conda-forge {' '.join(conda)}")
         commands.append("export PATH=$PATH:~/tools/bin")
     return commands
@@ -77,7 +77,7 @@ def advice(programs: list[str]) -> list[str]:
 
 def all_advice() -> list[str]:
     """Return the commands that install what is missing for `make test-all`."""
-    steps = advice([each for each in DEBIAN_PACKAGES | CONDA_PACKAGES if not which(each)])
+    steps = advice([program for program in DEBIAN_PACKAGES | CONDA_PACKAGES if not which(program)])
     if not which("micromamba"):
         steps.append("# Install micromamba, with which `make` gets the lowest allowed SQLite.")
     if which("git") and not _succeeds("git", "cat-file", "-e", f"{FIRST_RELEASE}^{{commit}}"):

@@ -1,8 +1,8 @@
-"""Run pytest, and all that it starts, on the lowest SQLite that raftdjango allows.
+"""Run pytest and its subprocesses on the oldest SQLite that raftdjango supports.
 
     python -m tests.support.old_sqlite LIBRARY [pytest's arguments]
 
-This file is also the plugin that leaves out the tests which cannot pass there.
+This file is also the pytest plugin that deselects the tests that cannot pass on that version.
 """
 
 from __future__ import annotations

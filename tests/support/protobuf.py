@@ -13,7 +13,7 @@ PACKAGES = ("raftcore", "raftdjango")
 
 
 def schemas() -> list[Path]:
-    """Every schema, relative to the repository."""
+    """Return the path of every schema, relative to the repository."""
     return sorted(p.relative_to(ROOT) for name in PACKAGES for p in (ROOT / name).rglob("*.proto"))
 
 
@@ -34,7 +34,7 @@ def generate(target: Path) -> list[Path]:
 
 
 def stale() -> list[Path]:
-    """Generated files that differ from what their schema would give."""
+    """Return the generated files that are missing or out of date."""
     with tempfile.TemporaryDirectory() as directory:
         made = generate(Path(directory))
         return [

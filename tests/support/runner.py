@@ -1,4 +1,4 @@
-"""Run the stages of `make test`, or those that `make test-all` adds, two at a time.
+"""Run the stages of `make test`, or the extra stages of `make test-all`, two at a time.
 
 Each stage writes to a file in `artifacts/logs`, which is printed when the stage ends. All stages
 run even if one fails. A failure or a skipped test fails the run.
@@ -48,7 +48,8 @@ class Run:
         return round(time.monotonic() - self._began)
 
     async def _stage(self, name: str, command: str, environment: dict[str, str]) -> None:
-        began, log = self.seconds(), LOGS / f"{name}.log"
+        began = self.seconds()
+        log = LOGS / f"{name}.log"
         print(f"== {name} begins at {began} s", flush=True)
         code = await _execute(shlex.split(command), log, environment)
         verdict = f"FAILED with exit code {code}" if code else "passed"

@@ -1,4 +1,4 @@
-"""Writes small Django apps, for tests of what other people's apps can do to raftdjango."""
+"""Writes small Django apps, for testing how third-party apps affect raftdjango."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class Config(AppConfig):
 
 
 def write_app(directory: Path, name: str, files: dict[str, str]) -> None:
-    """Write a package with these files. The key "ready" has the body of `AppConfig.ready()`."""
+    """Write a package with these files. The key "ready" holds the body of `AppConfig.ready()`."""
     sources = {path: dedent(source) for path, source in files.items()}
     if "ready" in sources:
         sources["apps.py"] = CONFIG.format(name=name) + indent(sources.pop("ready"), " " * 8)

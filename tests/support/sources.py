@@ -1,4 +1,4 @@
-"""Source distributions from PyPI, which contain the tests that installed packages lack.
+"""Source distributions from PyPI, which contain the tests that installed packages omit.
 
 pip fetches them into a cache outside the repository when they are missing.
 """
@@ -33,22 +33,24 @@ def sources(name: str, versions: str) -> Path:
 
 
 def installed(directory: Path, needs: Sequence[str] = ()) -> Path:
-    """Install the package of a source directory, since some read their metadata, and return where.
+    """Install the package in a source directory, and return the installation directory.
 
-    `needs` must name all of its dependencies, because pip does not resolve them here.
+    Some packages must be installed because they read their own metadata. `needs` must name all
+    dependencies, because pip does not resolve them here.
     """
     target = CACHE / "installed" / directory.name
     if not target.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as temporary:
-            # pip builds in the sources, which another process may be installing too.
-            copy, made = shutil.copytree(directory, f"{temporary}/sources"), Path(temporary, "made")
+            # pip builds in the source directory, which another process may also be installing.
+            copy = shutil.copytree(directory, f"{temporary}/sources")
+            made = Path(temporary, "made")
             _pip("install", "--no-deps", "--target", str(made), copy, *needs)
             _publish(made, target)
     return target
 
 
 def libraries(requirements: Path) -> Path:
-    """Install what a file of requirements names, for this Python, and return where."""
+    """Install a requirements file for this Python, and return the installation directory."""
     digest = hashlib.sha256(requirements.read_bytes()).hexdigest()[:12]
     target = CACHE / "installed" / f"{requirements.stem}-{digest}-{sys.implementation.cache_tag}"
     if not target.exists():
@@ -60,7 +62,7 @@ def libraries(requirements: Path) -> Path:
 
 
 def extract(archive: Path, directory: Path) -> None:
-    """Unpack a tar file. `tarfile` can do that safely only since 3.11.4, which Debian 12 lacks."""
+    """Unpack with `tar`, since `tarfile` is safe only from 3.11.4, and Debian 12's is older."""
     subprocess.run(["tar", "--no-same-owner", "-xf", archive, "-C", directory], check=True)
 
 

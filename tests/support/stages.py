@@ -1,4 +1,4 @@
-"""What `make test` and `make test-all` run. `runner.py` runs it."""
+"""The stages of `make test` and `make test-all`, which `runner.py` runs."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def further(seed: int) -> list[Lane]:
 
 
 def _newest_django(seed: int) -> Lane:
-    """Repeat on a newer Python the tests that depend on the versions of Django and SQLite."""
+    """Return stages that rerun the Django- and SQLite-dependent tests on a newer Python."""
     python = f"{NEWER_VENV}/bin/python"
     pytest = _pytest(seed, python)
     labels = "backends bulk_create delete get_or_create schema transactions update"

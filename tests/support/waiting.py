@@ -9,13 +9,14 @@ from typing import TypeVar
 
 TIMEOUT_S = 180.0
 """Long enough that only a real failure reaches it, however busy the machine is."""
-PAUSE_S_MIN, PAUSE_S_MAX = 0.002, 0.02
+PAUSE_S_MIN = 0.002
+PAUSE_S_MAX = 0.02
 
 T = TypeVar("T")
 
 
 def wait_until(condition: Callable[[], T | None], what: str, timeout_s: float = TIMEOUT_S) -> T:
-    """Call `condition` until it returns something true, and return that.
+    """Call `condition` until it returns a truthy value, and return that value.
 
     After `timeout_s`, raise an `AssertionError` that says "waited ... s for `what`".
     """
@@ -28,7 +29,7 @@ def wait_until(condition: Callable[[], T | None], what: str, timeout_s: float = 
 async def await_until(
     condition: Callable[[], T | None], what: str, timeout_s: float = TIMEOUT_S
 ) -> T:
-    """Do what `wait_until` does, but let the event loop run between the calls."""
+    """Poll like `wait_until`, but let the event loop run between the calls."""
     pauses = _pauses(what, time.monotonic(), timeout_s)
     while not (value := condition()):
         await asyncio.sleep(next(pauses))
@@ -36,7 +37,7 @@ async def await_until(
 
 
 def wait_while(why_not: Callable[[], str], what: str, timeout_s: float = TIMEOUT_S) -> None:
-    """Call `why_not` until it returns "". After `timeout_s`, the error quotes its last answer."""
+    """Call `why_not` until it returns "". The timeout error includes the last reason returned."""
     pauses = _pauses(what, time.monotonic(), timeout_s)
     while why := why_not():
         try:
@@ -65,7 +66,8 @@ def why_unapplied(statuses: dict[str, dict]) -> str:
     leader, *others = set(leaders.values())
     if others or leader not in statuses or statuses[leader]["role"] != "leader":
         return f"they agree on no leader among them, but name {leaders}"
-    term, last = statuses[leader]["term"], statuses[leader]["last_index"]
+    term = statuses[leader]["term"]
+    last = statuses[leader]["last_index"]
     for name, status in statuses.items():
         if status["applied_index"] != last:
             return f"{name} has applied {status['applied_index']} of {leader}'s {last} entries"
@@ -85,7 +87,8 @@ def _why_unreported(statuses: dict[str, dict]) -> str:
         for other in rows:
             if other not in shown:
                 return f"{name} does not list {other} among the members"
-            row, own = shown[other], rows[other].get(other, {})
+            row = shown[other]
+            own = rows[other].get(other, {})
             if row["wanted"] == "voter" and not row["voter"]:
                 return f"{name} shows {other} without the vote that it is to get"
             due = {"match_index": statuses[other]["applied_index"], "lag": 0, "state": "up"}

@@ -37,7 +37,8 @@ class Request(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         url = urlsplit(self.path)
-        self.route, self.query = unquote(url.path), dict(parse_qsl(url.query))
+        self.route = unquote(url.path)
+        self.query = dict(parse_qsl(url.query))
         self.body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         status, headers, body = self.server.answer(self)
         self.send_response(status)
@@ -89,7 +90,8 @@ class Google(Service):
         return {"bucket_name": "b", "project_id": "tests", "credentials": AnonymousCredentials()}
 
     def answer(self, request: Request) -> Answer:
-        query, name = request.query, request.route.partition("/b/b/o/")[2]
+        query = request.query
+        name = request.route.partition("/b/b/o/")[2]
         if "uploadType" in query:
             return self._upload(request)
         if request.route.endswith("/b/b/o"):
@@ -116,14 +118,15 @@ class Google(Service):
             self.parts[key := str(next(self.versions))] = request.body
             return 200, {"Location": f"{self.url}{request.path}&upload_id={key}"}, b""
         else:
-            about, data = self.parts.pop(request.query["upload_id"]), request.body
+            about = self.parts.pop(request.query["upload_id"])
+            data = request.body
         found = json.loads(about)
         self.blobs[found["name"]] = Blob(data, next(self.versions), found.get("contentEncoding"))
         return 200, {}, json.dumps(self._described(found["name"])).encode()
 
     def _list(self, prefix: str, after: str) -> Answer:
         below = (re.match(f"{re.escape(prefix)}[^/]*/?", name) for name in list(self.blobs))
-        names, token = self.page({each[0] for each in below if each}, after)
+        names, token = self.page({match[0] for match in below if match}, after)
         found = {
             "items": [{"name": name} for name in names if not name.endswith("/")],
             "prefixes": [name for name in names if name.endswith("/")],
@@ -147,7 +150,8 @@ class Azure(Service):
         return {"azure_container": "b", "connection_string": connection}
 
     def answer(self, request: Request) -> Answer:
-        query, name = request.query, request.route.removeprefix("/tests/b/")
+        query = request.query
+        name = request.route.removeprefix("/tests/b/")
         if query.get("comp") == "list":
             return self._list(query.get("prefix", ""), query.get("marker", ""))
         blob = self.blobs.get(name)

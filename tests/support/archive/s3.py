@@ -1,4 +1,4 @@
-"""A real S3 server on the loopback: SeaweedFS, whose program `weed` must be on the `PATH`."""
+"""A real S3 server on loopback: SeaweedFS, whose `weed` program must be on the `PATH`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from tests.support.harness import Server, free_ports
 from tests.support.waiting import wait_until
 
 BUCKET = "archive"
-KEY, SECRET = "tests", "what the tests sign with"
+KEY = "tests"
+SECRET = "what the tests sign with"
 ENVIRONMENT = {"AWS_EC2_METADATA_DISABLED": "true", "NO_PROXY": "127.0.0.1"}
 """Keeps boto from contacting any other host."""
 PORTS = ("master", "volume", "filer", "s3")
@@ -71,7 +72,7 @@ class S3Server(Server):
         return S3Storage(**self.options | options)
 
     def make_bucket(self, name: str = BUCKET) -> None:
-        """Wait until the server works, and make the bucket."""
+        """Wait until the server accepts writes, and create the bucket."""
         from botocore.exceptions import BotoCoreError, ClientError
 
         self.wait()

@@ -90,7 +90,7 @@ class ArchivedDatabase:
             if not isinstance(body, Command | None):
                 body = Command(index.to_bytes(24, "big"), cluster_ms + 10_000, body)
             log.append(LogEntry(index, term, cluster_ms, body and encode_command(body)))
-        self.applier.gate = ApplyGate({each.index: rejection for each in log if rejection})
+        self.applier.gate = ApplyGate({entry.index: rejection for entry in log if rejection})
         for entry, done in zip(log, self.applier.apply_batch(log), strict=True):
             self.last = FeedEntry(
                 entry.index, term, entry.time_ms, time_ms, entry.command, done.recorded, rejection
@@ -99,7 +99,7 @@ class ArchivedDatabase:
         return self.last
 
     def flush(self, directory: str = files.RECENT) -> list[ArchiveFile]:
-        """Write the entries since the last call as one segment, or more if they need it."""
+        """Write the entries applied since the last call, in as many segments as they need."""
         written = []
         for segment in split_into_segments(self._pending):
             written.append(

@@ -37,7 +37,9 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[WriteSet]:
 @pytest.fixture
 def proposed(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
     """The kinds of operations of each write-set that is proposed."""
-    return _noting(monkeypatch, lambda body: [type(each).__name__ for each in body.operations])
+    return _noting(
+        monkeypatch, lambda body: [type(operation).__name__ for operation in body.operations]
+    )
 
 
 def _noting(monkeypatch: pytest.MonkeyPatch, note: Callable[[WriteSet], Any]) -> list[Any]:

@@ -46,7 +46,8 @@ def meanwhile(function: Callable[[], Any]) -> Any:
 def overtaken(function: Callable[[], Any]) -> Iterator[None]:
     """Drop the locks just before the next proposal, and run `function` on other connections."""
     client = connection.replication.client
-    propose, left = client.propose, [function]
+    propose = client.propose
+    left = [function]
 
     def late(*args: Any, **kwargs: Any) -> Any:
         if left:
@@ -62,7 +63,8 @@ def overtaken(function: Callable[[], Any]) -> Iterator[None]:
 @contextmanager
 def given_way_at(part: str, *, skip: int = 0) -> Iterator[list[str]]:
     """Yield the write lock once, from another thread, during a statement that contains `part`."""
-    own, driver = connection.replication.transaction, connection.connection
+    own = connection.replication.transaction
+    driver = connection.connection
     watchdog = threading.Thread(target=own.yield_lock)
     seen: list[str] = []
     met: list[str] = []
@@ -106,7 +108,8 @@ def kept_open(
     The transaction calls `first` and waits until the yielded function is called or the `with` block
     ends. It then passes the result of `first` to `last`, and commits.
     """
-    has_begun, go_on = threading.Event(), threading.Event()
+    has_begun = threading.Event()
+    go_on = threading.Event()
 
     def block() -> None:
         with transaction.atomic():
@@ -124,8 +127,9 @@ def kept_open(
 
 
 def until_wanted() -> None:
-    """Wait until another transaction waits for the write lock of this one."""
-    client, token = connection.replication.client, connection.replication.transaction.lock.token
+    """Wait until another transaction is waiting for this transaction's write lock."""
+    client = connection.replication.client
+    token = connection.replication.transaction.lock.token
     wait_until(lambda: client.keep_alive(token).should_yield, "a waiter")
 
 

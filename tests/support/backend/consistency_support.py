@@ -41,7 +41,8 @@ class Node:
         """Changes that other nodes have committed and this node has not applied yet."""
         self.down = False
         self.client = connection.replication.client
-        self._refresh, self._lock = self.client.refresh, self.client.lock
+        self._refresh = self.client.refresh
+        self._lock = self.client.lock
 
     def refresh(self, *, timeout_s: float) -> int:
         self.asked.append(timeout_s)

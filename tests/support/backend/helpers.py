@@ -102,7 +102,7 @@ def entries(alias: str = DEFAULT_DB_ALIAS) -> Iterator[list[WriteSet]]:
 
 
 def kinds(write_set: WriteSet) -> list[str]:
-    """Names of the operations' kinds, in order."""
+    """Return the type names of the write-set's operations, in order."""
     return [type(operation).__name__ for operation in write_set.operations]
 
 

@@ -1,4 +1,4 @@
-"""Small models of the backend's tests."""
+"""Small models for the backend tests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Tag(models.Model):
 
 
 class Reading(models.Model):
-    """Every storage class, and a column that the database computes."""
+    """A model with a column of every storage class, and a generated column."""
 
     number = models.FloatField(null=True)
     text = models.TextField(null=True)

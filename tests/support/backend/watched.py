@@ -72,7 +72,7 @@ def tables() -> Iterator[None]:
 
 
 def end_subscriptions(alias: str = "default") -> None:
-    """Leave a test database as if nobody had ever subscribed."""
+    """Remove all subscriptions and their events from a test database."""
     cluster = replication_of(connections[alias]).client.cluster  # type: ignore[attr-defined]
     for table in ("raftdjango_subscription", "raftdjango_event"):
         cluster.connection.execute(f"DROP TABLE IF EXISTS {table}")

@@ -1,4 +1,4 @@
-"""A cluster whose members come and go."""
+"""A cluster whose membership can change."""
 
 from __future__ import annotations
 
@@ -75,7 +75,9 @@ class ChangingCluster(Cluster):
 def memberships(node: Member) -> list[Membership]:
     """Return the memberships in the node's log, in order."""
     return [
-        decode_membership(one.data) for one in node.entries() if one.kind is EntryKind.MEMBERSHIP
+        decode_membership(entry.data)
+        for entry in node.entries()
+        if entry.kind is EntryKind.MEMBERSHIP
     ]
 
 

@@ -143,8 +143,10 @@ class Cluster:
     """Several members and the messages between them."""
 
     def __init__(self, names: str = "abc", *, seed: int = 1, **config: Any) -> None:
-        """`config` may name `witnesses`."""
-        self.names, self.seed, self.config = names, seed, config
+        """Start one member per letter of `names`. `config` may include `witnesses`."""
+        self.names = names
+        self.seed = seed
+        self.config = config
         self.members = {n: member(n, names, seed=seed, **config) for n in names}
         self.now_ms = 0
         self.cut: set[str] = set()
@@ -209,7 +211,7 @@ class Cluster:
         return self.members[connected[0].core.leader]  # type: ignore[index]
 
     def restart(self, node: Member) -> None:
-        """Restart a member from its disk; what it had applied stays applied."""
+        """Restart a member from its disk. The member keeps its applied state."""
         self.seed += 1
         again = start(
             node.name,
@@ -220,7 +222,8 @@ class Cluster:
             now_ms=self.now_ms,
             **self.config,
         )
-        again.applied, again.snapshots = node.applied, node.snapshots
+        again.applied = node.applied
+        again.snapshots = node.snapshots
         self.members[node.name] = again
 
 

@@ -1,7 +1,8 @@
 """An in-memory driver that lets a test carry out a core's effects one by one.
 
-`pump()` carries out effects: writes go to disk at once unless `slow_disk` is set, what is to be
-applied is applied unless `slow_state` is, and what is sent waits for the script to look at it.
+`pump()` carries out the effects. It writes to disk immediately unless `slow_disk` is set, and
+applies committed entries unless `slow_state` is set. Sent messages stay queued for the test to
+inspect.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ class Member:
     core: RaftCore
 
     def __init__(self, name: str, disk: MemoryLog, now_ms: int = 0) -> None:
-        self.name, self.disk, self.now_ms = name, disk, now_ms
+        self.name = name
+        self.disk = disk
+        self.now_ms = now_ms
         self.slow_disk = self.slow_state = False
         """Set these to hold back disk writes, or applies and snapshot installs, respectively."""
         self.applied: list[Entry] = []
@@ -55,14 +58,14 @@ class Member:
         self.unwritten: list[Persist | Compact | InstallSnapshot] = []
         self.to_apply: list[Apply | InstallSnapshot] = []
         self.held: list[Send | SendSnapshot] = []
-        """Sends waiting for a ticket."""
+        """Sends that are held until their ticket is durable."""
         self.durable_ticket = 0
         self.sent: list[Send] = []
         """Released messages, in order, for the test to inspect or deliver."""
         self.to_send: list[SendSnapshot] = []
         """Snapshots that are being sent."""
         self.wanted: list[TakeSnapshot] = []
-        """Snapshots asked for and not taken yet."""
+        """Snapshots that the core has requested but that have not been taken yet."""
         self.persists: list[Persist] = []
         self.compactions: list[Compact] = []
         self.installs: list[InstallSnapshot] = []
@@ -94,7 +97,7 @@ class Member:
         self.call(lambda core, now_ms: core.receive(message, now_ms))
 
     def tick(self, now_ms: int | None = None) -> None:
-        """Call the timer when it is due, or at the given time."""
+        """Fire the timer when it is due, or at the given time."""
         due = self.core.next_timer()
         assert now_ms is not None or due is not None
         self.now_ms = max(self.now_ms, due if now_ms is None else now_ms)  # type: ignore[type-var]
@@ -125,7 +128,7 @@ class Member:
     # ------------------------------------------------------------------ effects
 
     def pump(self) -> None:
-        """Carry out all effects, and those that follow from writes becoming durable."""
+        """Carry out all effects, including the effects of writes that become durable."""
         while effects := self.core.take_effects():
             self.begin(effects)
             for effect in effects:
@@ -222,7 +225,7 @@ class Member:
         """Hook that is called after an effect has been applied to the state machine."""
 
     def release(self) -> None:
-        """Send what waited for a write that is durable now."""
+        """Release the held sends whose writes are now durable."""
         while self.held and self.held[0].after <= self.durable_ticket:
             effect = self.held.pop(0)
             if isinstance(effect, Send):
@@ -232,7 +235,8 @@ class Member:
 
     def take(self, kind: type[M] | None = None, to: str | None = None) -> list[M]:
         """Remove and return released messages, optionally filtered by type and recipient."""
-        taken, left = [], []
+        taken = []
+        left = []
         for send in self.sent:
             fits = (kind is None or isinstance(send.message, kind)) and to in (None, send.to)
             (taken if fits else left).append(send)

@@ -36,7 +36,7 @@ def snapshot(
 
 
 def follower(*terms: int, term: int = 2, **options: Any) -> Member:
-    """A node that has this log, and has applied the first of its entries."""
+    """Return a node whose log has these terms, and whose first entry is applied."""
     options.setdefault("applied_index", min(len(terms), 1))
     return member("a", entries=log_of(*terms), term=term, **ON | options)
 
@@ -116,7 +116,7 @@ class SnapshotCluster(ChangingCluster):
             if node.wanted:
                 node.take_snapshot()
                 busy = True
-            for effect in [one for one in node.to_send if one.to not in self.stuck]:
+            for effect in [send for send in node.to_send if send.to not in self.stuck]:
                 node.to_send.remove(effect)
                 self.carry(node, effect)
                 busy = True

@@ -1,4 +1,4 @@
-"""The one harness for clusters of real raftnode processes, which all run on this machine.
+"""The shared harness for clusters of real raftnode processes, which all run on this machine.
 
     with Cluster(directory) as cluster:
         cluster.start_and_migrate()
@@ -10,7 +10,7 @@
 * `databases.py` compares the nodes' databases row for row.
 * `servers.py` runs other programs beside a cluster, such as nginx, and `ports.py` reserves ports.
 * `web.py` runs a web server on a socket that stays open between restarts.
-* `encryption.py` sets up TLS and proxies with the blocks of the manual.
+* `encryption.py` sets up TLS and proxies with the manual's code blocks.
 * `prometheus.py` runs `promtool`, and reads the shipped alerts and dashboard.
 * `releases.py` unpacks earlier releases, for tests of upgrades.
 * `forked.py` and `preloaded.py` make Python processes start quickly.

@@ -46,7 +46,7 @@ _naming_group = threading.Lock()
 
 
 class Cluster:
-    """The nodes `n1`, `n2`, ... Leaving its `with` block kills all processes that it has started.
+    """A cluster of nodes `n1`, `n2`, ... Leaving its `with` block kills all of its processes.
 
     Further keyword arguments go into the `RAFTDJANGO` setting. A test may change the attributes at
     any time; the change affects the processes that start afterwards. A method that takes `*names`
@@ -82,12 +82,12 @@ class Cluster:
         self.roots = dict.fromkeys(self.names, ROOT)
         """The directory with the sources that each node and its application processes run."""
         self.files = ["db.sqlite3"]
-        """The file names of the replicated databases, the default one first.
+        """The file names of the replicated databases, starting with the default database.
 
-        Each of the others is named after its alias.
+        Every other file is named after its database's alias.
         """
         self.nodes: dict[str, Process] = {}
-        """The latest raftnode process of each node, which may have ended."""
+        """The latest raftnode process of each node, which may have exited."""
         self.replicas: dict[str, str] = {}
         """The URL of each replica. Replicas are in neither `names` nor `urls`."""
         self.replica_options: dict[str, list[str]] = {}
@@ -105,7 +105,7 @@ class Cluster:
         self.close()
 
     def close(self) -> None:
-        """Kill all processes that the cluster has started. The files stay."""
+        """Kill all processes that the cluster has started, but keep its files."""
         for client in self._clients.values():
             client.close()
         self.dismiss_workers()
@@ -133,7 +133,7 @@ class Cluster:
         return self.directory / name / log
 
     def log_of(self, name: str) -> str:
-        """Return all that a node's raftnode has printed, before and after restarts."""
+        """Return the complete output of a node's raftnode, across restarts."""
         return self.log_path(name, "raftnode.log").read_text()
 
     def environment(self, name: str) -> dict[str, str]:
@@ -155,17 +155,18 @@ class Cluster:
         }
 
     def move_behind_proxy(self, name: str) -> tuple[int, int]:
-        """Let a node listen on a new port. Return the port of its URL, and the new port.
+        """Make a node listen on a new port. Return the port in its URL and the new port.
 
         The caller starts a proxy that forwards from the first port to the second.
         """
-        public, (private,) = urlsplit(self.urls[name]).port, free_ports(1)
+        public = urlsplit(self.urls[name]).port
+        (private,) = free_ports(1)
         assert public
         self.listen[name] = f"127.0.0.1:{private}"
         return public, private
 
     def lose_database(self, name: str) -> None:
-        """Delete the default database of a node that is down, and leave its log."""
+        """Delete the default database of a node that is down, but keep its log."""
         for path in (self.directory / name).glob(f"{self.files[0]}*"):
             path.unlink()
 
@@ -194,7 +195,8 @@ class Cluster:
         """Add a machine that follows a member or a replica, and start it without waiting."""
         self._create_machine(name)
         self.replicas[name] = url = f"http://127.0.0.1:{free_ports(1)[0]}"
-        self.nodes_setting[name], self.roots[name] = self.urls, ROOT
+        self.nodes_setting[name] = self.urls
+        self.roots[name] = ROOT
         self.replica_options[name] = ["--follow", (self.urls | self.replicas)[follow], "--url", url]
         if start:
             self.start(name)
@@ -236,12 +238,12 @@ class Cluster:
         return all(row[-1] for row in dump(self.database(self.names[0]))["raftdjango_member"])
 
     def signal(self, number: int, *names: str) -> None:
-        """Send a signal to raftnodes, to all of them at the same moment."""
+        """Send a signal to all the named raftnodes at once."""
         for name in names or self.names:
             self.nodes[name].send_signal(number)
 
     def kill(self, *names: str) -> None:
-        """Send SIGKILL to raftnodes, and wait until they have ended."""
+        """Send SIGKILL to raftnodes, and wait until they have exited."""
         self.signal(signal.SIGKILL, *names)
         for name in names or self.names:
             self.nodes[name].wait()
@@ -285,7 +287,7 @@ class Cluster:
         """Start `python -m command` on a node; its output goes to `log` in the node's directory."""
         with self.log_path(name, log).open("ab") as file:
             process = self._run(name, command, stdout=file, stderr=file, preexec_fn=preexec_fn)
-        self._processes = [*(each for each in self._processes if each.poll() is None), process]
+        self._processes = [*(child for child in self._processes if child.poll() is None), process]
         return process
 
     def manage(
@@ -326,7 +328,7 @@ class Cluster:
 
     @property
     def running(self) -> list[str]:
-        """The names of the members and replicas whose raftnodes have not ended."""
+        """The names of the members and replicas whose raftnodes are running."""
         return [name for name, process in self.nodes.items() if process.poll() is None]
 
     def client(self, name: str, alias: str = "default") -> SocketClient:
@@ -338,7 +340,7 @@ class Cluster:
             commit_timeout_s=STATUS_TIMEOUT_S,
         )
         database = self.directory / name / self.databases[alias]
-        # Another alias is not among the `DATABASES` of this process.
+        # Aliases other than the default are not in this process's `DATABASES`.
         with _naming_group, mock.patch("raftdjango.client.socket.group_of", return_value=alias):
             return SocketClient(alias, settings=settings, database=database)
 
@@ -366,14 +368,14 @@ class Cluster:
         )
 
     def await_level(self, name: str) -> None:
-        """Wait until a node has the newest format version, as a new cluster soon does."""
+        """Wait until a node has the newest format version, which a new cluster soon adopts."""
         wait_until(
             lambda: self.status(name).get("level") == FORMAT_VERSION,
             f"{name} to have level {FORMAT_VERSION}",
         )
 
     def leader(self, *names: str) -> str:
-        """Wait until these nodes agree that one of them leads, and return its name."""
+        """Wait until these nodes agree on a leader among themselves, and return its name."""
         among = names or self.names
 
         def agreed() -> str | None:
@@ -388,9 +390,10 @@ class Cluster:
         return [name for name in self.names if name != leader]
 
     def settle(self, *names: str, timeout_s: float = TIMEOUT_S) -> str:
-        """Wait until these nodes, or all that run, have applied everything and reported it.
+        """Wait until these nodes have applied all entries and reported their progress.
 
-        This holds for all databases: see `why_unsettled`. Return the default database's leader.
+        By default, wait for all running nodes. Every database must settle; see `why_unsettled`.
+        Return the default database's leader.
         """
         among = names or self.running
         seen: dict[str, dict[str, Any]] = {}

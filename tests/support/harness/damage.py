@@ -10,7 +10,8 @@ from raftcore.storage.segment import FRAME_OVERHEAD_BYTES, HEADER_BYTES, decode_
 from raftdjango.node.raft.watermarks import read_watermarks
 
 PAGE_BYTES = 4096
-WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24
+WAL_HEADER_BYTES = 32
+FRAME_HEADER_BYTES = 24
 GARBAGE = b"\xde\xad" * (PAGE_BYTES // 2)
 
 
@@ -42,7 +43,7 @@ def checkpoint(database: Path) -> None:
 
 
 def overwrite_page(database: Path, number: int, data: bytes = GARBAGE) -> None:
-    """Overwrite the beginning of a page, in the file and wherever SQLite's `-wal` has it."""
+    """Overwrite the start of a page, in the database file and in all of its `-wal` frames."""
     if database.stat().st_size >= number * PAGE_BYTES:
         write_at(database, (number - 1) * PAGE_BYTES, data)
     wal = beside(database, "-wal")
@@ -57,9 +58,10 @@ def overwrite_root(database: Path, table_or_index: str) -> None:
 
 
 def records(log: Path) -> tuple[Path, list[int]]:
-    """Return the newest segment with records, the offset of each, and the end of the last."""
+    """Return the newest non-empty segment and the offsets of all its record boundaries."""
     for path in sorted(log.glob("*.wal"), reverse=True):
-        content, offsets = path.read_bytes(), [HEADER_BYTES]
+        content = path.read_bytes()
+        offsets = [HEADER_BYTES]
         if (header := decode_header(content)) is None:
             continue
         while frame := read_frame(content, offsets[-1], header.seal):

@@ -17,7 +17,7 @@ Rows = list[tuple[Any, ...]]
 
 
 class NotEqual(AssertionError):
-    """The databases of two nodes differ."""
+    """The databases of two nodes have diverged."""
 
 
 class Replicas:
@@ -77,7 +77,7 @@ class Replicas:
 
     def _compare_table(self, name: str) -> int:
         tables = [_rows(connection, name) for connection in self._connections]
-        # Rows are compared as text, since 1 and 1.0 are equal but are not stored alike.
+        # Compare rows as text, because 1 and 1.0 are equal but are stored differently.
         if len(set(map(repr, tables))) == 1:
             return len(tables[0])
         # The order in which a file returns its rows does not matter.
@@ -123,7 +123,7 @@ def _applied_index(connection: sqlite3.Connection) -> int:
 
 
 def _tables(connection: sqlite3.Connection) -> list[str]:
-    """Return the tables that must be equal on all nodes, with raftdjango's and SQLite's own."""
+    """Return the tables that must match on all nodes, including raftdjango's and SQLite's own."""
     # The layout of a full-text index depends on when its rows were written.
     layout = shadow_tables(virtual_tables(connection), index_only=True)
     names = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()

@@ -65,7 +65,7 @@ def section() -> str:
 
 
 def blocks() -> list[str]:
-    """Return the section's blocks: settings without a proxy and with one, then one per proxy."""
+    """Return the code blocks: settings without and with a proxy, then each proxy's config."""
     found = re.findall(r"^ *```\w+\n(.*?)^ *```$", section(), re.MULTILINE | re.DOTALL)
     assert len(found) == 2 + len(PROXIES), "the manual has a block that no test runs"
     return [textwrap.dedent(block) for block in found]
@@ -112,14 +112,15 @@ def encrypted(
 def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) -> Server:
     directory = cluster.directory / name / proxy
     directory.mkdir()
-    (block,) = [each for each in blocks() if each.startswith(f"# /etc/{proxy}/")]
+    (block,) = [text for text in blocks() if text.startswith(f"# /etc/{proxy}/")]
     block = _localized(edit(block).replace("n1", name), cluster, name, as_n1=True)
     (directory / "config").write_text(FRAMES[proxy] % block)
-    program, port = find(proxy), urlsplit(cluster.urls[name]).port
+    program = find(proxy)
+    port = urlsplit(cluster.urls[name]).port
     assert program, f"there is no {proxy} here"
     assert port
     return Server(
-        [program, *(each.format(directory=directory) for each in ARGUMENTS[proxy].split())],
+        [program, *(argument.format(directory=directory) for argument in ARGUMENTS[proxy].split())],
         port=port,
         log=directory / "log",
         environment={"HOME": str(directory)},
@@ -129,8 +130,8 @@ def _proxy(cluster: Cluster, name: str, proxy: str, edit: Callable[[str], str]) 
 
 def _localized(text: str, cluster: Cluster, name: str, *, as_n1: bool = False) -> str:
     """Substitute the cluster's addresses and paths. With `as_n1`, `name` takes n1's place."""
-    for number, each in enumerate([name] if as_n1 else cluster.names, 1):
-        text = text.replace(f"10.0.0.{number}:7001", urlsplit(cluster.urls[each]).netloc)
+    for number, node in enumerate([name] if as_n1 else cluster.names, 1):
+        text = text.replace(f"10.0.0.{number}:7001", urlsplit(cluster.urls[node]).netloc)
     text = text.replace("10.0.0.1", "127.0.0.1")
     text = text.replace("127.0.0.1:7101", cluster.listen.get(name, ""))
     return text.replace("/etc/mysite/tls", str(cluster.directory / "tls"))

@@ -1,6 +1,6 @@
-"""Start Python processes quickly, by forking them from one that has imported Django already.
+"""Start Python processes quickly by forking a process that has already imported Django.
 
-A new interpreter needs two seconds of a processor to import Django and raftdjango, and one test
+A new interpreter needs two seconds of CPU time to import Django and raftdjango, and a single test
 starts a dozen processes.
 """
 
@@ -40,7 +40,7 @@ class Forked:
         stderr: Stream,
         preexec_fn: Callable[[], object] | None = None,
     ) -> None:
-        streams = [_Inherited(each) for each in (stdin, stdout, stderr)]
+        streams = [_Inherited(stream) for stream in (stdin, stdout, stderr)]
         # As a daemon, the process does not outlive the tests.
         self._process = _context.Process(
             target=_run, args=(command, cwd, dict(env), streams, preexec_fn), daemon=True
@@ -76,10 +76,10 @@ Process = Forked | subprocess.Popen[bytes]
 def run_module(
     command: Sequence[str], root: Path, *, may_fork: bool = True, **options: Any
 ) -> Process:
-    """Start `python -m command` with the sources in `root`; `options` are those of `Popen`.
+    """Start `python -m command` with the sources in `root`, and with `Popen`-style `options`.
 
-    The sources of another release need a new interpreter. So does a benchmark that measures a
-    process's memory or the time of its start, and it passes `may_fork=False`.
+    Another release's sources need a new interpreter. Benchmarks that measure a process's memory or
+    startup time also need a new interpreter, so they pass `may_fork=False`.
     """
     if may_fork and root == ROOT:
         return Forked(command, cwd=root, **options)

@@ -1,7 +1,7 @@
-"""Ports of the loopback that stay free while the process that uses them is down.
+"""Loopback ports that stay reserved while the process that uses them is down.
 
-The ports are below 32768, which the system never gives to a socket by itself. A port is reserved by
-binding the UDP port of the same number, so tests in other processes see that it is taken.
+The ports are below 32768, so the kernel never assigns them as ephemeral ports. A port is reserved
+by binding the UDP port of the same number, so tests in other processes see that it is taken.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import secrets
 import socket
 
 RESERVED_MAX = 100
-"""A process keeps this many reservations, and gives up older ones."""
+"""The maximum number of reservations per process. Older reservations are released."""
 
 _reserved: dict[int, int] = {}
-"""The descriptor of each reserved port, the oldest first."""
+"""The file descriptor of each reserved port, oldest first."""
 
 
 def free_ports(count: int) -> list[int]:

@@ -1,4 +1,7 @@
-"""The imports that forked processes inherit. None may read settings: each process has its own."""
+"""The imports that forked processes inherit.
+
+These modules must not read settings on import, because each process has its own settings.
+"""
 
 # ruff: noqa: F401
 

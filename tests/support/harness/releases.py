@@ -18,15 +18,16 @@ MOVED_MODULES = {
     "tests.support.project.models": "tests.cluster.project.models",
     "tests.system.cluster.settings.replicas": "tests.cluster.project.replicas",
 }
-"""Today's names of the test project's modules, and their names up to release 0.4."""
+"""Maps the test project's current module names to their names up to release 0.4."""
 
 
 def unpack(release: str, directory: Path) -> Path:
     """Unpack a release's sources into `directory`, and return the path for `Cluster.roots`.
 
-    A test that calls this has the marker `needs("git")`.
+    A test that calls this function must be marked with `needs("git")`.
     """
-    commit, archive = COMMITS[release], directory / "sources.tar"
+    commit = COMMITS[release]
+    archive = directory / "sources.tar"
     made = subprocess.run(
         ["git", "archive", "-o", str(archive), commit], cwd=ROOT, capture_output=True, check=False
     )
@@ -39,7 +40,8 @@ def unpack(release: str, directory: Path) -> Path:
     if not (directory / "tests/support").exists():
         _add_todays_module_names(directory)
     if release in UNNUMBERED:
-        # These read their version from the package's metadata, and would otherwise find today's.
+        # These releases read their version from package metadata, and would otherwise find the
+        # current version.
         metadata = directory / "raftdjango-0.1.0.dist-info/METADATA"
         metadata.parent.mkdir()
         metadata.write_text("Metadata-Version: 2.1\nName: raftdjango\nVersion: 0.1.0\n")

@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 
 
 class Server:
-    """A program that listens on a port of the loopback, and can be killed and started again."""
+    """A program that listens on a loopback port, and can be killed and restarted."""
 
     def __init__(
         self,
@@ -27,8 +27,11 @@ class Server:
         environment: Mapping[str, str] | None = None,
         cwd: Path | None = None,
     ) -> None:
-        self.port, self.log = port, log
-        self._command, self._environment, self._cwd = command, environment, cwd
+        self.port = port
+        self.log = log
+        self._command = command
+        self._environment = environment
+        self._cwd = cwd
         self._process: subprocess.Popen[bytes] | None = None
 
     def launch(self) -> None:
@@ -45,7 +48,7 @@ class Server:
             )
 
     def wait(self) -> None:
-        """Wait until the program answers, and fail at once if it has ended."""
+        """Wait until the program responds, and fail immediately if it has exited."""
 
         def is_up() -> bool:
             assert self._process

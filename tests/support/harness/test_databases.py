@@ -1,4 +1,4 @@
-"""The comparison of the nodes' databases notices every difference."""
+"""Tests that the comparison of the nodes' databases detects every difference."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_every_table_is_dumped_whatever_its_name(tmp_path: Path) -> None:
 
 @pytest.fixture
 def paths(tmp_path: Path) -> list[str]:
-    """The same database three times."""
+    """The paths of three identical databases."""
     paths = [str(tmp_path / f"{name}.sqlite3") for name in ("n1", "n2", "n3")]
     for path in paths:
         change(path, "CREATE TABLE raftdjango_state (applied_index); CREATE TABLE t (a);")

@@ -1,7 +1,7 @@
 """Controls a `Worker`: an application process on one node that runs scripts on request.
 
-A script is a function of the module that the Django setting `SCRIPTS` names. Its arguments and its
-result travel as JSON lines over the worker's standard input and output.
+A script is a function in the module named by the Django setting `SCRIPTS`. Its arguments and result
+are sent as JSON lines over the worker's standard input and output.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ class Worker:
         self._log = log
         stdin, to_stdin = os.pipe()
         from_stdout, stdout = os.pipe()
-        self._stdin, self._stdout = os.fdopen(to_stdin, "w"), os.fdopen(from_stdout)
+        self._stdin = os.fdopen(to_stdin, "w")
+        self._stdout = os.fdopen(from_stdout)
         with log.open("a") as stderr:
             self.process = run_module(
                 [MAIN],
@@ -61,7 +62,7 @@ class Worker:
         self.result()
 
     def call(self, script: str, *arguments: Any, timeout_s: float = TIMEOUT_S) -> Any:
-        """Run a script to its end, and return its result."""
+        """Run a script to completion, and return its result."""
         return self.begin(script, *arguments).result(timeout_s)
 
     def begin(self, script: str, *arguments: Any) -> Worker:
@@ -71,7 +72,7 @@ class Worker:
         return self
 
     def result(self, timeout_s: float = TIMEOUT_S) -> Any:
-        """Wait for the script that was begun, and return its result or raise `WorkerError`."""
+        """Wait for the running script, and return its result or raise `WorkerError`."""
         try:
             line = self._answers.get(timeout=timeout_s)
         except queue.Empty:
@@ -92,7 +93,7 @@ class Worker:
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """Send SIGKILL, and wait until the process has ended."""
+        """Send SIGKILL, and wait until the process has exited."""
         self.process.kill()
         self.process.wait()
 

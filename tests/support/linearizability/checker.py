@@ -31,7 +31,7 @@ class Verdict:
     state: Value
     """The key's value after the operations in `order`."""
     steps: int
-    """Operations tried."""
+    """The number of operations that the search tried."""
 
 
 def apply(state: Value, action: Action) -> tuple[Value, Value]:
@@ -54,10 +54,11 @@ def by_key(history: Iterable[Operation]) -> dict[object, list[Operation]]:
 
 
 def relevant(part: Sequence[Operation]) -> list[Operation]:
-    """A key's operations without those of unknown outcome that can make no difference.
+    """Return a key's operations, except for irrelevant operations with an unknown outcome.
 
-    These are reads and, if no operation compares, writes of values that no operation has read: an
-    order with such a write is also an order without it. Each one kept may double the search.
+    A read with an unknown outcome is always irrelevant. Such a write is irrelevant if its value was
+    never read and the history has no compare-and-set, because a valid order stays valid without the
+    write. Each unknown outcome that remains may double the search space.
     """
     compared = any(isinstance(operation.action, Cas) for operation in part)
     read = {operation.result for operation in part if operation.known}
@@ -86,7 +87,7 @@ class _Search:
         count = len(events)
         self.number = [number for _, _, number in events]
         self.is_return = [is_return for _, is_return, _ in events]
-        # Position `count` is both ends of the list.
+        # Position `count` is the sentinel at both ends of the list.
         self.following = [*range(1, count + 1), 0]
         self.preceding = [count, *range(count)]
         self.end = count
@@ -119,10 +120,12 @@ class _Search:
 
 
 def judge(part: Sequence[Operation], initial: Value = None) -> Verdict:
-    """Search for an order of one key's operations; raises `Undecided`."""
+    """Search for a valid order of one key's operations. Raise `Undecided` at the step limit."""
     operations = relevant(part)
     search = _Search(operations)
-    state, taken, steps = initial, 0, 0
+    state = initial
+    taken = 0
+    steps = 0
     path: list[tuple[int, Value]] = []
     seen: set[tuple[int, Value]] = set()
     best: tuple[Operation, ...] = ()
@@ -169,7 +172,8 @@ class Counterexample:
     verdict: Verdict
 
     def __str__(self) -> str:
-        order, state = self.verdict.order, self.verdict.state
+        order = self.verdict.order
+        state = self.verdict.state
         left = [operation for operation in self.operations if operation not in order]
         lines = [
             f"Key {self.key} is not linearizable.  What happened, in the order of calls:",

@@ -1,8 +1,8 @@
 """The history that is checked: the clients' operations with their times and results.
 
-Times are numbers on one clock that all clients share. An operation takes effect at one instant
-between its call and its return (Herlihy and Wing, 1990); one with an unknown outcome takes
-effect at some instant after its call, or never.
+All clients share one clock. An operation takes effect at one instant between its call and its
+return (Herlihy and Wing, 1990). An operation with an unknown outcome takes effect at some instant
+after its call, or never.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ Value = Hashable
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Read a key; the result is its value, None if it has none."""
+    """Read a key. The result is its value, or None if the key is not set."""
 
     key: Hashable
 
@@ -51,7 +51,7 @@ Action = Get | Put | Cas
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One action of one client. `returned` is None where the outcome is unknown."""
+    """One action of one client. `returned` is None if the outcome is unknown."""
 
     client: Hashable
     action: Action

@@ -1,4 +1,4 @@
-"""The checker on histories that are known to be good or bad."""
+"""Tests of the checker on histories that are known to be linearizable or not."""
 
 from __future__ import annotations
 
@@ -196,7 +196,8 @@ def small_histories(draw):
             case "p":
                 history.append(put(f"c{number}", called, returned, draw(st.sampled_from([1, 2]))))
             case "c":
-                expected, result = draw(values), draw(st.booleans())
+                expected = draw(values)
+                result = draw(st.booleans())
                 value = draw(st.sampled_from([1, 2]))
                 history.append(cas(f"c{number}", called, returned, expected, value, result))
     return history

@@ -55,8 +55,9 @@ class FakeGroup:
         self.forwarded.append((to, proposal_id))
 
     def lead(self, leader: str | None, term: int) -> None:
-        """A change of leader, as the core would report it."""
-        self.leader, self.term = leader, term
+        """Report a leader change, as the core would."""
+        self.leader = leader
+        self.term = term
         self.proposals.on_leader()
 
     def submit(self, name: bytes, command: bytes = b"command", timeout_s: float = 10.0) -> None:
@@ -81,7 +82,7 @@ class FakeGroup:
         self.proposals.on_applied(batch)
 
     def pass_time(self, seconds: float) -> None:
-        """Let time pass, with sweeps as often as the node makes them."""
+        """Advance the clock, and check for timeouts as often as a real node does."""
         end = self.time + seconds
         while self.time < end:
             self.time += 0.05

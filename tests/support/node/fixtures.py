@@ -1,4 +1,4 @@
-"""Fixtures that provide raftnodes in this process. A `conftest.py` imports those that it needs."""
+"""Fixtures that provide in-process raftnodes. Each `conftest.py` imports the fixtures it needs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cluster():
 def loop():
     """The simulator's event loop, clock and threads, which run while the test sleeps or waits."""
     with installed(random.Random(0)), Loop(0) as loop:
-        loop.now_s = 100.5  # A sleep of whole seconds then does not end just as a timer is due.
+        loop.now_s = 100.5  # Keeps a whole-second sleep from ending just as a timer is due.
         yield loop
 
 

@@ -1,4 +1,4 @@
-"""Event loops that run when a test says so."""
+"""Event loops that run only under a test's control."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.waiting import TIMEOUT_S
 
 
 def finish(work):
-    """Run the fixture `loop` until a coroutine or a task has ended, and return its result."""
+    """Run the `loop` fixture until a coroutine or task finishes, and return its result."""
     task = asyncio.ensure_future(work)
     assert task.get_loop().run(task.done, TIMEOUT_S), "it does not end"
     return task.result()

@@ -32,14 +32,15 @@ def change(cluster, name, body):
 
 
 def member_id(cluster, name):
-    """Return the id under which Raft knows the member with this name, as n1 has it."""
+    """Return the Raft id of the named member, according to n1."""
     return member(cluster.status("n1"), name)["member"]
 
 
 def join(cluster, name, *, observer=False):
     """Start a machine with `--join`, and wait until it is ready. Add the machine if it is new."""
     machine = cluster[name] if name in cluster.names else cluster.add(name)
-    machine.joins, machine.observes = True, observer
+    machine.joins = True
+    machine.observes = observer
     cluster.start(name).await_ready(name)
     machine.joins = machine.observes = False
 
@@ -61,19 +62,19 @@ def make_unheard_successor(cluster):
 
 
 def expect(cluster, name, url):
-    """Do through n1 what `raftctl add` and `raftctl replace` do."""
+    """Announce an expected member through n1, as `raftctl add` and `raftctl replace` do."""
     change(cluster, "n1", ChangeMember(f"{name}@", url, role=MemberRole.EXPECTED))
 
 
 def remove(cluster, name):
-    """Do through n1 what `raftctl remove` does, and wait until the member's row is gone."""
+    """Remove a member through n1, as `raftctl remove` does, and wait until its row is gone."""
     leaving = member_id(cluster, name)
     change(cluster, "n1", ChangeMember(leaving, role=MemberRole.LEAVING))
     wait_until(lambda: leaving not in stored_members(cluster), f"{name} to be removed")
 
 
 def transfer(cluster, name):
-    """Do through n1 what `raftctl transfer` does."""
+    """Transfer leadership through n1, as `raftctl transfer` does."""
     change(cluster, "n1", TransferLeadership(member_id(cluster, name)))
     wait_until(lambda: cluster.leader() == name, f"{name} to lead")
 
@@ -87,7 +88,7 @@ def raftctl(cluster, name, verb, **options):
 
 
 def ask(cluster, name, request, *, through="n1"):
-    """Make a call to a machine, as `raftctl` does on another one. Return the answer."""
+    """Send a request to a machine, as `raftctl` on `through` would. Return the response."""
     settings = cluster.settings(name)
     caller = Caller.of_machine(cluster.settings(through), GROUP)
     with caller.member(settings.node_id, settings.url) as client:
@@ -106,7 +107,7 @@ def voters(cluster, name="n1"):
 
 
 def await_voters(cluster, *names, seen_by="n1"):
-    """Wait until one node has exactly these voters."""
+    """Wait until the node `seen_by` reports exactly these voters."""
 
     def why_not():
         found = voters(cluster, seen_by)

@@ -1,4 +1,4 @@
-"""The requests that tests send to raftnodes, whether those are simulated or real."""
+"""The requests that tests send to both simulated and real raftnodes."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def lock(
     take = asking(token, *keys, **options)
     for _ in range(
         int(TIMEOUT_S / RESEND_INTERVAL_S)
-    ):  # No clock is read, since it may be a virtual one.
+    ):  # Count attempts instead of reading the clock, which may be virtual.
         if not (state := client.lock(take, timeout_s=NODE_TIMEOUT_S)).waiting:
             return state
     raise AssertionError(state.reason)
@@ -93,7 +93,7 @@ def write(cluster, client: SocketClient, key: int, *, timeout_s: float = NODE_TI
 
 
 class Writer:
-    """Writes notes through one simulated node until `finish`, and fails if a write does."""
+    """Writes notes through one simulated node until `finish()`. Every write must succeed."""
 
     def __init__(self, cluster, name: str, first: int, pause_s: float = 0.0) -> None:
         self.acknowledged: list[int] = []
@@ -115,5 +115,5 @@ class Writer:
 
 
 def member(status: dict, name: str) -> dict:
-    """Return what a status says of one member."""
+    """Return the named member's row in a status."""
     return next(row for row in status["members"] if row["id"] == name)

@@ -17,7 +17,9 @@ class Notes:
     """Writes the notes 1, 2, ... through a node. `through` changes the node."""
 
     def __init__(self, cluster, name: str, size: int = NOTE_BYTES) -> None:
-        self.cluster, self.written, self._size = cluster, 0, size
+        self.cluster = cluster
+        self.written = 0
+        self._size = size
         self.proposals: list[tuple[bytes, bytes]] = []
         self.through(name)
 
@@ -39,7 +41,7 @@ class Notes:
 
     @contextmanager
     def steadily(self):
-        """Write ten short notes a second, from before the block until after it. None may fail."""
+        """Write ten short notes a second before, during and after the block. No write may fail."""
         goes_on = True
 
         def write() -> None:

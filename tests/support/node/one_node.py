@@ -53,7 +53,7 @@ class OneNode:
         shutil.rmtree(self.directory)
 
     def start(self, **more_databases: Path) -> None:
-        """Start the raftnode, and wait until it has made its own first entries."""
+        """Start the raftnode, and wait until it has written its initial entries."""
 
         async def start() -> None:
             node = RaftNode(self.settings, {GROUP: self.database, **more_databases})
@@ -66,7 +66,7 @@ class OneNode:
         )
 
     def kill(self) -> None:
-        """Have the raftnode close its files and sockets without finishing anything."""
+        """Make the raftnode close its files and sockets without finishing pending work."""
 
         async def stop(node: RaftNode) -> None:
             node.request_stop()
@@ -78,13 +78,13 @@ class OneNode:
             asyncio.run_coroutine_threadsafe(stop(node), self._loop).result(TIMEOUT_S)
 
     def client(self, **options: Any) -> SocketClient:
-        """Return a new client, which the end of the `with` block closes."""
+        """Return a new client, which is closed when the `with` block ends."""
         usual = {"settings": self.settings, "database": self.database}
         self._clients.append(SocketClient(GROUP, **usual | options))
         return self._clients[-1]
 
     def status(self) -> dict[str, Any]:
-        """Ask for the status, on a connection that counts among `queues.connections`."""
+        """Request the status. The request's own connection is counted in `queues.connections`."""
         with closing(self.client()) as client:
             return client.status(timeout_s=TIMEOUT_S)
 

@@ -1,4 +1,4 @@
-"""What the tests of simulated replicas share."""
+"""Shared helpers for tests of simulated replicas."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 
 
 def add_chain(cluster, top: str, *names: str) -> None:
-    """Start replicas of which each follows the one before, and wait until they do."""
+    """Start a chain of replicas below `top`, and wait until each follows its predecessor."""
     for above, name in zip((top, *names), names, strict=False):
         cluster.add_replica(name, follow=above)
         cluster.await_ready(name)
@@ -31,7 +31,7 @@ def await_path(cluster, name: str, *nodes: str) -> None:
 
 
 def copies(cluster, *names: str) -> list[int]:
-    """Return how many snapshot downloads each of these replicas, or of all, has started."""
+    """Return how many snapshot downloads each replica has started. The default is all replicas."""
     return [
         cluster.log_of(name).count("Downloading a snapshot from")
         for name in names or cluster.replicas
@@ -58,7 +58,7 @@ def write_long_note(cluster, name: str, key: int, size: int = SEGMENT_BYTES) -> 
 
 
 def compact(cluster, monkeypatch, *names: str, beyond: int) -> None:
-    """Make the running members compact their logs, and wait until the named ones have."""
+    """Make the running members compact their logs, and wait for the named members to finish."""
     with monkeypatch.context() as patch:
         patch.setattr(compaction, "LOG_COMPACT_BYTES", SEGMENT_BYTES)
         wait_until(

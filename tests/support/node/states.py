@@ -1,4 +1,4 @@
-"""The real state of a member's group, for testing one part without the others."""
+"""The real state of a member's group, for testing one component in isolation."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ def member_state(
     name="n1", members=("n1", "n2"), *, directory=Path("/nowhere"), log=None, **settings
 ):
     """Return the state of a member that has just been opened. Its core and transport are mocks."""
-    usual = {"nodes": {each: f"http://{each}" for each in members}, "data_dir": directory}
+    usual = {"nodes": {member: f"http://{member}" for member in members}, "data_dir": directory}
     process = Process(Settings(node_id=name, **usual | settings))
     roster = Roster(GROUP, name, process.settings.nodes, b"1")
-    roster.set_members(MemberRow(each, f"http://{each}", b"1") for each in members)
+    roster.set_members(MemberRow(member, f"http://{member}", b"1") for member in members)
     opened = SimpleNamespace(
         identity=SimpleNamespace(group=GROUP),
         node_id=name,

@@ -45,7 +45,7 @@ class Caller:
 
 
 def with_node(scenario: Callable[[Node, Caller], Any], **settings: Any) -> Any:
-    """Run `scenario` in a thread beside node n2, whose `NODES` list n1 although it does not run."""
+    """Run `scenario` in a thread against node n2. Its peer n1 is in `NODES` but is not running."""
 
     async def main() -> Any:
         n2 = make_node("n2", **settings)

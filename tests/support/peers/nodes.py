@@ -129,13 +129,13 @@ def nowhere() -> str:
 
 
 def make_node(node_id: str, **settings: Any) -> Node:
-    """A node that will listen on a free port of loopback."""
+    """Return a node that will listen on a free loopback port."""
     given = {
         "node_id": node_id,
         "nodes": {node_id: "http://127.0.0.1:0"},
         "listen": "127.0.0.1:0",
         "secret": SECRET,
-        # A silent peer is dropped after this long, and a busy machine needs a long time.
+        # A silent peer is dropped after this timeout, so allow for a busy machine.
         "election_timeout_ms": 6000,
         "heartbeat_ms": 60,
     }

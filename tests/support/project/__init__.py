@@ -1,1 +1,1 @@
-"""The Django project that the real clusters of the tests run."""
+"""The Django project that runs on the real test clusters."""

@@ -1,4 +1,4 @@
-"""Models with a little of everything that the ORM can write."""
+"""Models that cover the common kinds of ORM write."""
 
 from __future__ import annotations
 

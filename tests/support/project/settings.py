@@ -1,4 +1,4 @@
-"""The settings of one node, whose own values the harness passes as JSON in `CLUSTER_NODE`."""
+"""The settings of one node. The harness passes per-node values as JSON in `CLUSTER_NODE`."""
 
 from __future__ import annotations
 
@@ -45,7 +45,10 @@ STATIC_URL = "static/"
 PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 DATABASES = {"default": {"ENGINE": "raftdjango.backends.sqlite3", "NAME": _node["database"]}}
 MIGRATION_MODULES = dict.fromkeys(["admin", "auth", "contenttypes", "sessions"])
-"""`migrate --run-syncdb` makes their tables in a third of the time; see also `with_migrations`."""
+"""Without migrations, `migrate --run-syncdb` creates these apps' tables in a third of the time.
+
+See also `with_migrations`.
+"""
 STORAGES = {
     "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
     "staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"},

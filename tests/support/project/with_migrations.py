@@ -1,4 +1,4 @@
-"""The cluster tests' settings, in which Django's own applications have their migrations."""
+"""The cluster tests' settings, with migrations enabled for Django's own apps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A task of `on_change`, and worker scripts that change rows and watch them."""
+"""An `on_change` task, and worker scripts that change rows and watch them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from raftdjango.exceptions import CommitUncertain
 from tests.support.project.models import Account, Item, Note
 from tests.support.shop.notes import note
 
-ACCOUNT, NOTE = Account._meta.label, Note._meta.label
+ACCOUNT = Account._meta.label
+NOTE = Note._meta.label
 PIECE = 4 * 1024 * 1024
 
 
@@ -37,7 +38,7 @@ def note_sending(sender: str, headers: dict[str, Any], body: Any, **kwargs: Any)
 
 
 def commit(write: Callable[[], object]) -> None:
-    """Write exactly once, whatever fails meanwhile."""
+    """Commit a write exactly once, retrying after failures."""
     while True:
         try:
             write()
@@ -58,7 +59,7 @@ def execute(sql: str, *parameters: Any) -> None:
 
 
 def one_round(name: str) -> Iterator[tuple[str, str, int]]:
-    """Change rows in each way, and yield the model, action and key of each change."""
+    """Make every kind of row change, and yield the model, action and key of each change."""
 
     def keys(rows: Any) -> list[int]:
         found: list[int] = []
@@ -96,7 +97,9 @@ def begin_watching() -> int:
 
 def watch_until(last_file: str, after: int) -> list[tuple[str, int, int]]:
     """Collect changes to notes until the index in `last_file` is reached, and return them."""
-    notes, found, last = watch(Note, after=after, timeout=0.1), [], Path(last_file)
+    notes = watch(Note, after=after, timeout=0.1)
+    found = []
+    last = Path(last_file)
     while not (last.exists() and notes.index >= int(last.read_text() or 2**62)):
         found += [(change.action, change.pk, change.index) for change in notes]
     return found

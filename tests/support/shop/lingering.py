@@ -1,4 +1,4 @@
-"""Makes each task of a worker that includes this module take a while, so that a kill hits some."""
+"""Slows down the tasks of a worker that includes this module, so that a kill interrupts some."""
 
 from __future__ import annotations
 

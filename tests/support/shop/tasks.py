@@ -76,7 +76,7 @@ def exhaust_memory() -> None:
 
 @control_command()
 def fail_loop(state: Any) -> None:
-    """Raise an error in a worker's loop, which ends the worker."""
+    """Raise an error in a worker's event loop, which makes the worker exit."""
 
     def fail() -> None:
         raise OSError("raised by the test")

@@ -129,7 +129,7 @@ EXPECTED = (
     "write failed",
     "write lost by a crash",
 )
-"""Events that every large batch must cover. A batch that misses one has not tested it."""
+"""Events that every large batch must cover. An event that never occurs has not been tested."""
 PROGRESS_EVERY_S = 5
 
 
@@ -173,7 +173,7 @@ class Summary:
 
 
 def run_one(seed: int) -> Outcome:
-    """Run a seed without raising."""
+    """Run a seed, and report any failure in the outcome instead of raising it."""
     try:
         result = run(seed)
     except SimulationFailed as failed:
@@ -186,7 +186,7 @@ def run_one(seed: int) -> Outcome:
 def run_batch(
     first: int, count: int, jobs: int = 0, progress: Callable[[str], None] | None = None
 ) -> Summary:
-    """Run `count` seeds from `first` on, until one fails."""
+    """Run `count` seeds starting at `first`, and stop at the first failure."""
     started = told = time.perf_counter()
     summary = Summary()
     outcomes = _outcomes(range(first, first + count), jobs or os.cpu_count() or 1)

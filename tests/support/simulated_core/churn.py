@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from tests.support.simulated_core.world import World
 
 MACHINES_MAX = 12
-"""The total for one run, since node ids are never reused."""
+"""The limit on machines created during one run, since node ids are never reused."""
 
 
 def survivable(membership: Membership, damaged: set[str]) -> bool:
@@ -74,7 +74,7 @@ class Churn:
         )
 
     def _alone(self, leader: Machine) -> bool:
-        """Whether a majority follows this leader: then no other membership can be in force."""
+        """Return whether a majority follows this leader, which rules out any other membership."""
         machines = self.world.machines.values()
         term = leader.core.current_term
         return is_quorum(
@@ -87,7 +87,8 @@ class Churn:
         )
 
     def _act(self, _: None) -> None:
-        world, rng = self.world, self.world.rng
+        world = self.world
+        rng = self.world.rng
         if not self.active:
             return
         world.after(1 + rng.randrange(2 * world.plan.churn_every_us), self._act, None)
@@ -116,8 +117,10 @@ class Churn:
 
     def _draw(self, machine: Machine) -> list[Change]:
         """Choose one or more random changes, most of which are valid."""
-        rng, membership = self.world.rng, machine.core.membership
-        voters, learners = sorted(membership.voters), sorted(membership.learners)
+        rng = self.world.rng
+        membership = machine.core.membership
+        voters = sorted(membership.voters)
+        learners = sorted(membership.learners)
         changes: list[Change] = []
         if machine.sending.transfers and rng.random() < 0.3:
             changes = self._removal_of_receiver(machine)
@@ -140,12 +143,13 @@ class Churn:
                 after.add(change.id)
             else:
                 after.discard(change.id)
-        damaged = {one.id for one in self.world.machines.values() if one.damaged}
+        damaged = {node.id for node in self.world.machines.values() if node.damaged}
         return changes if survivable(Membership(frozenset(after)), damaged) else []
 
     def _removal_of_receiver(self, leader: Machine) -> list[Change]:
         """Return a change that removes a member to which a snapshot is being sent."""
-        membership, receiver = leader.core.membership, next(iter(leader.sending.transfers))
+        membership = leader.core.membership
+        receiver = next(iter(leader.sending.transfers))
         spared = receiver in membership.voters and len(membership.voters) < 3
         return [] if spared or receiver not in membership.members else [Remove(receiver)]
 

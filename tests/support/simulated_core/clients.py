@@ -38,7 +38,7 @@ class Client:
         self.under_way: set[int] = set()
         """The attempts whose outcome is not known yet."""
         self.seen: dict[str, int] = {}
-        """By key, the index of the newest write it has seen."""
+        """The index of the newest write that this client has seen, by key."""
         self.token = 0
         """The lowest applied index at which this client's reads are monotonic."""
         self.world.after(self._pause_us(), self._begin, None)
@@ -160,16 +160,17 @@ class Clients:
         self.proposed = 0
         self.values = 0
         self.acknowledged: list[tuple[int, int]] = []
-        """Index and term of every command that a client was told is done."""
+        """The index and term of every command that was acknowledged to a client."""
         self.all = [Client(self, number) for number in range(world.plan.clients)]
         world.after(0, self._make_work, None)
 
     def draw_action(self) -> Action:
         rng = self.world.rng
-        key, kind = rng.choice(self.keys), rng.random()
+        key = rng.choice(self.keys)
+        kind = rng.random()
         if kind < 0.5:
             return Get(key)
-        # Values are unique, so that a result says which write it has seen.
+        # Values are unique, so that a read's result identifies the write that it observed.
         self.values += 1
         if kind < 0.9:
             return Put(key, self.values)
@@ -186,7 +187,8 @@ class Clients:
         up = [m for m in machines if m.up and not m.paused and not m.witness]
         if not up:
             return None
-        machine, choice = rng.choice(up), rng.random()
+        machine = rng.choice(up)
+        choice = rng.random()
         if anybody:
             return machine
         leader = self.world.machines.get(machine.core.leader or "")
@@ -198,7 +200,8 @@ class Clients:
         return self.know_only or machine
 
     def _make_work(self, _: None) -> None:
-        plan, rng = self.world.plan, self.world.rng
+        plan = self.world.plan
+        rng = self.world.rng
         self.world.after(1 + rng.randrange(2 * plan.propose_every_us), self._make_work, None)
         machine = self.pick()
         if machine is None or not self.world.clients_active:

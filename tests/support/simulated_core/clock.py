@@ -1,4 +1,4 @@
-"""One process's monotonic clock, at its own rate, and the timer that its core asks for."""
+"""A process's monotonic clock, which runs at its own rate, and its core's timer."""
 
 from __future__ import annotations
 

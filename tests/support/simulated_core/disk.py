@@ -67,7 +67,7 @@ def apply_to(log: LogStore, write: LogWrite) -> None:
 
 
 def fill(twin: MemoryLog, log: LogStore) -> MemoryLog:
-    """Make an empty log equal to another one."""
+    """Copy `log` into the empty log `twin`, and return `twin`."""
     if log.first_index > 1:
         # The first entry needs a preceding snapshot, whose contents do not matter.
         twin.reset(SnapshotMeta(log.first_index - 1, 0, 0, Membership(frozenset())))
@@ -100,7 +100,7 @@ class MemoryDisk:
         self.writes: deque[LogWrite] = deque()
         """Writes that have been accepted but not yet synced."""
         self.error: OSError | None = None
-        """The error of the next write, until an operator repairs the disk."""
+        """The error with which writes fail until an operator repairs the disk."""
         self.damaged = False
         """Whether a bit flip has corrupted this disk."""
         self.log: LogStore
@@ -143,7 +143,7 @@ class MemoryDisk:
             if kept:
                 self.coverage["unsynced write survived a crash"] += 1
             if self.writes and isinstance(self.writes[0], Persist) and rng.random() < 0.3:
-                # A large batch becomes durable from its front.
+                # A large batch is written in order, so a prefix of it may survive.
                 persist = self.writes[0]
                 some = rng.randint(0, len(persist.entries))
                 self.durable.append(persist.hard_state, persist.entries[:some])
@@ -183,10 +183,10 @@ class _Files(PowerCutDisk):
         super().write(file, data, offset)
         # Rewriting a forgotten range makes it dirty again. Its earlier contents stay on record.
         path = Path(str(file.name))
-        for one in [one for one in self._forgotten if one[0] == path]:
-            if offset <= one[1] and one[1] + len(one[2]) <= offset + len(data):
-                self._forgotten.remove(one)
-                self._unsynced.append(one)
+        for write in [write for write in self._forgotten if write[0] == path]:
+            if offset <= write[1] and write[1] + len(write[2]) <= offset + len(data):
+                self._forgotten.remove(write)
+                self._unsynced.append(write)
 
     def settle(self, file: io.FileIO) -> None:
         self._fail(errno.EIO)
@@ -199,8 +199,8 @@ class _Files(PowerCutDisk):
     def sync(self, file: io.FileIO) -> None:
         path = Path(str(file.name))
         if self.error is not None and self.error.errno == errno.EIO:
-            self._forgotten += [one for one in self._unsynced if one[0] == path]
-            self._unsynced = [one for one in self._unsynced if one[0] != path]
+            self._forgotten += [write for write in self._unsynced if write[0] == path]
+            self._unsynced = [write for write in self._unsynced if write[0] != path]
         self._fail(errno.EIO)
         super().sync(file)
 
@@ -239,7 +239,8 @@ class FileDisk(MemoryDisk):
             disk=self.files,
             prepare_ahead=False,
         )
-        self.log, self._open = log, True
+        self.log = log
+        self._open = True
         self._check_damage()
         found = content_of(log)
         if found != content_of(self.durable):
@@ -272,7 +273,8 @@ class FileDisk(MemoryDisk):
         if path.exists() and (not content or path.read_bytes() == content):
             raise Violation(f"damage in {path} goes unnoticed")
         self.coverage["damage compacted away"] += 1
-        self.damaged, self._damage = False, None
+        self.damaged = False
+        self._damage = None
 
     def sync(self, count: int) -> list[LogWrite]:
         self.files.error = self.error
@@ -341,7 +343,8 @@ class FileDisk(MemoryDisk):
     def flip_bit(self, rng: random.Random) -> bool:
         frames = []
         for path in sorted(self.folder.glob("*.wal")):
-            content, offset = path.read_bytes(), HEADER_BYTES
+            content = path.read_bytes()
+            offset = HEADER_BYTES
             header = decode_header(content)
             while header and (frame := read_frame(content, offset, header.seal)) is not None:
                 length = FRAME_OVERHEAD_BYTES + len(frame[0])
@@ -354,7 +357,9 @@ class FileDisk(MemoryDisk):
         at = rng.choice([n for n in range(length) if n not in _OWN_CHECK])
         base = self.folder / "base"
         if base.exists() and rng.random() < 0.2:
-            path, offset, at = base, 0, rng.randrange(base.stat().st_size)
+            path = base
+            offset = 0
+            at = rng.randrange(base.stat().st_size)
         with io.FileIO(path, "r+") as file:
             file.seek(offset + at)
             byte = file.read(1)[0]

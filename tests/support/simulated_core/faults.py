@@ -167,8 +167,9 @@ class Faults:
             self.world.coverage["bit flipped"] += 1
 
     def _flip_snapshot_bit(self) -> None:
-        rng, machines = self.world.rng, self.world.machines.values()
-        receiving = [one for one in machines if one.shelf.unfinished is not None]
+        rng = self.world.rng
+        machines = self.world.machines.values()
+        receiving = [node for node in machines if node.shelf.unfinished is not None]
         machine = rng.choice(receiving or self.world.leaders() or [self._some()])
         if rng.random() < 0.2:
             machine = self._some()
@@ -190,8 +191,8 @@ class Faults:
     def _may_lose(self, machine: Machine) -> bool:
         """Return whether every membership in use keeps an intact majority without `machine`."""
         machines = self.world.machines.values()
-        damaged = {one.id for one in machines if one.damaged} | {machine.id}
-        return all(survivable(one.core.membership, damaged) for one in machines)
+        damaged = {node.id for node in machines if node.damaged} | {machine.id}
+        return all(survivable(node.core.membership, damaged) for node in machines)
 
     # ------------------------------------------------------------------ links
 
@@ -203,8 +204,8 @@ class Faults:
 
     def _split(self) -> None:
         names = list(self.world.machines)
-        one = set(self.world.rng.sample(names, self.world.rng.randint(0, len(names))))
-        self._cut(link for link in permutations(names, 2) if (link[0] in one) != (link[1] in one))
+        side = set(self.world.rng.sample(names, self.world.rng.randint(0, len(names))))
+        self._cut(link for link in permutations(names, 2) if (link[0] in side) != (link[1] in side))
 
     def _isolate(self) -> None:
         self._cut(links_of(self.world, [self._some().id]))
@@ -219,8 +220,8 @@ class Faults:
     def _cut_link(self) -> None:
         names = list(self.world.machines)
         if len(names) > 1:
-            one, other = self.world.rng.sample(names, 2)
-            self._cut([(one, other), (other, one)])
+            node, other = self.world.rng.sample(names, 2)
+            self._cut([(node, other), (other, node)])
 
     # ------------------------------------------------------------------ leadership
 
@@ -243,7 +244,7 @@ class Faults:
 
         machine.input(ask)
 
-    # ------------------------------------------------------------------ what remains
+    # ------------------------------------------------------------------ lasting faults
 
     def duel(self) -> None:
         """Isolate the leader while the others elect a new one, then crash all nodes."""
@@ -263,8 +264,8 @@ class Faults:
         names = [name for name in voters if name not in ruined]
         size = (len(voters) - 1) // 2 - len(ruined)
         if (ruined or len(names) < 3) and trouble == "link cut":
-            # With few machines, a cut between two of a bare majority may leave no node that can
-            # lead.
+            # With few machines, cutting a link within a bare majority may leave no node that can
+            # become leader.
             trouble = "none"
         minority = world.rng.sample(names, size)
         if world.plan.duel or world.rng.random() < 0.5:
@@ -292,8 +293,8 @@ class Faults:
             case "minority mute":
                 world.cut(frozenset(links_of(world, minority, incoming=False)))
             case "link cut":
-                one, other = world.rng.sample(sorted(world.membership.voters), 2)
-                world.cut(frozenset({(one, other), (other, one)}))
+                node, other = world.rng.sample(sorted(world.membership.voters), 2)
+                world.cut(frozenset({(node, other), (other, node)}))
 
     def _worst(self, size: int) -> list[str] | None:
         """Choose a minority to fail so that, among the rest, the longest log is not the latest."""
@@ -307,8 +308,8 @@ class Faults:
             list(minority)
             for minority in combinations(ends, size)
             if any(
-                ends[one][0] < ends[other][0] and ends[one][1] > ends[other][1]
-                for one, other in permutations(set(ends) - set(minority), 2)
+                ends[node][0] < ends[other][0] and ends[node][1] > ends[other][1]
+                for node, other in permutations(set(ends) - set(minority), 2)
             )
         ]
         if not choices:
@@ -320,7 +321,7 @@ class Faults:
 def links_of(
     world: World, names: Iterable[str], *, incoming: bool = True, outgoing: bool = True
 ) -> list[Link]:
-    """The links to and from some machines."""
+    """Return the links to and from the named machines."""
     chosen = set(names)
     return [
         (sender, to)

@@ -81,10 +81,10 @@ class FileShelf(Shelf):
         self.flipped.discard(meta.index)
         self.remove(meta)
         self.stored.append(FileStored(meta, content, 0, self))
-        self.stored.sort(key=lambda one: one.meta.index)
+        self.stored.sort(key=lambda snapshot: snapshot.meta.index)
         # Corrupt snapshots are unusable, but can still evict others from the store.
         held = self._store.snapshots()
-        self.stored = [one for one in self.stored if one.meta in held]
+        self.stored = [snapshot for snapshot in self.stored if snapshot.meta in held]
         self.lost = False
 
     def put_at_crash(self, rng: random.Random, meta: SnapshotMeta, content: bytes) -> None:
@@ -100,7 +100,7 @@ class FileShelf(Shelf):
             writer.commit()
         except PowerCut:
             self.coverage["power cut while a snapshot was kept"] += 1
-            # The process has ended and cannot remove files: only close the file.
+            # A crashed process cannot remove files, so only close the file.
             self.disk.files.operations = 0
             with suppress(PowerCut):
                 writer.abort()
@@ -114,27 +114,29 @@ class FileShelf(Shelf):
         for meta in reversed(held):
             if meta not in self._ever:
                 raise Violation(f"{meta} was never written")
-            one = FileStored(meta, self._ever[meta], 0, self)
+            snapshot = FileStored(meta, self._ever[meta], 0, self)
             try:
-                one.read()
+                snapshot.read()
             except SnapshotDamaged:
-                if not one.damaged:
+                if not snapshot.damaged:
                     raise
                 self.coverage["damaged snapshot noticed at a start"] += 1
                 self.lost = True
             else:
-                found.append(one)
+                found.append(snapshot)
         for known in self.stored:
             newer = [meta for meta in held if meta.index > known.meta.index]
             if known.meta not in held and not known.damaged and len(newer) < KEPT:
                 raise Violation(f"the snapshot {known.meta} is lost")
-        self.lost = self.lost or any(one.damaged for one in self.stored)
+        self.lost = self.lost or any(snapshot.damaged for snapshot in self.stored)
         self.stored = found
         return super().boot()
 
     def check_start(self, log: LogReader) -> None:
         """Check that raftcore's `starting_point` chooses the expected snapshot."""
-        usable = [one.meta for one in self.stored if one.meta.index >= log.first_index - 1]
+        usable = [
+            snapshot.meta for snapshot in self.stored if snapshot.meta.index >= log.first_index - 1
+        ]
         expected = usable[-1] if usable else None
         try:
             found, _ = starting_point(self._store, log)

@@ -30,7 +30,7 @@ def encode(number: int, client: str, serial: int, action: Action | None, padding
 
 
 def number_of(entry: Entry) -> int:
-    """A command's number."""
+    """Return the sequence number of an entry's command."""
     return int(entry.data.split(b" ", 1)[0])
 
 
@@ -39,9 +39,9 @@ class KeyValues:
 
     def __init__(self) -> None:
         self.values: dict[str, tuple[int, int]] = {}
-        """Value, and the index of the entry that wrote it."""
+        """Each key's value, and the index of the entry that wrote it."""
         self.sessions: dict[str, tuple[int, object]] = {}
-        """By client: the serial of its last command, and the result."""
+        """The serial and result of each client's last command."""
 
     def snapshot(self) -> bytes:
         """Serialize the state. Equal states give equal bytes."""

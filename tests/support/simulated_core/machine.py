@@ -81,22 +81,22 @@ class Machine:
         self.ruined = False
         """Whether corruption permanently prevents the node from starting."""
         self.retired = False
-        """It was removed from the cluster and switched off."""
+        """Whether the node was removed from the cluster and switched off."""
         self.paused = False
         self.disk_stalled_until_us = 0
         self.now_us = 0
         self.sending_to = ""
 
-    # ------------------------------------------------------------------ life
+    # ------------------------------------------------------------------ life cycle
 
     @property
     def durable(self) -> MemoryLog:
-        """What is on this machine's disk."""
+        """The log that is durable on this machine's disk."""
         return self.disk.durable
 
     @property
     def lost(self) -> bool:
-        """Whether it will never run again."""
+        """Whether the node is permanently down."""
         return self.ruined or self.retired
 
     @property
@@ -109,7 +109,7 @@ class Machine:
         return self.up and self.core.role is Role.LEADER
 
     def start(self) -> None:
-        """Boot from what is on disk, if that can be read."""
+        """Boot from the disk, unless the disk is unreadable."""
         self.boots += 1
         try:
             newest = self.shelf.boot()
@@ -129,15 +129,21 @@ class Machine:
         self._boot()
 
     def _restore(self) -> bool:
-        """Restore the state machine to an index that the log continues. Return success."""
-        world, state, known = self.world, self.state, self.log.snapshot
+        """Restore the state machine, and return whether the log continues from its index."""
+        world = self.world
+        state = self.state
+        known = self.log.snapshot
         first = self.log.first_index - 1
         covered = known.index if known is not None else 0
         if self.witness:
             state.restore(max(state.index, covered), b"")
             return True
         self.shelf.check_start(self.log)
-        usable = [one for one in self.shelf.stored if one.meta.index >= max(first, state.index + 1)]
+        usable = [
+            snapshot
+            for snapshot in self.shelf.stored
+            if snapshot.meta.index >= max(first, state.index + 1)
+        ]
         if usable and (state.index < covered or world.rng.random() < 0.5):
             newest = usable[-1]
             world.coverage["state machine restored from a snapshot"] += 1
@@ -189,7 +195,9 @@ class Machine:
 
     def crash(self) -> None:
         """Discard volatile state. A write in progress may or may not reach the disk."""
-        plan, rng, coverage = self.world.plan, self.world.rng, self.world.coverage
+        plan = self.world.plan
+        rng = self.world.rng
+        coverage = self.world.coverage
         self.world.tapes.end(self)
         if self.leads:
             coverage["leader crashed"] += 1
@@ -209,7 +217,7 @@ class Machine:
         self.state.crash(rng)
 
     def stop(self, why: str) -> None:
-        """The driver stops; a supervisor starts it again."""
+        """Stop the driver, and schedule a restart as a supervisor would."""
         self.world.coverage[why] += 1
         self.world.note(f"{self.id} stops", why)
         self.crash()
@@ -261,7 +269,8 @@ class Machine:
 
     def on_disk(self, step: Input) -> None:
         """Schedule `step` after the time that it takes to write a snapshot."""
-        plan, rng = self.world.plan, self.world.rng
+        plan = self.world.plan
+        rng = self.world.rng
         self.later(rng.randrange(plan.snapshot_max_us), lambda now_ms: self._on_disk(step, now_ms))
 
     def _on_disk(self, step: Input, now_ms: int) -> None:
@@ -317,7 +326,8 @@ class Machine:
 
     def _turn(self) -> None:
         """Take the effects of all inputs since the last turn and carry them out."""
-        world, oracle = self.world, self.world.oracle
+        world = self.world
+        oracle = self.world.oracle
         self.turn_due = False
         try:
             effects = self.core.take_effects()
@@ -366,10 +376,8 @@ class Machine:
                 self.snapshots.on_take(effect)
 
     def _note_role(self, change: RoleChanged) -> None:
-        before, self.reported_role = (
-            self.reported_role[0],
-            (change.role, change.term, change.leader),
-        )
+        before = self.reported_role[0]
+        self.reported_role = (change.role, change.term, change.leader)
         if before is Role.LEADER and change.role is not Role.LEADER:
             self.world.coverage["leader stepped down"] += 1
             if change.term == self.reported_leading:

@@ -8,11 +8,12 @@ The five properties of the paper (Figure 3):
     Leader Completeness     what is committed is in the log of every later leader  `after_turn`
     State Machine Safety    no node applies another entry at the same index         `on_apply`
 
-and what the effects promise: nothing leaves a node, and nothing is applied, before what it depends
-on is on that node's disk; an entry is committed only when a majority of disks hold it; cluster time
-never falls and never outruns the clocks; an entry appears once. `rules` checks snapshots.
+The oracle also checks the guarantees of the effects. A node sends a message or applies an entry
+only after the state that it depends on is on the node's disk. An entry is committed only when a
+majority of disks hold it, and appears only once. Cluster time never decreases and never runs ahead
+of the clocks. The `rules` module checks snapshots.
 
-Nothing here asks the core what it thinks of its own log: the log is known from `Persist` effects.
+The oracle reconstructs each log from `Persist` effects instead of trusting the core's own view.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class Oracle:
         """The term in which each committed entry was committed."""
         self._coverage = coverage
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}
-        """By index and term: the entry, and the term before it."""
+        """Each entry and its predecessor's term, by index and term."""
         self._votes: dict[tuple[str, int], str] = {}
         self._candidates: dict[int, str] = {}
         self.proposed: dict[bytes, tuple[int, int]] = {}
@@ -115,7 +116,8 @@ class Oracle:
         self._take_commits(machine, commit_index)
 
     def _take_commits(self, machine: Machine, commit_index: int) -> None:
-        log, committed = machine.handed_out, self.committed
+        log = machine.handed_out
+        committed = self.committed
         for index in range(machine.seen_commit + 1, min(commit_index, len(committed)) + 1):
             if not same(log[index - 1], committed[index - 1], witness=machine.witness):
                 raise Violation(
@@ -201,7 +203,7 @@ class Oracle:
         self._entries[entry.index, entry.term] = (entry, previous_term)
 
     def _check_change(self, machine: Machine, entry: Entry) -> None:
-        """Check that the previous membership is committed and its quorums overlap the new ones."""
+        """Check that the previous membership is committed, and old and new quorums overlap."""
         before = machine.world.plan.membership
         for earlier in reversed(machine.handed_out):
             if earlier.kind is EntryKind.MEMBERSHIP:
@@ -320,7 +322,8 @@ class Oracle:
             raise Violation(f"{machine.id} votes for {candidate} while {state} is on its disk")
 
     def _on_acknowledgement(self, machine: Machine, message: AppendEntriesResponse) -> None:
-        log, index = machine.durable, message.match_index
+        log = machine.durable
+        index = message.match_index
         if message.term < log.hard_state.current_term:
             # A single sync wrote these entries and a later leader's replacements. That is safe:
             # this node, or a majority without it, voted before the response was sent.

@@ -79,36 +79,36 @@ class Plan:
     read_early: bool
     """Whether readers see writes before they are durable."""
     segment_bytes: int
-    """Size of the real log's segments; 0: the log is in memory."""
+    """The segment size of the real log, or 0 for an in-memory log."""
     # Snapshots.
     snapshots: bool
     snapshot_log_bytes: int
     snapshot_trailing_entries: int
     snapshot_every_us: int
-    """The average time between snapshots that the core did not request; 0: never."""
+    """The average time between snapshots that the core did not request, or 0 for none."""
     snapshot_max_us: int
     """The longest time that writing a snapshot takes."""
     snapshot_padding: int
     """Padding bytes added to each snapshot."""
     chunk_bytes: int
     gives_up_us: int
-    """Silence after which a sender gives up."""
+    """How long a sender waits for a response before it gives up."""
     stream_bytes_per_s: int
-    """The rate limit for sending snapshots; 0: unlimited."""
+    """The rate limit for sending snapshots, or 0 for no limit."""
     sends_on: bool
     """Whether a deposed leader continues its snapshot transfers."""
     state_on_disk: bool
-    """Whether state machines survive a crash; else they begin with the newest snapshot."""
+    """Whether state machines survive a crash. Otherwise they restart from the newest snapshot."""
     # Processes.
     crash_at_steps: bool
     """Whether crashes are also injected between the steps of snapshot handling."""
     turn_max_us: int
-    """How long inputs are collected before effects are taken; 0: never."""
+    """How long inputs are collected before effects are taken, or 0 to take effects at once."""
     apply_max_us: int
     rates: tuple[int, ...]
     """How fast each node's clock runs, in parts per thousand."""
     churn_every_us: int
-    """Time between changes of the membership, on average; 0: never."""
+    """The average time between membership changes, or 0 for no changes."""
     witnesses: bool
     """Whether some new members are witnesses."""
     founding_witnesses: tuple[str, ...]
@@ -127,7 +127,7 @@ class Plan:
     lease_reads: bool
     forwarded: float
     """The share of proposals treated as forwarded by a member, which triggers `hurry`."""
-    # Bounds of the core.
+    # The core's limits.
     append_bytes_max: int
     inflight_max: int
     inflight_bytes_max: int
@@ -164,7 +164,7 @@ class Plan:
 
 
 def draw(rng: random.Random) -> Plan:
-    """Draw a plan."""
+    """Return a random plan."""
     size = rng.choices((1, 3, 5), (1, 8, 4))[0]
     voters = tuple(f"n{number}" for number in range(1, size + 1))
     faults = tuple(fault for fault in FAULTS if rng.random() < 0.4)

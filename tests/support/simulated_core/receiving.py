@@ -48,7 +48,8 @@ class Receiving:
 
     def _begin(self, chunk: Chunk, received: Received) -> None:
         """Drop or start a partial snapshot, as the receiver has decided."""
-        shelf, coverage = self.machine.shelf, self.world.coverage
+        shelf = self.machine.shelf
+        coverage = self.world.coverage
         if received.receipt.verdict is Verdict.FAILED:
             coverage["damaged transfer noticed"] += 1
         elif received.drop:
@@ -60,7 +61,8 @@ class Receiving:
 
     def _write(self, chunk: Chunk, data: bytes) -> bool:
         """Append data to the partial snapshot, and return whether the write succeeded."""
-        unfinished, message = self.machine.shelf.unfinished, chunk.message
+        unfinished = self.machine.shelf.unfinished
+        message = chunk.message
         coverage = self.world.coverage
         if unfinished is None:
             raise Violation(f"{self.machine.id} is to write and has not begun: {chunk}")
@@ -68,7 +70,8 @@ class Receiving:
             coverage["snapshot resumed by another transfer"] += 1
             if unfinished.boots != self._boots_of(unfinished.message):
                 coverage["snapshot resumed after a crash"] += 1
-            unfinished.message, unfinished.boots = message, self._boots_of(message)
+            unfinished.message = message
+            unfinished.boots = self._boots_of(message)
         if self.machine.disk.error is not None:
             return False
         unfinished.content += data
@@ -86,7 +89,8 @@ class Receiving:
 
     def _kept(self, _now_ms: int) -> None:
         """Store the complete snapshot durably, or fail the transfer on a disk error."""
-        machine, unfinished = self.machine, self.machine.shelf.unfinished
+        machine = self.machine
+        unfinished = self.machine.shelf.unfinished
         assert unfinished is not None
         assert self.keeping is not None
         chunk, message = self.keeping
@@ -100,7 +104,7 @@ class Receiving:
             return
         machine.shelf.unfinished = None
         if unfinished.content != unfinished.good:
-            # A bit has flipped since it was written.
+            # A bit has flipped since the chunks were written.
             machine.shelf.flip_bit_in(message.meta, self.world.rng)
         machine.come_through("a snapshot had come in")
         machine.later(self.world.rng.randrange(2 * MS), lambda now_ms: self._tell(message, now_ms))
@@ -114,7 +118,9 @@ class Receiving:
                 self.machine.shelf.remove(message.meta)
 
     def _hand_over(self, message: Snapshot, now_ms: int) -> bool:
-        machine, core, meta = self.machine, self.machine.core, message.meta
+        machine = self.machine
+        core = self.machine.core
+        meta = message.meta
         before = core.commit_index
         wanted = core.snapshot_arrived(message, now_ms)
         if not wanted and before < meta.index <= core.commit_index:

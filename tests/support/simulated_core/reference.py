@@ -34,7 +34,9 @@ class Reference:
 
     def membership(self, index: int) -> tuple[int, Membership]:
         """Return the entry index and value of the membership in effect at `index`."""
-        return self._memberships[bisect_right(self._memberships, index, key=lambda one: one[0]) - 1]
+        return self._memberships[
+            bisect_right(self._memberships, index, key=lambda change: change[0]) - 1
+        ]
 
     def meta(self, index: int, size: int = 0) -> SnapshotMeta:
         """Return the metadata that a snapshot at `index` must have."""

@@ -40,11 +40,13 @@ class SnapshotRules:
         self.check_membership(machine)
 
     def check_membership(self, machine: Machine) -> None:
-        """The membership in force is the last one in the log, dropped entries included."""
-        index, membership = 0, machine.world.plan.membership
+        """Check that the node uses the last membership in its log, including compacted entries."""
+        index = 0
+        membership = machine.world.plan.membership
         for entry in reversed(machine.handed_out):
             if entry.kind is EntryKind.MEMBERSHIP:
-                index, membership = entry.index, decode_membership(entry.data)
+                index = entry.index
+                membership = decode_membership(entry.data)
                 break
         core = machine.core
         if (core.membership_index, core.membership) != (index, membership):
@@ -55,7 +57,8 @@ class SnapshotRules:
 
     def on_compact(self, machine: Machine, effect: Compact) -> None:
         """Check that a stored snapshot covers the entries that a compaction drops."""
-        meta, coverage = effect.meta, machine.world.coverage
+        meta = effect.meta
+        coverage = machine.world.coverage
         self.check_meta(machine, meta)
         if effect.through > meta.index:
             raise Violation(f"{machine.id} drops entries that no snapshot covers: {effect}")
@@ -77,7 +80,9 @@ class SnapshotRules:
 
     def on_install(self, machine: Machine, effect: InstallSnapshot) -> None:
         """Check a snapshot install, which replaces a node's log."""
-        meta, log, committed = effect.meta, machine.handed_out, self.reference.entries
+        meta = effect.meta
+        log = machine.handed_out
+        committed = self.reference.entries
         if effect.ticket != machine.last_ticket + 1:
             raise Violation(f"{machine.id}: ticket {effect.ticket} after {machine.last_ticket}")
         machine.last_ticket = effect.ticket
@@ -101,7 +106,8 @@ class SnapshotRules:
         machine.apply_released = meta.index
 
     def _count_install(self, machine: Machine, meta: SnapshotMeta) -> None:
-        coverage, committed = machine.world.coverage, self.reference.entries
+        coverage = machine.world.coverage
+        committed = self.reference.entries
         tail = machine.handed_out[machine.seen_commit :]
         if tail:
             coverage["install over a longer log"] += 1

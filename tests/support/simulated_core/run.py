@@ -1,4 +1,4 @@
-"""One seed from beginning to end."""
+"""Runs the simulation for one seed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.simulated_core.violation import Violation, is_quorum
 from tests.support.simulated_core.world import TRACE_LENGTH, World
 
 SERVE_WITHIN_US = 30 * ELECTION_TIMEOUT_MS * MS
-"""How long a cluster may take to serve again once a majority works."""
+"""How long a cluster may take to resume service once a majority is healthy."""
 COMMANDS_SERVED = 3
 RECORDED_EVERY = 48
 """One seed in this many is recorded, since recording makes a run about ten times slower."""
@@ -123,7 +123,7 @@ def _story(world: World) -> tuple[int, int]:
         world.coverage["served with a witness"] += 1
         voters = [world.machines[name] for name in world.membership.voters]
         if any(voter.durable.last_index < committed for voter in voters):
-            # With a window of one entry, a voter may not catch up while the clients go on.
+            # With a window of one entry, a voter may not catch up while clients keep writing.
             trouble = "none"
     faults.leave(trouble)
     serving_us = _wait(world, _serves(world), "serve again")
@@ -154,7 +154,7 @@ def _wait(world: World, reached: Callable[[], bool], what: str) -> int:
 
 
 def _serves(world: World) -> Callable[[], bool]:
-    """Whether commands proposed from now on were committed, and a majority has applied them."""
+    """Return a condition that holds once a majority has applied newly proposed commands."""
     committed = world.oracle.committed
     seen = len(committed)
     known = world.clients.proposed

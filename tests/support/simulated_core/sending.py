@@ -25,7 +25,7 @@ class Transfer:
     content: bytes
     sender: SnapshotSender
     awaited: int = 0
-    """Number of the chunk whose answer is awaited; 0: none is."""
+    """The number of the chunk that awaits a receipt, or 0 if there is none."""
     left_office: bool = False
 
 
@@ -36,18 +36,21 @@ class Sending:
         self.machine = machine
         self.world = machine.world
         self.transfers: dict[str, Transfer] = {}
-        """By follower."""
+        """The transfer in progress to each follower."""
         self._opened: deque[tuple[SendSnapshot, bytes | None]] = deque()
         """Snapshots waiting to be sent, with their contents, or None if corrupt or missing."""
         self._sent = 0
 
     def open(self, effect: SendSnapshot) -> None:
         """Read the snapshot now, since it may be deleted before it can be sent."""
-        machine, meta = self.machine, effect.message.meta
+        machine = self.machine
+        meta = effect.message.meta
         self.world.before_sending(machine)
-        stored, newest = machine.shelf.find(meta), machine.shelf.newest
+        stored = machine.shelf.find(meta)
+        newest = machine.shelf.newest
         if stored is None and newest is not None and newest.index > meta.index:
-            # Newer snapshots evicted it, and crashes kept them from being reported to the core.
+            # Newer snapshots evicted this snapshot, but crashes kept them from being reported to
+            # the core.
             self.world.coverage["snapshot that newer ones had replaced"] += 1
             machine.shelf.lost = True
         if stored is None and not machine.shelf.lost:
@@ -63,7 +66,8 @@ class Sending:
 
     def begin(self, effect: SendSnapshot) -> None:
         """Start sending the oldest opened snapshot."""
-        plan, now_ms = self.world.plan, self.machine.clock.local_ms()
+        plan = self.world.plan
+        now_ms = self.machine.clock.local_ms()
         self.world.oracle.snapshots.on_send(self.machine, effect)
         opened, content = self._opened.popleft()
         assert opened is effect
@@ -90,7 +94,8 @@ class Sending:
 
     def _go_on(self, transfer: Transfer, now_ms: int) -> None:
         """Send the next chunk if it is due, or report the end of the transfer."""
-        to, sender = transfer.effect.to, transfer.sender
+        to = transfer.effect.to
+        sender = transfer.sender
         if self.transfers.get(to) is not transfer:
             return
         if self._stops(transfer):
@@ -112,8 +117,9 @@ class Sending:
             self.machine.later(delay_us, lambda now_ms: self._go_on(transfer, now_ms))
 
     def _stops(self, transfer: Transfer) -> bool:
-        """Whether no node needs this transfer any more; such transfers do not continue."""
-        effect, core = transfer.effect, self.machine.core
+        """Return whether the transfer should stop because no node needs it any more."""
+        effect = transfer.effect
+        core = self.machine.core
         left_office = transfer.left_office
         if core.current_term != effect.message.term or not self.machine.leads:
             if not left_office:

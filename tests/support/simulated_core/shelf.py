@@ -20,7 +20,11 @@ if TYPE_CHECKING:
     from tests.support.simulated_core.disk import MemoryDisk
 
 KEPT = 3
-"""The newest snapshot known to the core, plus one taken and one received but not yet reported."""
+"""The number of snapshots to keep.
+
+This allows for the newest snapshot known to the core, plus a local snapshot and a received snapshot
+that have not been reported to the core yet.
+"""
 
 
 @dataclass(slots=True)
@@ -36,7 +40,7 @@ class Stored:
         return zlib.crc32(self.content) != self.checksum
 
     def read(self) -> bytes:
-        """The content; raises `SnapshotDamaged`."""
+        """Return the content, or raise `SnapshotDamaged` if it is corrupt."""
         if self.damaged:
             raise SnapshotDamaged(str(self.meta.index), "a bit has flipped")
         return self.content
@@ -62,7 +66,7 @@ class Shelf:
         self.coverage = coverage
         self.disk = disk
         self.stored: list[Stored] = []
-        """The oldest first."""
+        """The complete snapshots, oldest first."""
         self.unfinished: Unfinished | None = None
         self.lost = False
         """Whether a snapshot was lost or discarded as corrupt, and has not been replaced."""
@@ -76,11 +80,11 @@ class Shelf:
         """Whether a snapshot is corrupt, or was lost and has not been replaced."""
         coming = self.unfinished
         flipped = coming is not None and coming.content != coming.good
-        return flipped or self.lost or any(one.damaged for one in self.stored)
+        return flipped or self.lost or any(snapshot.damaged for snapshot in self.stored)
 
     def find(self, meta: SnapshotMeta) -> Stored | None:
         """Return the snapshot at the index of `meta`, or None."""
-        found = [one for one in self.stored if one.meta.index == meta.index]
+        found = [snapshot for snapshot in self.stored if snapshot.meta.index == meta.index]
         return found[0] if found else None
 
     def put(self, meta: SnapshotMeta, content: bytes) -> None:
@@ -92,7 +96,7 @@ class Shelf:
             raise SnapshotFailed(str(self.disk.error))
         self.remove(meta)
         self.stored.append(Stored(meta, content, zlib.crc32(content)))
-        self.stored.sort(key=lambda one: one.meta.index)
+        self.stored.sort(key=lambda snapshot: snapshot.meta.index)
         del self.stored[:-KEPT]
         self.lost = False
 
@@ -102,7 +106,7 @@ class Shelf:
             self.put(meta, content)
 
     def remove(self, meta: SnapshotMeta) -> None:
-        self.stored = [one for one in self.stored if one.meta.index != meta.index]
+        self.stored = [snapshot for snapshot in self.stored if snapshot.meta.index != meta.index]
 
     def crash(self) -> None:
         """Discard the partly received snapshot."""
@@ -115,7 +119,7 @@ class Shelf:
 
     def boot(self) -> SnapshotMeta | None:
         """Discard corrupt snapshots at startup, and return the newest intact one."""
-        whole = [one for one in self.stored if not one.damaged]
+        whole = [snapshot for snapshot in self.stored if not snapshot.damaged]
         if len(whole) < len(self.stored):
             self.coverage["damaged snapshot noticed at a start"] += 1
             self.lost = True

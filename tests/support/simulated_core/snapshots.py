@@ -27,12 +27,15 @@ class Snapshots:
 
     def begin(self) -> None:
         """At startup, report the newest snapshot to the core, or replace a missing one."""
-        machine, core = self.machine, self.machine.core
+        machine = self.machine
+        core = self.machine.core
         known = machine.log.snapshot
         covered = known.index if known is not None else 0
         # A state machine that lost recent entries may be behind the newest snapshot.
         kept = [
-            each.meta for each in machine.shelf.stored if each.meta.index <= machine.state.index
+            snapshot.meta
+            for snapshot in machine.shelf.stored
+            if snapshot.meta.index <= machine.state.index
         ]
         if kept and covered < kept[-1].index:
             self.world.coverage["snapshot told of at a start"] += 1
@@ -110,7 +113,9 @@ class Snapshots:
 
     def _tell(self, now_ms: int) -> None:
         assert self.writing is not None
-        (meta, _), self.writing, self.asked = self.writing, None, None
+        meta, _ = self.writing
+        self.writing = None
+        self.asked = None
         self.world.coverage["snapshot taken"] += 1
         self.machine.core.snapshot_taken(meta, now_ms)
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class StateMachine:
-    """Survives crashes up to `saved_index`. A witness's has no content."""
+    """A state machine that is durable up to `saved_index`. On a witness it holds no data."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -30,7 +30,7 @@ class StateMachine:
         """The number of queued items that are being applied."""
 
     def crash(self, rng: random.Random) -> None:
-        """Roll back to an index from `saved_index` on, or to 0 if the state is in memory."""
+        """Roll back to `saved_index` or a later index, or to 0 if the state is in memory."""
         world = self.machine.world
         if not world.plan.state_on_disk and not self.machine.witness:
             remembered = 0
@@ -52,7 +52,7 @@ class StateMachine:
     @property
     def installing(self) -> bool:
         """Whether a snapshot is queued for installation."""
-        return any(isinstance(one, InstallSnapshot) for one in self.queue)
+        return any(isinstance(item, InstallSnapshot) for item in self.queue)
 
     def boot(self) -> None:
         """Clear the queue for a new process."""
@@ -72,15 +72,16 @@ class StateMachine:
         """Start applying some or all of the queue, unless busy or waiting for the disk."""
         if self._busy or not self.queue:
             return
-        machine, world = self.machine, self.machine.world
+        machine = self.machine
+        world = self.machine.world
         first = self.queue[0]
         if isinstance(first, InstallSnapshot):
             if first.ticket > machine.writer.durable_ticket:
                 return
             self._busy = 1
         else:
-            entries = [one for one in self.queue if isinstance(one, Entry)]
-            installs = [n for n, one in enumerate(self.queue) if isinstance(one, InstallSnapshot)]
+            entries = [item for item in self.queue if isinstance(item, Entry)]
+            installs = [n for n, item in enumerate(self.queue) if isinstance(item, InstallSnapshot)]
             self._busy = installs[0] if installs else len(entries)
             if world.rng.random() < 0.2:
                 self._busy = world.rng.randint(1, self._busy)
@@ -92,12 +93,12 @@ class StateMachine:
         done = [self.queue.popleft() for _ in range(self._busy)]
         self._busy = 0
         self.go_on()
-        for one in done:
-            if isinstance(one, InstallSnapshot):
-                self._install(one)
+        for item in done:
+            if isinstance(item, InstallSnapshot):
+                self._install(item)
             else:
-                self.index = one.index
-                machine.waiting.applied(one, self.kv.apply(one))
+                self.index = item.index
+                machine.waiting.applied(item, self.kv.apply(item))
         self.check()
         if machine.world.rng.random() < 0.1:
             self.saved_index = self.index
@@ -110,7 +111,7 @@ class StateMachine:
             stored = machine.shelf.find(effect.meta)
             if stored is None:
                 if self.installing:
-                    # A newer one is there already and will be installed.
+                    # A newer snapshot has already arrived and will be installed.
                     return
                 raise Violation(f"{machine.id}: {effect} is to be installed and is not there")
             content = stored.read()

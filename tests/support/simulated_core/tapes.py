@@ -32,6 +32,7 @@ class Tapes:
             return
         now_ms = machine.clock.local_ms()
         machine.world.coverage["trace run again"] += 1
-        again, was = replay(tape).status(now_ms), machine.core.status(now_ms)
+        again = replay(tape).status(now_ms)
+        was = machine.core.status(now_ms)
         if again != was:
             raise Violation(f"{machine.id}'s trace leads to {again} instead of {was}")

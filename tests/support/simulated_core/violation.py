@@ -19,7 +19,7 @@ def is_quorum(membership: Membership, names: Iterable[str]) -> bool:
 
 
 def same(entry: Entry, known: Entry, *, witness: bool) -> bool:
-    """Whether an entry is a known one, or what a witness keeps of it."""
+    """Return whether `entry` equals `known` or, on a witness, is `known` without its data."""
     if entry is known or entry == known:
         return True
     return (

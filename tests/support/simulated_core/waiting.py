@@ -1,4 +1,4 @@
-"""The clients that wait on one machine for a command or a read; they end with the process."""
+"""Tracks the clients that wait on one machine for a command or read, until its process exits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from tests.support.simulated_core.machine import Machine
 
 Told = Callable[[bool | None, object], None]
-"""A callback that gets whether the operation ran (None if unknown) and its result."""
+"""A callback whose arguments are whether the operation ran (None if unknown) and its result."""
 
 
 class Waiting:
@@ -21,9 +21,9 @@ class Waiting:
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self._commands: dict[int, list[tuple[int, Told]]] = {}
-        """By index: the term, and what to call with the result."""
+        """The term and result callback of each pending command, by index."""
         self._reads: dict[int, tuple[str, Told, int]] = {}
-        """By id: the key, what to call, and how much any node had committed when it began."""
+        """Each read's key and callback, and the highest commit index at its start, by read id."""
 
     def for_command(self, place: tuple[int, int], told: Told) -> None:
         """Call `told` with the outcome of the command at this index and term."""
@@ -31,9 +31,10 @@ class Waiting:
         self._commands.setdefault(index, []).append((term, told))
 
     def applied(self, entry: Entry, result: object) -> None:
-        """An entry was applied: its clients get the result.
+        """Pass the result of an applied entry to its clients.
 
-        Clients of another entry at the same index learn that it will never be applied.
+        Clients that proposed a different entry at this index learn that their entry will never be
+        applied.
         """
         for term, told in self._commands.pop(entry.index, ()):
             if term == entry.term:
@@ -48,7 +49,7 @@ class Waiting:
                 told(None, None)
 
     def for_read(self, key: str, now_ms: int, told: Told) -> None:
-        """Read the state machine once it shows all that was acknowledged before."""
+        """Read a key once the state machine reflects all previously acknowledged writes."""
         machine = self.machine
         committed = len(machine.world.oracle.committed)
         if machine.leads and committed > machine.core.commit_index:
@@ -57,7 +58,8 @@ class Waiting:
 
     def on_read(self, effect: ReadReady | ReadRefused) -> None:
         """Answer a read that is ready, or report that it was rejected."""
-        machine, coverage = self.machine, self.machine.world.coverage
+        machine = self.machine
+        coverage = self.machine.world.coverage
         key, told, committed = self._reads.pop(effect.read_id)
         if isinstance(effect, ReadRefused):
             coverage[f"read refused: {effect.reason}"] += 1

@@ -42,7 +42,7 @@ OnNetwork = Message | Chunk | Receipt
 
 
 class World:
-    """Everything happens in `step`, one event at a time, in an order that only the seed decides."""
+    """A simulated cluster. `step` runs one event at a time, in an order determined by the seed."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class World:
         self.churn = Churn(self)
 
     def add_machine(self, *, witness: bool) -> Machine:
-        """A new machine with a new name, running; the others do not know it yet."""
+        """Start and return a machine with a new name. The other nodes do not know about it yet."""
         name = f"n{len(self.machines) + 1}"
         rate = self.rng.choice(self.plan.rates)
         machine = Machine(self, name, rate, self._disk(name), witness=witness)
@@ -115,7 +115,7 @@ class World:
                 self.tapes.end(machine)
 
     def close(self) -> None:
-        """Remove what is on disk."""
+        """Close the disks and delete their files."""
         for machine in self.machines.values():
             if machine.up:
                 machine.disk.close()
@@ -165,7 +165,7 @@ class World:
     # ------------------------------------------------------------------ network
 
     def cut(self, links: frozenset[Link]) -> None:
-        """Take links away until `heal` is called with the same ones."""
+        """Block links until `heal` is called with the same set."""
         self.cuts.append(links)
         self._blocked = frozenset().union(*self.cuts)
 
@@ -176,7 +176,8 @@ class World:
 
     def send(self, sender: str, to: str, message: OnNetwork) -> None:
         """Put a message on the network."""
-        plan, rng = self.plan, self.rng
+        plan = self.plan
+        rng = self.rng
         self._count(message)
         if (sender, to) in self._blocked:
             self.coverage["message lost in a partition"] += 1
@@ -191,7 +192,8 @@ class World:
         self._post(sender, to, message)
 
     def _post(self, sender: str, to: str, message: OnNetwork) -> None:
-        plan, rng = self.plan, self.rng
+        plan = self.plan
+        rng = self.rng
         arrival_us = self.now_us + 1 + rng.randrange(plan.delay_max_us)
         if plan.straggler and not self.quiet and rng.random() < plan.straggler:
             self.coverage["message very late"] += 1
@@ -233,10 +235,10 @@ class World:
             case TimeoutNow():
                 self.coverage["leadership handed over"] += 1
 
-    # ------------------------------------------------------------------ looking
+    # ------------------------------------------------------------------ inspection
 
     def leaders(self) -> list[Machine]:
-        """The nodes that believe that they lead."""
+        """Return the running nodes that consider themselves the leader."""
         return [m for m in self.machines.values() if m.up and m.core.role is Role.LEADER]
 
 

@@ -30,7 +30,8 @@ class Writer:
 
     def _start_sync(self) -> None:
         """Start syncing some or all of the queued writes."""
-        machine, world = self.machine, self.machine.world
+        machine = self.machine
+        world = self.machine.world
         self._syncing = len(machine.disk.writes)
         if world.rng.random() < 0.2:
             self._syncing = world.rng.randint(1, self._syncing)
@@ -71,14 +72,14 @@ class Writer:
         self.machine.state.go_on()
 
     def stall(self, until_us: int) -> None:
-        """Nothing becomes durable until then."""
+        """Keep all writes from becoming durable until `until_us`."""
         machine = self.machine
         machine.disk_stalled_until_us = until_us
         if until_us > machine.world.now_us + WRITE_STALL_MS * 1000 and machine.leads:
             machine.world.coverage["leader's disk stalled"] += 1
 
     def end_stall(self) -> None:
-        """The disk works again."""
+        """End a disk stall, and resume syncing."""
         self.machine.disk_stalled_until_us = 0
         if self.machine.up:
             self.machine.world.at(self.machine.world.now_us, self.on_disk, self.machine.boots)

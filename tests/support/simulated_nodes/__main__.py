@@ -26,7 +26,9 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, help="end sooner, after so many")
     parser.add_argument("--accidents", action="store_true", help="an operator makes the faults")
     options = parser.parse_args()
-    began, coverage, failures = time.monotonic(), Counter[str](), 0
+    began = time.monotonic()
+    coverage = Counter[str]()
+    failures = 0
     seeds = range(options.first, options.first + options.seeds)
     # Replace pool processes regularly to free the resources that killed nodes leave open.
     pool = get_context("spawn").Pool(options.jobs, maxtasksperchild=50)

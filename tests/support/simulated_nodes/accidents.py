@@ -1,12 +1,13 @@
 """Simulates operator mistakes: `python -m tests.support.simulated_nodes SEEDS --accidents`.
 
-The operator copies disks and starts them as staging, puts snapshots back, wipes disks, swaps node
-ids, cuts the power, starts machines in any order and sets clocks wrong, while both sites write. Two
-things must hold:
+The operator clones disks and starts them as staging, restores disk snapshots, wipes disks, swaps
+node ids, cuts the power, starts machines in any order and sets clocks incorrectly, while both sites
+write. Two invariants must hold:
 
-* No write of one site reaches the other.
+* No write from one site reaches the other site.
 * An acknowledged write that the operator has left on some disk stays in a file of that site. If the
-  cluster lacks it, the status names that, or the raftnode with that file ends and says so.
+  cluster has lost the write, the status reports the loss, or the raftnode with that file exits with
+  an error that reports it.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ WARNS_OF_WRITES = "writes that the cluster has lost", "each have writes", "two c
 
 
 class Accidents(Cluster):
-    """Production, and the machines of a staging site."""
+    """A production cluster, together with the machines of a staging site."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(3, seed=seed)
@@ -53,7 +54,7 @@ class Accidents(Cluster):
         self.owed: set[int] = set()
         """Production's acknowledged writes, except those that the operator has destroyed."""
         self.in_log: dict[str, set[int]] = {name: set() for name in MEMBERS}
-        """What a machine's database had before a power cut."""
+        """The keys that each machine's database contained before a power cut."""
         self.of_staging: set[int] = set()
         self.copied_at = 0
         """The key of the last write before a disk was most recently cloned to staging."""
@@ -77,7 +78,8 @@ class Accidents(Cluster):
             mistakes += [self.copy_to_staging, self.copy_all_to_staging, self.lose_writes]
             steps = usual + self.rng.sample(mistakes, self.rng.randint(1, 4))
             for _ in range(STEPS):
-                step, name = self.rng.choice(steps), self.rng.choice(MEMBERS)
+                step = self.rng.choice(steps)
+                name = self.rng.choice(MEMBERS)
                 self.plan.append(f"{step.__name__} {name}")
                 self.coverage[step.__name__] += 1
                 step(name)
@@ -116,8 +118,8 @@ class Accidents(Cluster):
         return False
 
     def restart(self, name: str) -> None:
-        for each in self.rng.sample(MEMBERS, 3):
-            self[each].start()
+        for member in self.rng.sample(MEMBERS, 3):
+            self[member].start()
 
     def switch_off(self, name: str) -> None:
         if self.rng.random() < 0.5:
@@ -140,7 +142,7 @@ class Accidents(Cluster):
 
     def lose_writes(self, name: str) -> None:
         """Leave writes on only one machine, by a sequence that random steps rarely produce."""
-        behind, put_back = self.rng.sample([each for each in MEMBERS if each != name], 2)
+        behind, put_back = self.rng.sample([member for member in MEMBERS if member != name], 2)
         self.restart(name)
         self.pass_time(2)
         self.kill(behind)
@@ -159,7 +161,8 @@ class Accidents(Cluster):
 
     def swap_id(self, name: str) -> None:
         """Run the machine for a while with another member's node id."""
-        machine, other = self[name], self.rng.choice([each for each in MEMBERS if each != name])
+        machine = self[name]
+        other = self.rng.choice([member for member in MEMBERS if member != name])
         self.kill(name)
         settings, machine.settings = machine.settings, replace(machine.settings, node_id=other)
         machine.start()
@@ -180,8 +183,8 @@ class Accidents(Cluster):
     def copy_all_to_staging(self, name: str) -> None:
         if self.rng.random() < 0.5:
             self.kill(*MEMBERS)
-        for each in MEMBERS:
-            self.copy_to_staging(each)
+        for member in MEMBERS:
+            self.copy_to_staging(member)
         self.pass_time(2)
 
     def follow_advice(self) -> None:
@@ -224,6 +227,6 @@ class Accidents(Cluster):
             status = self.status(name)
             if status.get("ready") and self.owed - keys[name]:
                 self.coverage["the cluster has lost writes"] += 1
-                said = [status["health"]["problems"], *(self[each].failure for each in MEMBERS)]
+                said = [status["health"]["problems"], *(self[member].failure for member in MEMBERS)]
                 if not any(words in str(said) for words in WARNS_OF_WRITES):
                     raise Violation(f"{name} lacks acknowledged writes, and all say: {said}")

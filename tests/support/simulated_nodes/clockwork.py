@@ -30,7 +30,7 @@ class Violation(Exception):
 
 
 class Process:
-    """A simulated process. None of its callbacks or threads run after it has ended."""
+    """A simulated process. None of its callbacks or threads run after it has exited."""
 
     def __init__(self, loop: Loop, name: str, rate: float = 1.0) -> None:
         self.name = name
@@ -40,7 +40,7 @@ class Process:
         """The callbacks that became due during a pause."""
         self.threads: dict[Thread, None] = {}
         self.connections: list = []
-        """Its SQLite and network connections, which are closed when the process ends."""
+        """The SQLite and network connections to close when the process exits."""
         self._loop = loop
         self._rate = rate
         """The speed of the process's clock."""
@@ -112,7 +112,8 @@ class Loop(asyncio.AbstractEventLoop):
 
     def run(self, condition, timeout_s: float) -> bool:
         """Run until the condition holds or the timeout expires. Return whether it holds."""
-        end_s, at_once = self.now_s + timeout_s, 0
+        end_s = self.now_s + timeout_s
+        at_once = 0
         while not condition():
             if self.ready:
                 self._run_one(self.ready.popleft())
@@ -122,7 +123,8 @@ class Loop(asyncio.AbstractEventLoop):
             elif self._timers and self._timers[0][0] <= end_s:
                 due_s, _, handle = heapq.heappop(self._timers)
                 if due_s > self.now_s:
-                    self.now_s, at_once = due_s, 0
+                    self.now_s = due_s
+                    at_once = 0
                 self.ready.append(handle)
             else:
                 self.now_s = end_s
@@ -193,7 +195,7 @@ class Loop(asyncio.AbstractEventLoop):
                 next(iter(self.threads)).kill()
         for task in self._tasks:
             task._log_destroy_pending = False
-            while task.get_coro().cr_frame:  # It may await again, in a `finally`.
+            while task.get_coro().cr_frame:  # The task may await again in a `finally` clause.
                 with suppress(Exception, PowerOff, asyncio.CancelledError):
                     task.get_coro().throw(PowerOff())
         self._tasks.clear()
@@ -248,7 +250,9 @@ def _is_event_loop() -> bool:
 
 def _waiter(timeout_s: float | None) -> Waiter:
     """Return a waiter for the calling thread, which is woken when the timeout expires."""
-    loop, current, process = the_loop(), getcurrent(), PROCESS.get()
+    loop = the_loop()
+    current = getcurrent()
+    process = PROCESS.get()
     if _is_event_loop():
         raise Violation("the event loop would be held up")
     if process is not None and not process.alive:
@@ -260,7 +264,7 @@ def _waiter(timeout_s: float | None) -> Waiter:
 
 
 class Waiter:
-    """One wait of a thread."""
+    """A single blocking wait by a thread."""
 
     def __init__(self, thread: greenlet) -> None:
         self._thread = thread
@@ -268,7 +272,7 @@ class Waiter:
         self.timer: asyncio.TimerHandle | None = None
 
     def wait(self) -> None:
-        """Let others run until this waiter is woken."""
+        """Run other threads and callbacks until this waiter is woken."""
         loop = the_loop()
         if self._thread is not loop.hub:
             loop.hub.switch()
@@ -301,7 +305,8 @@ class Thread:
         self._greenlet = greenlet(self._run)
 
     def start(self) -> None:
-        loop, process = the_loop(), PROCESS.get()
+        loop = the_loop()
+        process = PROCESS.get()
         self.ident = id(self)
         self._owner = process or loop
         self._owner.threads[self] = None
@@ -410,7 +415,7 @@ class Call:
         return not self._thread.is_alive()
 
     def interrupt(self) -> None:
-        """End the function where it waits, as Ctrl-C would. It has no result then."""
+        """Interrupt the function where it is waiting, as Ctrl-C would. It returns no result."""
         self._thread.kill()
 
     def result(self):

@@ -1,4 +1,4 @@
-"""A cluster of whole raftnodes on virtual time, which a test scripts step by step.
+"""A cluster of complete raftnodes on virtual time, which a test scripts step by step.
 
     with Cluster(3) as cluster:
         cluster.start()
@@ -6,9 +6,9 @@
         cluster.kill(cluster.leader())
         cluster.pass_time(60)
 
-Time passes only while the test waits: for a client's answer, in `wait_until`, or in a method of the
-cluster. So a test gives the same result however busy the machine is. The methods have the names of
-those of `tests.support.harness.Cluster`, which starts real processes.
+Time passes only while the test waits: for a client's response, in `wait_until`, or in a method of
+the cluster. A test therefore gives the same result however busy the machine is. The method names
+match `tests.support.harness.Cluster`, which starts real processes.
 """
 
 from __future__ import annotations
@@ -52,16 +52,18 @@ def running_on() -> str:
 
 
 class Cluster:
-    """The machines `n1`, `n2`, ..., which exist within a `with` block. `cluster["n1"]` is one.
+    """The machines `n1`, `n2`, ..., available as `cluster["n1"]` within a `with` block.
 
-    Further keyword arguments are fields of `Settings`. A method that takes `*names` acts on all
-    machines if none is named, or on all that run if it waits for them.
+    Further keyword arguments are fields of `Settings`. If a method that takes `*names` gets no
+    names, it acts on all machines. Methods that wait default to the running machines instead.
     """
 
     def __init__(
         self, size: int = 3, *, seed: int = SEED, groups: Sequence[str] = (GROUP,), **settings: Any
     ) -> None:
-        self.seed, self.groups, self._size = seed, groups, size
+        self.seed = seed
+        self.groups = groups
+        self._size = size
         self.loop = Loop(seed)
         self.loop.channels = {}
         self.network = self.loop.network = Network(self.rng_of("network"))
@@ -90,9 +92,9 @@ class Cluster:
         self._close()
 
     def _remove_files(self) -> None:
-        """Close what the killed processes have left open, and delete the machines' directories."""
+        """Close the files that killed processes left open, and delete all machine directories."""
         left = set(descriptors_in(self.directory))
-        for file in [each for each in gc.get_objects() if type(each) is io.FileIO]:
+        for file in [obj for obj in gc.get_objects() if type(obj) is io.FileIO]:
             if not file.closed and file.fileno() in left:
                 file.close()
         for descriptor in descriptors_in(self.directory):
@@ -131,7 +133,7 @@ class Cluster:
 
     @property
     def urls(self) -> dict[str, str]:
-        """The address of each node id, as `NODES` has them."""
+        """The URL of each node id, in the format of `NODES`."""
         return {self.settings(name).node_id: self[name].url for name in self.names}
 
     def add(
@@ -170,7 +172,7 @@ class Cluster:
         return self[name].settings.data_dir
 
     def log_of(self, name: str) -> str:
-        """Return all that a machine's raftnodes have logged, before and after restarts."""
+        """Return the complete log output of a machine's raftnode, across restarts."""
         return "".join(self._logs.lines[name])
 
     def rows(self, name: str, sql: str = "SELECT id, text FROM note ORDER BY id", group=GROUP):
@@ -179,18 +181,18 @@ class Cluster:
             return connection.execute(sql).fetchall()
 
     def lose_database(self, name: str) -> None:
-        """Delete the default database of a machine, and leave its log."""
+        """Delete the default database of a machine, but keep its log."""
         for path in self[name].directory.glob(f"{self.database(name).name}*"):
             path.unlink()
 
     def lose_disk(self, name: str) -> None:
-        """Give a machine that is down an empty disk."""
+        """Replace a stopped machine's disk with an empty disk."""
         self[name].wipe()
 
     # Starting and stopping raftnodes
 
     def start(self, *names: str, wait: bool = True) -> Self:
-        """Start raftnodes and wait until they answer, or raise the `StartupError` of one."""
+        """Start raftnodes and wait until they respond. Raise `StartupError` if a start fails."""
         machines = [self[name] for name in names or self._machines]
         for machine in machines:
             machine.start()
@@ -222,13 +224,13 @@ class Cluster:
             self[name].kill()
 
     def kill_when(self, name: str, condition: Callable[[], object]) -> None:
-        """Kill a raftnode at its first use of the disk at which the condition holds."""
+        """Kill a raftnode at the first disk operation during which the condition holds."""
         machine = self[name]
         with mock.patch.object(machine, "before_io", lambda path: condition() and machine.die()):
             assert not (why := self.await_end(name)), why
 
     def await_end(self, name: str) -> str:
-        """Wait until a raftnode has ended. Return why it failed, or "" if it did not."""
+        """Wait until a raftnode has exited. Return the failure reason, or "" for a clean exit."""
         wait_until(lambda: not self[name].is_up, f"{name} to end")
         return self[name].failure
 
@@ -274,7 +276,7 @@ class Cluster:
         )
 
     def leader(self, *names: str, group: str = GROUP) -> str:
-        """Wait until these nodes are ready and agree that one of them leads. Return its name."""
+        """Wait until these nodes are ready and agree on a leader among them. Return its name."""
 
         def agreed() -> str | None:
             statuses = {name: self.status(name, group) for name in names or self._running_members}
@@ -290,7 +292,7 @@ class Cluster:
         return [name for name in self._running_members if name != leader]
 
     def settle(self, *names: str) -> None:
-        """Wait until these nodes have applied the leader's whole log, and told each other so."""
+        """Wait until these nodes have applied the leader's log and reported their progress."""
 
         def why_not() -> str:
             machines = {self.settings(name).node_id: name for name in names or self.running}
@@ -312,7 +314,7 @@ class Cluster:
 
 
 class Logs(logging.Handler):
-    """Keeps what each machine logs at the level that `raftnode` prints."""
+    """Collects each machine's log messages, at the level that `raftnode` prints."""
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)

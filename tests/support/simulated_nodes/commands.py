@@ -33,6 +33,6 @@ def run_command(machine: Machine, function, *arguments, **options):
         }
         for name, module in list(sys.modules.items()):
             if name.startswith("raftdjango.ops."):
-                for each in stand_ins.keys() & vars(module).keys():
-                    stack.enter_context(mock.patch.object(module, each, stand_ins[each]))
+                for attribute in stand_ins.keys() & vars(module).keys():
+                    stack.enter_context(mock.patch.object(module, attribute, stand_ins[attribute]))
         return process.run(lambda: Call(function, *arguments, **options)).result()

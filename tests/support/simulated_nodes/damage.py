@@ -28,15 +28,15 @@ def amid_faults(world) -> None:
 
 def _of_the_log(world, machine, rng) -> None:
     """Corrupt the log, often while the only other nodes with its newest entries are down."""
-    others = [each for each in world.machines if each is not machine]
+    others = [node for node in world.machines if node is not machine]
     behind = rng.sample(others, len(world.machines) // 2) if rng.random() < 0.6 else []
-    for each in behind:
-        each.kill()
+    for node in behind:
+        node.kill()
     sleep(rng.uniform(0, 1.5))
     while not machine.serves:
         sleep(0.01)
-    for each in world.machines if behind else [machine]:
-        each.kill()
+    for node in world.machines if behind else [machine]:
+        node.kill()
     machine.disk = Disk(machine, machine.rng)
     log = machine.settings.group_dir(GROUP) / "log"
     try:
@@ -50,15 +50,15 @@ def _of_the_log(world, machine, rng) -> None:
             rng.choice(damage.OF_THE_LOG)(log)
     except LookupError:  # A snapshot has just replaced the log, which has no records yet.
         damage.remove_all_segments(log)
-    for each in [machine, *behind]:
-        each.start()
+    for node in [machine, *behind]:
+        node.start()
     sleep(rng.uniform(0, 3))
-    for each in others:
-        each.start()
+    for node in others:
+        node.start()
 
 
 def _of_a_page(world, machine, rng) -> None:
-    """Corrupt a page. A read or the next comparison detects it, unless it is overwritten."""
+    """Corrupt a page. Unless the page is overwritten, a read or the next comparison notices."""
     name = rng.choice(("sqlite_master", "note", "counter", "ticket"))
     page = 1 if name == "sqlite_master" else damage.root_page(machine.database, name)
     is_down = rng.random() < 0.5

@@ -21,7 +21,7 @@ def restore(world, machine) -> None:
     """Propose a restore. One node may not have received the uploaded file."""
     if not machine.serves or machine.status()["level"] < FORMAT_VERSION:
         return
-    names = [each.name for each in world.machines] if len(world.machines) > 2 else []
+    names = [node.name for node in world.machines] if len(world.machines) > 2 else []
     lacking = world.rng.choice(["", *names]).encode()
     digest = lacking + b" " + world.rng.randbytes(DIGEST_BYTES - len(lacking) - 1)
     worker = Worker(world, machine, 0)

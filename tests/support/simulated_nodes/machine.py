@@ -28,7 +28,8 @@ from tests.support.simulated_nodes.clockwork import Event, PowerOff, Process, Vi
 
 GROUP = "default"
 NEVER = 1 << 60
-WAL_HEADER_BYTES, FRAME_HEADER_BYTES = 32, 24
+WAL_HEADER_BYTES = 32
+FRAME_HEADER_BYTES = 24
 CHECKPOINT_INFO = 96
 """The offset in SQLite's `-shm` file of the number of checkpointed frames."""
 
@@ -86,35 +87,37 @@ class Machine:
         }
         self.database = self.databases[GROUP]
         self.settings = settings
-        """A change takes effect at the next start, as does one of `joins` and `observes`."""
+        """Changes to `settings`, `joins` and `observes` take effect at the next start."""
         self.joins = self.observes = False
-        """Whether its raftnode is started with `--join`, and with `--observer`."""
+        """Whether the raftnode is started with `--join` and `--observer`, respectively."""
         self.follows: list[str] = []
-        """The `--follow` URLs. If there are any, its raftnode is a replica."""
+        """The `--follow` URLs. If there are any, the raftnode is a replica."""
         self.is_stray = False
-        """Whether it is outside the cluster, so that its log and its leader are not compared."""
+        """Whether the machine is outside the cluster, so its log and leader are not checked."""
         self.disk = Disk(self, self.rng)
         self.free_bytes = 100 << 30
-        """The free disk space that its raftnode sees. At 0, log writes fail."""
+        """The free disk space that the raftnode sees. At 0, log writes fail."""
         self.clock_ahead_s = 0.0
-        """How far its wall clock is ahead."""
+        """How far the machine's wall clock is ahead."""
         self.before_applying: Callable[[], object] | None = None
-        """Its applier calls this before each batch. It may wait, or raise a fault."""
+        """A hook that the applier calls before each batch. The hook may wait or raise an error."""
         self.before_io: Callable[[Path], object] = lambda path: None
-        """Its processes call this before they sync a file or open a database, and with `DATA_DIR`
-        before each operation of a log. It may raise a fault, or call `die`.
+        """A hook that is called before a process syncs a file or opens a database.
+
+        The hook is also called with `DATA_DIR` before each log operation. It may raise an error or
+        call `die`.
         """
         self.process: Process | None = None
         self.node: RaftNode | ReplicaNode | None = None
         self._ended_nodes: list[RaftNode | ReplicaNode | None] = []
-        """Kept until the cluster closes their files, to avoid `ResourceWarning`s."""
+        """Former nodes, kept until the cluster closes their files to avoid `ResourceWarning`s."""
         self.has_started = False
-        """Whether its latest raftnode has opened its files and begun to serve."""
+        """Whether the latest raftnode has opened its files and started serving."""
         self.is_announced = False
-        """Whether that raftnode has said that it is ready."""
+        """Whether the latest raftnode has announced that it is ready."""
         self.refusal: StartupError | None = None
         self.failure = ""
-        """Why that raftnode has ended by itself."""
+        """The reason that the latest raftnode exited on its own."""
         self.power_cuts = 0
         self._synced: dict[Path, tuple[bytes, int]] = {}
         """Salt and size of each of SQLite's write-ahead logs when it was last synced."""
@@ -161,12 +164,13 @@ class Machine:
     def put_image(self, image: Path) -> None:
         """Replace the disk of a stopped machine with an image, and give it a new boot id."""
         self.wipe()
-        self.power_cuts += 2  # Another boot. The parity decides what the next power cut loses.
+        self.power_cuts += 2  # A new boot id. Its parity decides what the next power cut loses.
         shutil.copytree(image, self.directory, dirs_exist_ok=True)
 
     def move(self, url: str) -> None:
-        """Give the machine another address, also in its own `NODES`."""
-        machines, settings = self.cluster.network.machines, self.settings
+        """Move the machine to another address, and update its own `NODES` setting."""
+        machines = self.cluster.network.machines
+        settings = self.settings
         if machines.get(settings.url) is self:
             del machines[settings.url]
         machines[url] = self
@@ -196,7 +200,9 @@ class Machine:
             return
         self.process = Process(the_loop(), self.name, self.rng.uniform(0.98, 1.02))
         self.process.machine = self
-        self.node, self.refusal, self.failure = None, None, ""
+        self.node = None
+        self.refusal = None
+        self.failure = ""
         self.has_started = self.is_announced = False
         self.process.run(lambda: the_loop().create_task(self._run(self.process)))
 
@@ -213,7 +219,8 @@ class Machine:
             await self.node.run()
             self.failure = self.node.failure
         except StartupError as refusal:
-            self.refusal, self.failure = refusal, f"{refusal}"
+            self.refusal = refusal
+            self.failure = f"{refusal}"
         except Exception:
             the_loop().error = Violation(f"{self.name} crashes: {traceback.format_exc()}")
         self._release()
@@ -244,11 +251,11 @@ class Machine:
     def fill_databases(self) -> None:
         """Make the open databases fail with "disk full" as soon as they have to grow."""
         for connection in self.process.connections:
-            with suppress(sqlite3.ProgrammingError):  # It is closed.
+            with suppress(sqlite3.ProgrammingError):  # The connection is already closed.
                 connection.execute("PRAGMA max_page_count = 1")
 
     def lose_power(self) -> None:
-        """End the raftnode, and lose what was not synced."""
+        """Kill the raftnode, and discard unsynced writes."""
         self.power_cuts += 1
         self._end()
         self.disk.lose(self.rng)
@@ -260,9 +267,11 @@ class Machine:
 
     def _end(self) -> None:
         # Closing a database checkpoints it, which a kill would not, so save the files first.
-        kept, databases = {}, [path.resolve() for path in self.databases.values()]
+        kept = {}
+        databases = [path.resolve() for path in self.databases.values()]
         for database in databases:
-            log, shared = beside(database, "-wal"), beside(database, "-shm")
+            log = beside(database, "-wal")
+            shared = beside(database, "-shm")
             kept |= {path: path.read_bytes() for path in (database, log) if path.exists()}
             if shared.exists() and log in kept:
                 self._note_checkpoint(log, kept[log], shared.read_bytes())
@@ -275,7 +284,7 @@ class Machine:
             beside(database, "-shm").unlink(missing_ok=True)
 
     def _release(self) -> None:
-        """Free the threads, connections and file locks of a process that has ended."""
+        """Free the threads, connections and file locks of a process that has exited."""
         self._ended_nodes.append(self.node)
         self.process.end()
         held = list(descriptors_in(self.settings.data_dir))
@@ -285,7 +294,7 @@ class Machine:
             # Keep the descriptor number in use, since the process's objects may still close it.
             os.dup2(self.cluster.closed_file, descriptor)
 
-    # -- what of the database survives a power cut
+    # -- database durability across power cuts
 
     def on_sync(self, path: Path) -> None:
         """Record what becomes durable when the raftnode syncs a file."""

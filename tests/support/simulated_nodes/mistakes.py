@@ -1,4 +1,7 @@
-"""Mistakes in a node's code that the simulation notices: `python -m tests.support.simulated_nodes.mistakes`."""
+"""Injects bugs into the node's code to check that the simulation detects them.
+
+Usage: `python -m tests.support.simulated_nodes.mistakes`
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ for seed in range(int(sys.argv[1]), int(sys.argv[2])):
 
 
 class Mistake(NamedTuple):
-    """One edit."""
+    """A source edit that introduces a bug."""
 
     name: str
     file: str
@@ -174,7 +177,7 @@ MISTAKES = (
 
 
 def edited(mistake: Mistake) -> str:
-    """The file with the mistake in it."""
+    """Return the file's source with the mistake applied."""
     text = (ROOT / mistake.file).read_text()
     if text.count(mistake.before) != 1:
         raise LookupError(f"{mistake.name!r} no longer fits {mistake.file}: adapt it to the code")
@@ -182,7 +185,7 @@ def edited(mistake: Mistake) -> str:
 
 
 def noticed(mistake: Mistake, first: int, seeds: int) -> str:
-    """How the first of these seeds that notices the mistake fails; empty: none does."""
+    """Return the failure message of the first seed that detects the mistake, or "" if none does."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         for package in PACKAGES:

@@ -46,7 +46,7 @@ class Network:
     def __init__(self, rng) -> None:
         self._rng = rng
         self.latency_s = 0.001
-        """The longest usual time from one machine to another."""
+        """The maximum one-way latency of a request that does not stall."""
         self.loss = 0.0
         """The share of requests that are lost."""
         self.stall = 0.0
@@ -58,7 +58,7 @@ class Network:
         self.lossy = False
         """Whether requests are lost, stall, and overtake each other."""
         self.sent: Counter[str] = Counter()
-        """The items that the nodes have sent, by the name of their type."""
+        """The number of items that the nodes have sent, by type name."""
         self.carry: Callable[[str, str, object], object] = _unchanged
         """Returns an item as it will arrive, or None if it is lost."""
         self.carry_call: Callable[[str, str, object], object] = _unchanged
@@ -80,7 +80,7 @@ class Network:
 
     def send(self, sender: str, to: str, item: object) -> None:
         """Send an item between two machines, for example one that `carry` has held back."""
-        machine = next(each for each in self.machines.values() if each.name == sender)
+        machine = next(node for node in self.machines.values() if node.name == sender)
         transport = machine.group().state.transport
         machine.process.run(transport.send, transport.roster.members[to].node_id, item)
 
@@ -128,7 +128,8 @@ class SimulatedLink:
 
     def reaches_other_process(self, boot: bytes) -> bool:
         """Return whether an admitted peer with another boot id is reachable at the address."""
-        network, me = the_loop().network, PROCESS.get().name
+        network = the_loop().network
+        me = PROCESS.get().name
         machine, group = network.group_at(self.peer.url, self.owner.group)
         if group is None or {(me, machine.name), (machine.name, me)} & network.cut:
             return False
@@ -146,7 +147,8 @@ class SimulatedLink:
     def flush(self) -> None:
         items, self._queued = self._queued, []
         if items and self._runs:
-            network, sender = the_loop().network, PROCESS.get().name
+            network = the_loop().network
+            sender = PROCESS.get().name
             network.sent.update(type(item).__name__ for item in items)
             carried = (network.carry(sender, self.receiver, item) for item in items)
             if items := [item for item in carried if item is not None]:
@@ -201,18 +203,22 @@ class SimulatedLink:
 
 
 class Request:
-    """Items on their way to a peer, and its answer on the way back."""
+    """A batch of items in flight to a peer, and the peer's response."""
 
     def __init__(self, link: SimulatedLink, items) -> None:
-        self._link, self._items = link, items
+        self._link = link
+        self._items = items
         self._network = the_loop().network
         self._sender = PROCESS.get()
-        self._url, self._group = link.peer.url, link.owner.group
-        self._identity, self._boot = link.owner.identity, link.owner.signer.boot
+        self._url = link.peer.url
+        self._group = link.owner.group
+        self._identity = link.owner.identity
+        self._boot = link.owner.signer.boot
         self._batch = encode_batch(items) + link.owner.introduction()
 
     def leave(self) -> None:
-        loop, link = the_loop(), self._link
+        loop = the_loop()
+        link = self._link
         if (self._sender.name, link.receiver) in self._network.cut:
             self._is_lost()
         elif self._network.loses(self._sender.name, link.receiver):
@@ -230,7 +236,8 @@ class Request:
 
     def _take_in(self, receiver, served) -> None:
         """Admit and deliver the batch, as the receiving server does."""
-        transport, content = served.state.transport, Batch.FromString(self._batch)
+        transport = served.state.transport
+        content = Batch.FromString(self._batch)
         answer = transport.identity
         try:
             transport.admit_stream(self._identity, content, self._boot)
@@ -238,12 +245,13 @@ class Request:
             if len(self._batch) > LARGE_BYTES:
                 assembly = BatchAssembler(2 * len(self._batch))
                 *_, items = (
-                    assembly.add(Batch.FromString(each).fragment)
-                    for each in encode_fragments(items)
+                    assembly.add(Batch.FromString(encoded).fragment)
+                    for encoded in encode_fragments(items)
                 )
             transport.deliver(self._identity, items)
         except PeerRejected as error:
-            index, terms = served.state.applied_index, served.state.history.SerializeToString()
+            index = served.state.applied_index
+            terms = served.state.history.SerializeToString()
             answer = CallFailed(error.code, error.detail, answer, index, terms)
             answer.is_expected = error.is_expected
         if not self._network.loses(receiver.name, self._sender.name):
@@ -264,8 +272,11 @@ class BlockingCalls:
         pass
 
     def post(self, piece: bytes, identity, route: str) -> Reply:
-        loop, me = the_loop(), PROCESS.get().machine
-        network, peer, name = loop.network, self._peer, self._peer.path.split("/")[-1]
+        loop = the_loop()
+        me = PROCESS.get().machine
+        network = loop.network
+        peer = self._peer
+        name = self._peer.path.split("/")[-1]
         sleep(network.delay_s())
         # A command calls its own machine's raftnode at the listening address.
         is_local = peer.node_id == me.settings.node_id and peer.url not in network.machines
@@ -280,7 +291,8 @@ class BlockingCalls:
         else:
             sleep(self._timeout_s if group is not None else 0.001)
             raise requests.ConnectionError
-        state, ended = group.state, Event()
+        state = group.state
+        ended = Event()
         call = network.carry_call(me.name, machine.name, Batch.FromString(piece))
 
         async def serve():
@@ -310,7 +322,8 @@ class BlockingCalls:
 
 def probe_address(url: str, process: str, ca_file: str) -> str | None:
     """Replaces a request to `health/live`."""
-    network, me = the_loop().network, PROCESS.get().machine
+    network = the_loop().network
+    me = PROCESS.get().machine
     sleep(network.delay_s())
     machine = network.machines.get(url)
     if machine is None or not machine.is_up or network.loses(me.name, machine.name):

@@ -25,7 +25,8 @@ class Member:
     """A cluster member, as seen by the replicas."""
 
     def __init__(self, machine: Machine) -> None:
-        self._machine, self.name = machine, machine.name
+        self._machine = machine
+        self.name = machine.name
         self.asked_as_leader = 0
 
     @property
@@ -47,12 +48,13 @@ class Member:
 
 
 class Fleet:
-    """The replicas, and the network between them and to the members."""
+    """The replicas, and the network that connects them to each other and to the members."""
 
     def __init__(self, cluster) -> None:
-        self.loop, self.rng = cluster.loop, cluster.rng_of("replicas")
+        self.loop = cluster.loop
+        self.rng = cluster.rng_of("replicas")
         self.members = [Member(cluster[name]) for name in cluster.names]
-        self.nodes: dict[str, Node] = {f"http://{each.name}": each for each in self.members}
+        self.nodes: dict[str, Node] = {f"http://{member.name}": member for member in self.members}
         """The node at each URL."""
         self.replicas: list[Replica] = []
         self.cut_off: set[str] = set()
@@ -63,7 +65,7 @@ class Fleet:
 
     def add(self, name: str, *follow: str, feeds: bool = True) -> Replica:
         """Start a replica that is told to follow the nodes with these names."""
-        replica = Replica(self, name, [f"http://{each}" for each in follow], feeds=feeds)
+        replica = Replica(self, name, [f"http://{source}" for source in follow], feeds=feeds)
         self.replicas.append(replica)
         if feeds:
             self.nodes[replica.url] = replica
@@ -72,11 +74,11 @@ class Fleet:
 
     @property
     def running(self) -> list[Replica]:
-        return [each for each in self.replicas if each.is_up]
+        return [replica for replica in self.replicas if replica.is_up]
 
     @property
     def asked_leader(self) -> int:
-        """How many reports and questions have reached a member while it led."""
+        """The number of reports and queries that members have received while they were leader."""
         return sum(member.asked_as_leader for member in self.members)
 
     def reaches(self, one: Node, other: Node) -> bool:
@@ -84,14 +86,16 @@ class Fleet:
 
     def followers(self) -> Counter[str]:
         """Return how many replicas follow each node, by its name."""
-        return Counter(each.source.name for each in self.running if each.source)
+        return Counter(replica.source.name for replica in self.running if replica.source)
 
 
 class Replica:
-    """One machine. Its applied index survives a restart."""
+    """A replica machine, whose applied index survives a restart."""
 
     def __init__(self, fleet: Fleet, name: str, follow: list[str], *, feeds: bool) -> None:
-        self._fleet, self.name, self.follow = fleet, name, follow
+        self._fleet = fleet
+        self.name = name
+        self.follow = follow
         self.url = f"http://{name}" if feeds else ""
         self.applied_index = self._first_index = 0
         self.is_up = self.hangs = self.is_stuck = False
@@ -100,20 +104,21 @@ class Replica:
     def start(self) -> None:
         if not self.is_up:
             rng = self._fleet.rng
-            self.is_up, self.hangs = True, False
+            self.is_up = True
+            self.hangs = False
             self._clock = rng.uniform(0, 1e6), rng.uniform(0.98, 1.02)
             self.choice = SourceSelector(self.name, self.url, self.follow, self._facts, rng)
             self._first_index = self.applied_index + 1
             self._copied_at = self._wakes_at = math.inf
             self._followed: SourceSelector | None = None
-            """The selector of the process that it follows, if the source is a replica."""
+            """The selector of the source's process, if the source is a replica."""
             self._step(self.choice)
 
     def kill(self) -> None:
         self.is_up = False
 
     def lose_feed(self) -> None:
-        """Simulate the end of its entry stream."""
+        """Simulate the loss of the replica's entry stream."""
         self.choice.on_failed(self.choice.source, self.now)
         self._step(self.choice)
 
@@ -127,14 +132,14 @@ class Replica:
         return self._fleet.nodes.get(self.choice.source)
 
     def way_up(self) -> list[Node]:
-        """Return the nodes above this one, the nearest first. Raise if they form a cycle."""
+        """Return the upstream nodes, nearest first. Raise `Violation` if they form a cycle."""
         way: list[Node] = []
         node: Node | None = self
         while isinstance(node, Replica) and node.is_up and (source := node.source):
             if isinstance(source, Replica) and source.choice is not node._followed:
                 break  # The source has restarted, which this replica has yet to notice.
             if source is self or source in way:
-                raise Violation(f"a cycle: {[each.name for each in (self, *way, source)]}")
+                raise Violation(f"a cycle: {[hop.name for hop in (self, *way, source)]}")
             way.append(node := source)
         return way
 
@@ -149,7 +154,7 @@ class Replica:
         )
 
     def _runs(self, choice: SourceSelector, function, *arguments) -> bool:
-        """Return whether the process of `choice` can act now. If it hangs, it acts later."""
+        """Return whether the process of `choice` can act now. Defer the call if it is hung."""
         if not self.is_up or choice is not self.choice:
             return False
         if self.hangs:
@@ -162,7 +167,9 @@ class Replica:
             self._step(choice)
 
     def _step(self, choice: SourceSelector) -> None:
-        fleet, source, now = self._fleet, choice.source, self.now
+        fleet = self._fleet
+        source = choice.source
+        now = self.now
         for url, report in choice.step(now):
             fleet.counts["reports" if url == choice.source else "questions"] += 1
             fleet.loop.in_the_world(
@@ -176,7 +183,9 @@ class Replica:
 
     def _arrive(self, choice: SourceSelector, url: str, report: bytes) -> None:
         fleet = self._fleet
-        node, data, delay_s = fleet.nodes.get(url), None, fleet.rng.uniform(*LATENCY_S)
+        node = fleet.nodes.get(url)
+        data = None
+        delay_s = fleet.rng.uniform(*LATENCY_S)
         if node is None or not fleet.reaches(self, node) or (node.is_up and node.hangs):
             delay_s = RESPONSE_TIMEOUT_S
         elif node.is_up:
@@ -213,7 +222,8 @@ class Replica:
             self.way_up()
 
     def _take_entries(self, answer: ReportResponse) -> None:
-        fleet, source = self._fleet, self.source
+        fleet = self._fleet
+        source = self.source
         if source.name in fleet.broken_feeds:
             self.choice.on_failed(self.choice.source, self.now)
         elif self.is_stuck or not source.is_up:
@@ -225,8 +235,10 @@ class Replica:
             fleet.counts["copies"] += 1
             self._copied_at = self.now + fleet.rng.uniform(*COPY_S)
         elif self.now >= self._copied_at:
-            self.applied_index, self._copied_at = source.applied_index, math.inf
-            self._first_index, self._members = self.applied_index + 1, dict(answer.members)
+            self.applied_index = source.applied_index
+            self._copied_at = math.inf
+            self._first_index = self.applied_index + 1
+            self._members = dict(answer.members)
 
 
 Node = Member | Replica

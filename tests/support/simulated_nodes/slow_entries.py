@@ -31,7 +31,7 @@ def apply_slowly(machine: StateMachine, entry, command, *arguments, **options):
 
 
 def amid_faults(world) -> None:
-    """Propose one slow entry at some moment of the faults."""
+    """Propose one slow entry at a random time while faults are being injected."""
     rng = world.rng_of("slow entry")
     sleep(rng.uniform(0, world.plan.duration_s))
     worker = Worker(world, rng.choice(world.machines), 0)

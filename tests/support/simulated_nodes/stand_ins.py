@@ -48,7 +48,9 @@ class Module(ModuleType):
 
     def __init__(self, real: ModuleType, **names) -> None:
         super().__init__(real.__name__)
-        self._real, self._names, self._thread = real, names, threading.get_ident()
+        self._real = real
+        self._names = names
+        self._thread = threading.get_ident()
 
     def __getattr__(self, name):
         if name in self._names and threading.get_ident() == self._thread:
@@ -72,7 +74,7 @@ class NoHttpServer:
 
 
 class Connection(sqlite3.Connection):
-    """A connection whose backup waits for another's write lock on virtual time."""
+    """A connection whose backup waits in virtual time for another connection's write lock."""
 
     def backup(self, target, *, progress=lambda *facts: None, sleep=0.25, **options) -> None:
         def step(status: int, remaining: int, total: int) -> None:
@@ -170,7 +172,9 @@ def installed(rng: random.Random):
         undo.append((where, name, getattr(where, name)))
         setattr(where, name, what)
 
-    for module in [each for name, each in sys.modules.items() if name.startswith("raftdjango.")]:
+    for module in [
+        loaded for name, loaded in sys.modules.items() if name.startswith("raftdjango.")
+    ]:
         for name, stand_in in stand_ins.items():
             if module.__dict__.get(name) is stand_in._real:
                 put(module, name, stand_in)
@@ -186,7 +190,7 @@ def installed(rng: random.Random):
     put(life_cycle, "AppSocketServer", SimulatedAppSocket)
     put(process, "HttpServer", NoHttpServer)
     put(uplink, "open_stream", open_stream)
-    put(client_socket, "group_of", lambda alias: alias)  # `DATABASES` need not have each group.
+    put(client_socket, "group_of", lambda alias: alias)  # A group may not be in `DATABASES`.
     put(client_socket, "Stream", SimulatedStream)
     put(transport, "PeerLink", SimulatedLink)
     put(remote, "PostClient", BlockingCalls)

@@ -30,7 +30,7 @@ def amid_faults(world) -> None:
         copy.start()
         lone.start()
         _write(world, lone, "alone")
-        nodes = {each.name: each.settings.url for each in [*world.machines, lone]}
+        nodes = {machine.name: machine.settings.url for machine in [*world.machines, lone]}
         lone.settings = replace(lone.settings, nodes=nodes)
         lone.joins = rng.random() < 0.5
         lone.kill()

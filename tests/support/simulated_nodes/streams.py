@@ -1,6 +1,6 @@
 """The connections between replicas and their sources, without sockets.
 
-The product's view answers the request for a stream, and its channels run at both ends.
+The real view handles the stream request, and the real channels run at both ends.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ RESEND_S = 0.2
 class End:
     """One end of a connection, which is its own `StreamWriter` and `Transport`.
 
-    As with TCP, all arrives in order: what the network loses is sent again.
+    As with TCP, all data arrives in order, and lost data is retransmitted.
     """
 
     def __init__(self, process: Process) -> None:
@@ -77,7 +77,7 @@ class End:
     abort = close
 
     def send(self, function, *arguments) -> None:
-        """Have the other end's process call a function, after all that was sent before."""
+        """Call a function in the other end's process, after all earlier data has arrived."""
         self._on_the_way.append((function, arguments))
         self._loop.in_the_world(self._loop.network.delay_s(), self._arrive)
 
@@ -116,17 +116,20 @@ class End:
 
 async def open_stream(peer, lane: str, signer, identity, batch: bytes) -> OpenedStream:
     """Replaces the product's `open_stream`."""
-    loop, path = the_loop(), f"{peer.path}/{lane}"
+    loop = the_loop()
+    path = f"{peer.path}/{lane}"
     machine = loop.network.machines.get(peer.url)
     if machine is None or not machine.is_up or machine.node is None:
         await asyncio.sleep(2 * loop.network.delay_s())
         raise OSError(errno.ECONNREFUSED, "")
-    here, there = End(PROCESS.get()), End(machine.process)
+    here = End(PROCESS.get())
+    there = End(machine.process)
     here.other, there.other = there, here
     try:
         reply = None
-        while reply is None:  # The first response tells the source's boot id.
-            request, answered = SignedRequest(peer, signer, identity, batch, path), asyncio.Queue()
+        while reply is None:  # The first response provides the source's boot id.
+            request = SignedRequest(peer, signer, identity, batch, path)
+            answered = asyncio.Queue()
             here.send(_serve, there, path, request.headers, batch, answered.put_nowait)
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 reply = request.reply(*await answered.get())
@@ -139,7 +142,7 @@ async def open_stream(peer, lane: str, signer, identity, batch: bytes) -> Opened
 
 
 def _serve(end: End, path: str, headers: dict[str, str], body: bytes, answer) -> None:
-    """Do what the HTTP server does with a request for a stream."""
+    """Handle a stream request, as the HTTP server does."""
     server = SimpleNamespace(node=end.process.machine.node, on_loop=lambda call: call())
     request = RequestFactory().post(
         path, body, CONTENT_TYPE, headers={**headers, "Upgrade": PROTOCOL}, **{REQUEST_KEY: server}

@@ -1,4 +1,4 @@
-"""Entries that fail or are slow on some or all nodes, and an operator who rejects at random.
+"""Entries that fail or are slow on some or all nodes, and an operator who rejects them at random.
 
 The operator also tries to reject entries that a member is about to apply, or has applied. All nodes
 must still get the same apply result, and no acknowledged write may be lost.
@@ -40,7 +40,7 @@ def execute(connection, pinning, statement):
 
 
 def amid_faults(world) -> None:
-    """Propose such entries and reject at random. In the end, restart the nodes that have failed."""
+    """Propose stuck entries and reject entries at random. Then restart the nodes that failed."""
     rng = world.rng_of("stuck entries")
     operator = Thread(target=_reject_at_random, args=(world,))
     operator.start()
@@ -56,7 +56,9 @@ def amid_faults(world) -> None:
 
 
 def _propose(world, machine, key: int, kind: str) -> None:
-    promises, text, worker = world.promises, f"{kind} {key}", Worker(world, machine, 0)
+    promises = world.promises
+    text = f"{kind} {key}"
+    worker = Worker(world, machine, 0)
     try:
         result = worker.propose(WriteSet(0, (Statement(INSERT, (key, text), PINS),))).apply_result
     except CommitUncertain as doubt:
@@ -78,7 +80,7 @@ def _reject_at_random(world) -> None:
         group = machine.group()
         if current := group.state.opened.applier.current:
             # As the manual says, the operator vouches only for machines that had no power cut.
-            restarted = [each.name for each in world.machines if current[0] not in world.applied]
+            restarted = [node.name for node in world.machines if current[0] not in world.applied]
             request = StuckEntry(index=current[0], restarted=restarted)
             machine.process.run(group.rejection.reject, request)
             world.coverage["an operator asked to reject an entry"] += 1

@@ -40,8 +40,12 @@ class Transaction:
     """One transaction of an application process, with all its attempts."""
 
     def __init__(self, world, machine, worker, rng) -> None:
-        self._world, self._machine, self._worker, self._rng = world, machine, worker, rng
-        self._client, self._token = worker.client, proposal_ids.next()
+        self._world = world
+        self._machine = machine
+        self._worker = worker
+        self._rng = rng
+        self._client = worker.client
+        self._token = proposal_ids.next()
 
     def run(self) -> None:
         try:
@@ -56,7 +60,9 @@ class Transaction:
 
     def _attempt(self) -> bool:
         """Return whether the transaction is over."""
-        snapshot, rng, coverage = self._lock(), self._rng, self._world.coverage
+        snapshot = self._lock()
+        rng = self._rng
+        coverage = self._world.coverage
         if snapshot is None:
             return True
         sleep(rng.choice((0, 0.001, 0.02)))
@@ -83,9 +89,11 @@ class Transaction:
 
     def _lock(self) -> tuple[int, ...] | None:
         """Take the write lock and read. Return None if a power cut interfered."""
-        world, machine = self._world, self._machine
-        before, cuts = world.promises.counted, machine.power_cuts
-        # A leader that is deposed without knowing it may lack acknowledged writes.
+        world = self._world
+        machine = self._machine
+        before = world.promises.counted
+        cuts = machine.power_cuts
+        # A leader that does not know that it was deposed may be missing acknowledged writes.
         knows_leader = machine.serves and machine.group().state.term >= max(world.leaders)
         take = LockRequest(
             proposal_id=self._token,
@@ -123,8 +131,11 @@ class Transaction:
         self._client.unlock(self._token, keep_rows=True)
 
     def _commit(self, index: int, version: int, value: int, tickets: int) -> bool:
-        world, promises, key = self._world, self._world.promises, self._worker.next_key()
-        text, counts = f"{key} under the lock", self._rng.random() < 0.7
+        world = self._world
+        promises = self._world.promises
+        key = self._worker.next_key()
+        text = f"{key} under the lock"
+        counts = self._rng.random() < 0.7
         changes = (
             BlindInsert(NOTES, (0, 1), (key, text)),
             BlindInsert(TICKETS, (0, 1), (key, tickets)),

@@ -54,9 +54,10 @@ class WorldWithReplicas(World):
         self.faults = [World._kill, World._restart, World._pause, World._isolate]
         self.is_gentle = self.is_undisturbed = self.has_damage = self.has_strays = False
         self.has_slow_entries = self.has_stuck_entries = False
-        self._count, self._ends_s = replicas, ends_s
+        self._count = replicas
+        self._ends_s = ends_s
         self.messages: list[tuple] = []
-        """What the members have sent each other."""
+        """The messages that the members have sent each other."""
 
     def run(self) -> None:
         leave = network.Request.leave
@@ -90,13 +91,15 @@ class WorldWithReplicas(World):
 
     def _add_replica(self) -> None:
         """Add a replica. Most follow the same member, as with an autoscaler; some follow a hub."""
-        rng, number = self.fleet.rng, len(self.fleet.replicas)
+        rng = self.fleet.rng
+        number = len(self.fleet.replicas)
         is_hub = number < HUBS
         follow = self._entrance if is_hub or rng.random() < 0.8 else f"r{rng.randrange(HUBS)}"
         self.fleet.add(f"r{number}", follow, feeds=is_hub or rng.random() < 0.9)
 
     def _disturb_replicas(self) -> None:
-        fleet, rng = self.fleet, self.fleet.rng
+        fleet = self.fleet
+        rng = self.fleet.rng
         if self.is_quiet:
             return
         self.loop.in_the_world(rng.expovariate(1 / FAULT_S), self._disturb_replicas)
@@ -114,9 +117,9 @@ class WorldWithReplicas(World):
 
     def _restart_many_replicas(self, replica: Replica):
         many = self.fleet.rng.sample(self.fleet.running, len(self.fleet.running) // 10)
-        for each in many:
-            each.kill()
-        return lambda: [each.start() for each in many]
+        for victim in many:
+            victim.kill()
+        return lambda: [victim.start() for victim in many]
 
     def _replace_a_replica(self, replica: Replica):
         if replica not in self.fleet.replicas[:HUBS]:
@@ -137,7 +140,7 @@ class WorldWithReplicas(World):
         return partial(self.fleet.broken_feeds.discard, name)
 
     def _cut_off_a_branch(self, replica: Replica):
-        branch = [each for each in self.fleet.running if replica in each.way_up()]
+        branch = [follower for follower in self.fleet.running if replica in follower.way_up()]
         return self._cut_off([replica, *branch])
 
     def _cut_off_a_third(self, replica: Replica):
@@ -176,7 +179,8 @@ class WorldWithReplicas(World):
         return max(len(replica.way_up()) for replica in self.fleet.running)
 
     def _why_unsettled(self) -> str:
-        running, followers = self.fleet.running, self.fleet.followers()
+        running = self.fleet.running
+        followers = self.fleet.followers()
         statuses = [machine.status() for machine in self.machines]
         for replica in running:
             if why := self._what_is_wrong(replica, statuses[0]["applied_index"]):
@@ -196,13 +200,15 @@ class WorldWithReplicas(World):
         return ""
 
     def _what_is_wrong(self, replica: Replica, applied_index: int) -> str:
-        way, told = replica.way_up(), self.fleet.nodes[replica.follow[0]]
+        way = replica.way_up()
+        told = self.fleet.nodes[replica.follow[0]]
         if not way or way[-1] not in self.members or replica.choice.problem:
             return replica.choice.problem or "has no way to a member"
         if replica.applied_index != applied_index:
             return f"is at index {replica.applied_index}"
         if isinstance(told, Replica) and told not in way:
-            # It cannot follow a hub that is below it, or below a replica that it depends on.
+            # A replica cannot follow a hub that is downstream of itself, or of a replica that it
+            # depends on.
             above = [node for node in told.way_up()[:-1] if node.follow == replica.follow]
             return "" if above else f"has not returned to {told.name}"
         return ""
@@ -221,7 +227,7 @@ REPLICA_FAULTS = (
 
 
 def run_one(seed: int, *, replicas: int, seconds: float) -> tuple[str, Counter[str]]:
-    """Return how a seed fails, or "", and what has happened."""
+    """Return the seed's failure message, or "" if it passes, and its coverage counts."""
     quiet()
     world = WorldWithReplicas(seed, replicas, seconds)
     try:
@@ -231,7 +237,9 @@ def run_one(seed: int, *, replicas: int, seconds: float) -> tuple[str, Counter[s
     except Failed as failed:
         return str(failed), world.coverage
     ends_s = min(world.loop.now_s, alone.loop.now_s)
-    ours, theirs = ([m for m in each.messages if m[0] < ends_s] for each in (world, alone))
+    ours, theirs = (
+        [m for m in simulation.messages if m[0] < ends_s] for simulation in (world, alone)
+    )
     if ours != theirs:
         return f"seed {seed}: the replicas have changed the members' messages", world.coverage
     world.coverage["messages between members, the same without replicas"] = len(ours)
@@ -248,7 +256,8 @@ def main() -> int:
     options = parser.parse_args()
     run = partial(run_one, replicas=options.replicas, seconds=options.seconds)
     seeds = range(options.first, options.first + options.seeds)
-    coverage, failures = Counter[str](), 0
+    coverage = Counter[str]()
+    failures = 0
     with get_context("fork").Pool(options.jobs, maxtasksperchild=10) as pool:
         for failure, happened in pool.imap_unordered(run, seeds):
             coverage.update(happened)

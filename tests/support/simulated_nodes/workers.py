@@ -74,7 +74,7 @@ class Worker:
             self._world.on_failed_write(self._machine, error)
             self._world.coverage["a worker was refused"] += 1
         except sqlite3.OperationalError:
-            # Its machine has a new disk, and no database yet.
+            # The machine has a new disk, and no database yet.
             self._world.coverage["a worker found no database"] += 1
         except sqlite3.DatabaseError as error:
             if not (self._world.is_damaged and may_be_corruption(error)):
@@ -107,11 +107,13 @@ class Worker:
         return self._number * KEYS_APART + self._made
 
     def _insert(self, *, may_stage: bool = True) -> None:
-        promises, cuts = self._world.promises, self._machine.power_cuts
+        promises = self._world.promises
+        cuts = self._machine.power_cuts
         key = self.next_key()
         text = f"{key} " + "x" * self._rng.choice((1, 10, 1000, 20_000))
         promises.refused.add(text)
-        version, insert = promises.version, BlindInsert(NOTES, (0, 1), (key, text))
+        version = promises.version
+        insert = BlindInsert(NOTES, (0, 1), (key, text))
         may_stage &= self._world.seed % 5 in {1, 4}
         if may_stage and key % 3 == 0 and self.client.format_version() >= STAGED_FORMAT_VERSION:
             try:

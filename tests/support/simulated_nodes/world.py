@@ -67,7 +67,7 @@ class Plan:
     """The average time between faults."""
     duration_s: float
     wakes_s: float
-    """How long a thread takes to begin, on average: the scheduler's and the disk's time."""
+    """The average delay before a thread starts, which models the scheduler and the disk."""
     by_threads: bool
     """Whether the event loop leaves all writing and applying to threads."""
 
@@ -98,10 +98,12 @@ class World(Cluster):
         super().__init__(0, seed=seed, verify_hours=COMPARE_S / 3600, auto_resync=True)
         self.plan = plan = Plan.draw(self.rng_of("plan"))
         self.loop.wakes_s = plan.wakes_s
-        self.network.latency_s, self.network.lossy = plan.latency_s, True
-        self.network.loss, self.network.stall = plan.loss, plan.stall
+        self.network.latency_s = plan.latency_s
+        self.network.lossy = True
+        self.network.loss = plan.loss
+        self.network.stall = plan.stall
         self.rng = self.rng_of("faults")
-        # A few kinds of fault per seed exercise each kind more deeply than all at once.
+        # Enabling only a few kinds of fault per seed exercises each kind more deeply.
         self.faults = self.rng.sample(FAULTS, self.rng.randint(1, len(FAULTS)))
         self.is_gentle = self.rng.random() < GENTLE
         """Whether machines only join and leave, so that no write may fail."""
@@ -119,14 +121,14 @@ class World(Cluster):
             seed % 5 == 4 and self.plan.nodes > 1 and not (self.is_gentle or self.has_stuck_entries)
         )
         if self.has_strays:
-            # The name of a member that has left is free for anyone.
+            # Don't remove members, because any machine may take a removed member's name.
             kept = [fault for fault in self.faults if fault is not World._remove_a_machine]
             self.faults = [*kept, World._kill]
         if seed % 11 in {2, 6} and not (self.is_gentle or self.has_strays):
             # This fault needs a settled cluster, which other faults make rare.
             self.faults += [replacements.interrupt_a_replacement] * len(self.faults)
         self.is_damaged = False
-        """Whether a machine has yet to heal."""
+        """Whether a machine has yet to recover from corruption or data loss."""
         self.promises = None
         self.is_quiet = False
         self.applied: dict[int, tuple] = {}
@@ -207,7 +209,7 @@ class World(Cluster):
     def _form(self) -> None:
         for machine in self.machines:
             machine.start()
-        # It waits for its raftnode like any application process.
+        # The worker waits for its raftnode, like any application process.
         worker = Worker(self, self.machines[0], 0)
         pins = Pins(b"\0" * 16, "2026-01-01 00:00:00.000")
         for sql in (
@@ -276,8 +278,8 @@ class World(Cluster):
         self._later(machine.start)
 
     def _cut_the_power_of_all(self, machine: Machine) -> None:
-        for each in self.machines:
-            self._cut_the_power(each)
+        for victim in self.machines:
+            self._cut_the_power(victim)
 
     def _cut_the_power_during_a_write(self, machine: Machine) -> None:
         machine.disk.operations = self.rng.randint(0, 20)
@@ -363,7 +365,7 @@ class World(Cluster):
             self.loop.error = Violation(f"the raftnode of {machine.name} ends: {why}")
             return
         if machine not in self.machines and "was removed" in why:
-            return  # An earlier fault has started it once more.
+            return  # An earlier fault has restarted the removed machine.
         if machine.name in self.leaving and "was removed" in why:
             self._is_gone(machine)
             return
@@ -380,22 +382,23 @@ class World(Cluster):
     def on_applied(self, group, batch) -> None:
         """Check that every node gets the same apply result for every entry."""
         self.promises.version = max(self.promises.version, batch.schema_version)
-        for other in (each.group().state for each in self.machines if each.serves):
+        for other in (machine.group().state for machine in self.machines if machine.serves):
             if other.node_id == group.state.leader and other.commit_index < batch.last_index:
                 self.coverage["a follower applied what its leader had not committed"] += 1
-        for each in batch.applied:
-            made = each.proposal_id, each.result
-            if each.result and each.result.message.startswith("Nothing was written"):
-                self.coverage[f"a node rejected an entry: {each.result.message[19:42]}"] += 1
-            if self.applied.setdefault(each.index, made) != made:
+        for entry in batch.applied:
+            made = entry.proposal_id, entry.result
+            if entry.result and entry.result.message.startswith("Nothing was written"):
+                self.coverage[f"a node rejected an entry: {entry.result.message[19:42]}"] += 1
+            if self.applied.setdefault(entry.index, made) != made:
                 raise Violation(
-                    f"{group.state.node_id} makes {made} of entry {each.index}, another node "
-                    f"{self.applied[each.index]}"
+                    f"{group.state.node_id} makes {made} of entry {entry.index}, another node "
+                    f"{self.applied[entry.index]}"
                 )
 
     def on_leader(self, group) -> None:
         """Check that each term has at most one leader."""
-        leader, term = group.state.leader, group.state.term
+        leader = group.state.leader
+        term = group.state.term
         if leader and self.leaders.setdefault(term, leader) != leader:
             raise Violation(f"{leader} leads in term {term}, and {self.leaders}")
 
@@ -456,7 +459,8 @@ class World(Cluster):
         return len(statuses) == len(self.machines) and ready and len(indexes) == 1
 
     def _check(self) -> None:
-        promises, digests = self.promises, {}
+        promises = self.promises
+        digests = {}
         for machine in self.machines:
             with closing(connect_read_only(machine.database)) as connection:
                 if (found := connection.execute("PRAGMA integrity_check").fetchone()) != ("ok",):

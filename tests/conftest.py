@@ -22,6 +22,21 @@ from tests.support.timing import function_name, read_extended
 
 __all__ = ["quick_flush"]
 
+# pytest shows the values in a failed assertion of a helper module only if it is registered.
+pytest.register_assert_rewrite(
+    "tests.raftcore.protocol.witnesses",
+    "tests.raftcore.storage.snapshots",
+    "tests.raftdjango.admin.cluster_page",
+    "tests.raftdjango.applier.assigned_keys",
+    "tests.raftdjango.cache.tables",
+    "tests.raftdjango.celery.broker.fake_workers",
+    "tests.raftdjango.node.guards.lost_writes",
+    "tests.raftdjango.node.status.summary_cases",
+    "tests.raftdjango.ops.systemd_units",
+    "tests.raftdjango.ops.timelines.archived_sites",
+    "tests.system.archive.clocks",
+)
+
 hypothesis.settings.register_profile(
     "raftdjango",
     deadline=None,

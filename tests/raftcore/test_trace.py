@@ -11,18 +11,11 @@ from raftcore import NotLeader, Role, recording, trace
 from raftcore.changes import AddLearner
 from raftcore.messages import AppendEntries, AppendEntriesResponse, Heartbeat, PreVote
 from raftcore.recording import Called, Event, LogReadFailed, Raised, Returned, Started, State
-from raftcore.trace import Divergence, TraceError, TraceWriter, read, replay
+from raftcore.trace import Divergence, TraceError, read, replay
+from tests.raftcore.tape import Tape
 from tests.support.core.cluster import Cluster, entry, leader, log_of, member, start
 
 KIB = b"x" * 1024
-
-
-class Tape(list):
-    """A trace in memory."""
-
-    def __init__(self, node_id: str) -> None:
-        super().__init__()
-        self.trace = TraceWriter(self.append, node_id)
 
 
 def traced_cluster(names: str = "abc", **config) -> tuple[Cluster, dict[str, Tape]]:

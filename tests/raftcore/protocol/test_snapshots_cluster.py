@@ -9,7 +9,7 @@ import pytest
 from raftcore import AddLearner, Membership, Promote, ReadReady, Remove, Role, trace
 from raftcore.messages import Snapshot
 from raftcore.trace import replay
-from tests.raftcore.test_trace import Tape
+from tests.raftcore.tape import Tape
 from tests.support.core.changing import of
 from tests.support.core.cluster import ELECTION_MS, member
 from tests.support.core.snapshots import SnapshotCluster

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from raftcore import Demote
 from raftcore.messages import AppendEntries
-from tests.raftcore.protocol.test_witness import leader, sent_to, witnessed
+from tests.raftcore.protocol.witnesses import leader, sent_to, witnessed
 from tests.support.core.cluster import acknowledge
 
 

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from raftcore.storage import LogFailed, LogStore, MemoryLog
-from raftcore.types import Entry, EntryKind, HardState, SnapshotMeta
+from raftcore.types import Entry, EntryKind, HardState
 from tests.raftcore.storage.logs import EVERYTHING, content, entry, open_log, run, snapshot, write
+from tests.raftcore.storage.random_operations import drawn_append, drawn_compaction
 
 
 def extent(log: LogStore) -> tuple[int, int, int | None]:
@@ -179,28 +180,6 @@ def test_closed_log_rejects_compact_and_reset(log: LogStore) -> None:
         log.compact(snapshot(2), 2)
     with pytest.raises(LogFailed, match="closed"):
         log.reset(snapshot(9))
-
-
-def covered(log: LogStore) -> int:
-    return log.snapshot.index if log.snapshot else 0
-
-
-def drawn_append(rng: random.Random, log: LogStore, term: int) -> list[Entry]:
-    """Entries that continue a log, or replace the end of it."""
-    first = rng.randint(max(covered(log) + 1, log.last_index - 4), log.last_index + 1)
-    if rng.random() < 0.7:
-        first = log.last_index + 1
-    return [
-        entry(index, term, bytes(rng.randrange(600)))
-        for index in range(first, first + rng.randrange(6))
-    ]
-
-
-def drawn_compaction(rng: random.Random, log: LogStore) -> tuple[SnapshotMeta, int] | None:
-    if covered(log) == log.last_index or log.first_index > log.last_index:
-        return None
-    index = rng.randint(max(covered(log), log.first_index), log.last_index)
-    return snapshot(index, log.term(index)), rng.randint(0, index)
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -17,7 +17,7 @@ from raftcore.storage.segment import HEADER_BYTES
 from raftcore.types import EntryKind, HardState
 from tests.raftcore.storage.disks import FailingDisk
 from tests.raftcore.storage.logs import content, entry, files, open_log, run, snapshot, write
-from tests.raftcore.storage.test_compaction import drawn_append, drawn_compaction
+from tests.raftcore.storage.random_operations import drawn_append, drawn_compaction
 
 
 def found(log: WriteAheadLog) -> dict[str, Any]:

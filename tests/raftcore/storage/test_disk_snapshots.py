@@ -20,7 +20,7 @@ from raftcore.storage import (
 )
 from tests.raftcore.storage.disks import FailingDisk, PowerCut, PowerCutDisk, QuickDisk
 from tests.raftcore.storage.logs import files, run, snapshot
-from tests.raftcore.storage.test_snapshots import meta, put, read_content
+from tests.raftcore.storage.snapshots import meta, put, read_content
 
 
 def open_store(directory: Path, disk: QuickDisk | None = None) -> DiskSnapshots:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import threading
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,30 +18,9 @@ from raftcore.storage import (
     SnapshotStore,
     starting_point,
 )
-from raftcore.types import SnapshotMeta
 from tests.raftcore.storage.disks import QuickDisk
 from tests.raftcore.storage.logs import run, snapshot
-
-
-def meta(index: int, term: int = 1, size: int = 0) -> SnapshotMeta:
-    return replace(snapshot(index, term), size=size)
-
-
-def put(store: SnapshotStore, what: SnapshotMeta, *chunks: bytes) -> SnapshotMeta:
-    writer = store.begin(what)
-    for chunk in chunks:
-        writer.write(chunk)
-    return writer.commit()
-
-
-def read_content(store: SnapshotStore, what: SnapshotMeta, offset: int = 0) -> bytes:
-    """Return the content from `offset` on, reading a few bytes at a time."""
-    with closing(store.open(what, offset)) as reader:
-        parts = []
-        while part := reader.read(7):
-            parts.append(part)
-        assert reader.read(7) == b""
-        return b"".join(parts)
+from tests.raftcore.storage.snapshots import meta, put, read_content
 
 
 class Reopening:

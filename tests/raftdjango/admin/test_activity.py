@@ -14,10 +14,8 @@ from raftdjango.admin.activity import activity_context, context_from_activity
 from raftdjango.admin.plots import draw_plots, format_duration
 from raftdjango.node.status.activity.meter import LOCK_EVENT_NAMES, Tally
 from raftdjango.ops.health import lock_advice as advice
-from raftdjango.ops.health.activity import Activity, LockingTransaction, Point
-
-NOTHING = Point(0, None, None, None, None, None, is_leaderless=False)
-QUIET = Activity("n1", 10, 0.0, [NOTHING], None, [], 0, {})
+from raftdjango.ops.health.activity import LockingTransaction, Point
+from tests.raftdjango.admin.fake_activity import NOTHING, QUIET
 
 
 def html(context: dict[str, Any]) -> str:

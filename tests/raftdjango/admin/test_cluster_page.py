@@ -5,8 +5,6 @@ from __future__ import annotations
 import itertools
 import re
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -16,7 +14,7 @@ import pytest
 from django.conf.urls.i18n import i18n_patterns
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
-from django.contrib.auth.models import Permission, User
+from django.contrib.auth.models import User
 from django.db import connection, connections
 from django.http import HttpResponse
 from django.template.loader import render_to_string
@@ -29,82 +27,12 @@ from raftdjango.conf import get_settings
 from raftdjango.consistency.cluster_page import is_for_cluster_page
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.status.audit_trail.files import new_event
-from raftdjango.node.status.summary import summarize
 from raftdjango.ops.errors import OperationAborted
-from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.subcommands import OPERATIONS
 from raftdjango.ops.subcommands.operation import AdminResult
-from raftdjango.wire.status import MemberState, unreported_row
+from tests.raftdjango.admin.cluster_page import PAGE, OperatorTestCase, cluster_is, text_of
+from tests.raftdjango.admin.statuses import VERSIONS, member, status
 from tests.raftdjango.ops.databases import cluster_database, rows
-from tests.support.fake_status import LEADER_STATUS
-
-PAGE = "/admin/raftdjango/cluster/"
-VERSIONS = {"raftdjango": "0.1.0", "Django": "5.2.1", "Python": "3.11.2", "SQLite": "3.40.1"}
-
-
-def member(name: str, **facts: Any) -> dict[str, Any]:
-    return unreported_row(MemberState.UP) | {
-        "id": name,
-        "member": name,
-        "address": f"http://{name}:7001",
-        "role": "leader" if name == "n1" else "follower",
-        "voter": True,
-        "wanted": "voter",
-        "match_index": 123456,
-        "lag": 0,
-        "last_contact_ms": 10,
-        "versions": VERSIONS,
-        **facts,
-    }
-
-
-def status(*members: dict[str, Any], **facts: Any) -> dict[str, Any]:
-    """Return the status of n1, n2 and n3, which are up unless `members` has another row."""
-    by_name = {row["id"]: row for row in [*map(member, ("n1", "n2", "n3")), *members]}
-    made = {**LEADER_STATUS, "group": "default", "level": 8, "ready": True, "expected": {}}
-    made |= {"members": list(by_name.values()), **facts}
-    return made | {"health": summarize(made)}
-
-
-@contextmanager
-def cluster_is(default: dict[str, Any], local_problem: str = "") -> Iterator[None]:
-    """Have the page find this status for `default`, and a healthy one for `other`."""
-
-    def overview(alias: str) -> Overview:
-        if alias == "default":
-            return Overview(alias, default, "n1", local_problem)
-        return Overview(alias, status(), "n1")
-
-    with (
-        mock.patch("raftdjango.admin.views.get_overview", overview),
-        mock.patch("raftdjango.admin.context.get_overview", overview),
-        mock.patch("raftdjango.admin.context.activity_context", return_value={}),
-    ):
-        yield
-
-
-def text_of(html: str) -> str:
-    return re.sub(r"\s+", " ", re.sub(r"<[^>]*>", " ", html))
-
-
-class OperatorTestCase(TestCase):
-    permissions = ("view_cluster",)
-
-    def setUp(self) -> None:
-        self.user = User.objects.create_user("olivia", is_staff=True)
-        self.allow(*self.permissions)
-        self.client.force_login(self.user)
-        self.enterContext(cluster_is(status()))
-
-    def allow(self, *names: str) -> None:
-        self.user.user_permissions.set(Permission.objects.filter(codename__in=names))
-
-    def page(self, shown: dict[str, Any], local_problem: str = "") -> str:
-        """Return the page of the database `default`."""
-        with cluster_is(shown, local_problem):
-            response = self.client.get(PAGE, {"database": "default"})
-        assert response.status_code == 200
-        return response.content.decode()
 
 
 class PageTests(OperatorTestCase):

@@ -15,8 +15,9 @@ from raftdjango.node.replica.tree.branches import LISTED_MAX, add_branches, desc
 from raftdjango.node.status.summary import replica_health
 from raftdjango.ops.health.replicas import with_cluster_status
 from raftdjango.wire.tree_pb2 import Branch
-from tests.raftdjango.admin.test_cluster_page import OperatorTestCase, status, text_of
-from tests.raftdjango.management.commands.test_raftctl import raftctl
+from tests.raftdjango.admin.cluster_page import OperatorTestCase, text_of
+from tests.raftdjango.admin.statuses import status
+from tests.raftdjango.management.commands.calling import raftctl
 from tests.support.fake_status import raftnode_says
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")

@@ -13,7 +13,7 @@ from raftdjango.entries import (
     Table,
 )
 from raftdjango.entries.commands import EXACT_FORMAT_VERSION
-from tests.raftdjango.applier.test_key_leases import create
+from tests.raftdjango.applier.assigned_keys import create
 
 ITEM = Table("item", ("id", "body"), (0,))
 SCHEMA = "CREATE TABLE item (id INTEGER PRIMARY KEY, body TEXT)"

@@ -22,6 +22,7 @@ from raftdjango.entries import (
     ValidatedRead,
     row_digest,
 )
+from tests.raftdjango.applier.assigned_keys import create
 from tests.raftdjango.applier.replica import Replica, sql
 
 if TYPE_CHECKING:
@@ -232,14 +233,6 @@ def test_recreated_table_starts_at_key_1(replica: Make) -> None:
     node.apply(sql("DROP TABLE auto"))
     node.apply(sql(AUTO))
     assert lease(node) == 1
-
-
-def create(node: Replica, table: Table, *names: object) -> list[object]:
-    """Insert rows without keys, and return the keys that the applier assigned."""
-    rows = [BlindInsert(table, (1,), (name,), (0,), without_key=True) for name in names]
-    result = node.apply(*rows)
-    assert result.kind is ApplyResultKind.APPLIED, result
-    return [key for (key,) in result.rows]
 
 
 @pytest.mark.parametrize("table", TABLES.values(), ids=TABLES)

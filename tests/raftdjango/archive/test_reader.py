@@ -16,7 +16,8 @@ from raftdjango.archive.reader import TimelineSelector
 from raftdjango.archive.writing import write_segment
 from raftdjango.entries import Barrier, Command, Restore
 from raftdjango.fileio.locations import StorageLocation
-from tests.support.archive.writing import START_MS, ArchivedDatabase
+from tests.raftdjango.archive.sample_archives import add, at, flip_a_bit
+from tests.support.archive.writing import ArchivedDatabase
 
 
 @pytest.fixture
@@ -34,24 +35,8 @@ def source(directory, tmp_path):
         yield source
 
 
-def add(source, count, time_ms=None):
-    for number in range(count):
-        source.apply(Barrier(), time_ms=time_ms and time_ms + 1000 * number)
-    return source.flush()[0]
-
-
 def any_of(archive):
     return TimelineSelector(archive.find_timelines(""))
-
-
-def at(seconds):
-    return START_MS + int(1000 * seconds)
-
-
-def flip_a_bit(path):
-    data = bytearray(path.read_bytes())
-    data[len(data) // 2] ^= 1
-    path.write_bytes(data)
 
 
 def test_a_time_gives_the_last_entry_up_to_it(source, directory):

@@ -18,7 +18,7 @@ from raftdjango.entries import Barrier
 from raftdjango.fileio.locations import StorageLocation
 from raftdjango.node.archiving import maintenance
 from raftdjango.sql.schema import database_path
-from tests.raftdjango.archive.test_reader import add, at, flip_a_bit
+from tests.raftdjango.archive.sample_archives import add, at, flip_a_bit
 from tests.support.archive.storages import SlowListing
 from tests.support.archive.writing import ArchivedDatabase
 

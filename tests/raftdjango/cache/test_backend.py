@@ -22,7 +22,7 @@ from raftdjango.consistency import at_least
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionConflict
 from raftdjango.testing.faults import conflict, inject, unavailable, uncertain
 from raftdjango.transaction import atomic_retry, retry
-from tests.raftdjango.cache.test_tables import PAGE, store_pages, used_bytes
+from tests.raftdjango.cache.tables import PAGE, store_pages, used_bytes
 from tests.support.backend.helpers import elsewhere
 
 pytestmark = [

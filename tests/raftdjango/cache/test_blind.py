@@ -13,7 +13,7 @@ from raftdjango.cache.database import CacheDatabase
 from raftdjango.cache.options import Options
 from raftdjango.system_tables.cache import SCHEMA
 from tests.raftdjango.applier.replica import Replica
-from tests.raftdjango.cache.test_tables import PAGE, query, store_pages, used_bytes
+from tests.raftdjango.cache.tables import PAGE, query, store_pages, used_bytes
 from tests.support.backend.helpers import elsewhere
 
 pytestmark = [

@@ -17,16 +17,10 @@ from django.views.decorators.cache import cache_page
 from raftdjango.cache import event_loop
 from raftdjango.consistency import at_least, last_write
 from raftdjango.exceptions import ClusterUnavailable
+from tests.raftdjango.cache.event_loop import on_a_loop
 
 in_test_case = pytest.mark.django_db(databases=["default", "other"])
 with_commits = pytest.mark.django_db(transaction=True, databases=["default", "other"])
-
-
-def on_a_loop(function, *arguments):
-    async def call():
-        return function(*arguments)
-
-    return async_to_sync(call)()
 
 
 @in_test_case

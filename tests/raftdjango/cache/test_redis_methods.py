@@ -14,7 +14,7 @@ from raftdjango.cache import LockError, LockNotOwnedError, ReplicatedCache, redi
 from raftdjango.cache.patterns import KeyPattern
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.testing.faults import inject, unavailable, uncertain
-from tests.raftdjango.cache.test_event_loop import on_a_loop
+from tests.raftdjango.cache.event_loop import on_a_loop
 from tests.support.harness.servers import running_redis
 
 pytestmark = pytest.mark.django_db(databases=["default", "other"])

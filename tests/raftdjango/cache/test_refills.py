@@ -17,7 +17,7 @@ from django.views.decorators.cache import cache_page
 from raftdjango.cache import ReplicatedCache, database, refills, restores
 from raftdjango.transaction import positions
 from raftdjango.transaction.positions import Position, Receiver
-from tests.raftdjango.cache.test_tables import query
+from tests.raftdjango.cache.tables import query
 from tests.support.backend.helpers import elsewhere
 
 pytestmark = [

@@ -28,10 +28,11 @@ from raftdjango.ops.timelines.resolver import Scope
 from raftdjango.system_tables.cache import SCHEMA
 from raftdjango.system_tables.transient import existing_transient_tables
 from tests.raftdjango.ops.archives import at
-from tests.raftdjango.ops.timelines.test_sites import ALIASES, restored, site  # noqa: F401
+from tests.raftdjango.ops.timelines.archived_sites import ALIASES, restored, site
 from tests.support.archive.writing import ArchivedDatabase
 
-# ruff: noqa: F811 - the fixture
+__all__ = ["site"]
+
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),

@@ -6,33 +6,14 @@ from django.db import connections
 from django.test.utils import CaptureQueriesContext
 
 from raftdjango.cache import ReplicatedCache
+from tests.raftdjango.cache.tables import PAGE, query, store_pages, used_bytes
 
 pytestmark = pytest.mark.django_db(databases=["other"])
-
-PAGE = bytes(6000)
 
 
 @pytest.fixture
 def small(cache):
     return caches["small"]
-
-
-def query(sql):
-    with connections["other"].cursor() as cursor:
-        cursor.execute(sql)
-        return cursor.fetchall()
-
-
-def used_bytes():
-    ((actual,),) = query("SELECT sum(size) FROM raft_cache")
-    assert query("SELECT sum(small_bytes + large_bytes) FROM raft_cache_usage") == [(actual,)]
-    return actual
-
-
-def store_pages(cache, count, clock, timeout=None):
-    for number in range(count):
-        clock.seconds += 1
-        cache.set(f"page{number}", PAGE, timeout)
 
 
 def test_a_few_hundred_keys_evict_nothing(cache):

@@ -16,9 +16,7 @@ from django.db.transaction import TransactionManagementError
 from raftdjango.celery import send
 from raftdjango.celery.models import QueuedTask
 from raftdjango.transaction import transaction_mode
-from tests.raftdjango.celery.broker.test_transport import app, queued
-
-__all__ = ["app"]
+from tests.raftdjango.celery.broker.messages import queued
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -24,7 +24,7 @@ from raftdjango.events.sources import ChangeSource
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.system_tables.schema import AppliedState
 from raftdjango.testing.cluster import InProcessClient
-from tests.raftdjango.celery.test_outbox import Sent
+from tests.raftdjango.celery.fake_broker import Sent
 from tests.support.backend import watched
 from tests.support.backend.models import Account, Tag
 

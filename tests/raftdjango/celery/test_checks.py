@@ -7,9 +7,6 @@ from celery import Celery
 from kombu import Queue
 
 from raftdjango.celery.checks import check_broker_options
-from tests.raftdjango.celery.broker.test_transport import app
-
-__all__ = ["app"]
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ import pytest
 from amqp.exceptions import MessageNacked
 from celery import Celery, beat, chain, current_app, group, shared_task
 from celery.schedules import crontab
-from celery.signals import after_task_publish
 from django.contrib.auth.models import User
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
@@ -33,40 +32,13 @@ from raftdjango.celery.models import Message
 from raftdjango.celery.outbox import Delivery, deliver
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.models import LockPlace
+from tests.raftdjango.celery.fake_broker import Sent
 from tests.support.waiting import wait_until
 
 
 @shared_task
 def greet(name: str) -> str:
     return name
-
-
-class Sent:
-    """Collects what would go to the broker."""
-
-    def __init__(self, case: TransactionTestCase) -> None:
-        self.messages: list[dict[str, Any]] = []
-        self.away = False
-        self.before: Callable[[Any], object] = lambda message: None
-        """What the broker does before it takes a message: it may block or raise."""
-        patching = patch.object(current_app.amqp, "send_task_message", self._send)
-        patching.start()
-        case.addCleanup(patching.stop)
-        case.enterContext(patch.object(Delivery, "_check_broker"))
-        # A tick waits for its batch, however slow the machine is.
-        case.enterContext(patch("raftdjango.celery.scheduler.BROKER_TIMEOUT_S", 60))
-
-    def _send(self, producer: Any, name: str, message: Any, **options: Any) -> None:
-        if self.away:
-            raise OperationalError("nobody answers")
-        self.before(message)
-        headers = message.headers | (options.get("headers") or {})
-        self.messages.append({"name": name, "headers": headers})
-        after_task_publish.send(sender=name)
-
-    @property
-    def ids(self) -> list[str]:
-        return [message["headers"]["id"] for message in self.messages]
 
 
 class TestOutbox(TransactionTestCase):

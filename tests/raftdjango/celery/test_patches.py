@@ -20,10 +20,7 @@ from raftdjango.celery import patches
 from raftdjango.celery.checks import check_celery
 from raftdjango.celery.patches import FEATURES, NEWEST_TESTED
 from tests import ROOT
-from tests.raftdjango.celery.broker.test_transport import app
-from tests.raftdjango.patches.test_table import is_self, last_part, module_of, sources
-
-__all__ = ["app"]
+from tests.raftdjango.patches.product_source import is_self, last_part, module_of, sources
 
 LIBRARIES = ("celery", "kombu", "billiard", "django_celery_beat", "django_celery_results")
 CELERY_OBJECTS = {"consumer", "pool", "request", "task_consumer"}

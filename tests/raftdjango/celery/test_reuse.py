@@ -7,7 +7,7 @@ from celery import Celery
 from celery.fixups.django import DjangoWorkerFixup
 from django.db import connection
 
-from tests.raftdjango.backends.sqlite3.test_reuse import _as_with_nodes
+from tests.raftdjango.backends.sqlite3.connection_reuse import _as_with_nodes
 from tests.support.backend.models import Account
 
 __all__ = ["_as_with_nodes"]

@@ -31,7 +31,7 @@ from raftdjango.ops.backups.storage import downloaded, find_storage
 from raftdjango.ops.subcommands import backups
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, contents_of
-from tests.raftdjango.ops.restore.test_as_of import raftctl
+from tests.raftdjango.ops.commands import raftctl
 from tests.support.archive.buckets import Azure, Google
 from tests.support.archive.s3 import BUCKET, S3Server
 from tests.support.harness import Cluster

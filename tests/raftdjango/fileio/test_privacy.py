@@ -13,7 +13,7 @@ from storages.backends.s3 import S3Storage
 from raftdjango.checks import check_archive
 from raftdjango.ops.backups.storage import find_private_storage, find_storage
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.ops.restore.test_as_of import raftctl
+from tests.raftdjango.ops.commands import raftctl
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:datetime.datetime.utcnow:DeprecationWarning", "ignore:Please install grpcio-status"

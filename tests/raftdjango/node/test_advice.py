@@ -29,12 +29,12 @@ from raftdjango.node.link.client import UNKNOWN_GROUP
 from raftdjango.node.problems import ProblemKind, Severity
 from raftdjango.node.raft import log_writer
 from raftdjango.ops.repair.resync import resync
-from tests.raftdjango.node.guards.test_cloned_disks import copy_of
-from tests.raftdjango.node.guards.test_lost_writes import lose_writes, take_kept_rows
-from tests.raftdjango.node.link.http.test_tls import issue
-from tests.raftdjango.node.members.test_bootstrap import run_alone, set_nodes
-from tests.raftdjango.node.raft.stuck import test_rejection as stuck
-from tests.raftdjango.node.status import test_summary_advice
+from tests.raftdjango.node.guards.cloned_disks import copy_of
+from tests.raftdjango.node.guards.lost_writes import lose_writes, take_kept_rows
+from tests.raftdjango.node.link.http.certificates import issue
+from tests.raftdjango.node.members.node_lists import run_alone, set_nodes
+from tests.raftdjango.node.raft.stuck import entries as stuck
+from tests.raftdjango.node.status import summary_cases
 from tests.support import harness
 from tests.support.advice import TESTS, await_health, await_problem, carries_out
 from tests.support.node.members import change, expect, transfer, wipe
@@ -490,7 +490,7 @@ def test_each_problem_has_a_case():
     for module in ELSEWHERE:
         import_module(module)
     covered = {kind for kind, _ in CASES} | TESTS.keys() | NOT_SHOWN.keys()
-    covered |= {kind for _, kinds in test_summary_advice.CASES.values() for kind in kinds}
+    covered |= {kind for _, kinds in summary_cases.CASES.values() for kind in kinds}
     notes = {kind for kind in ProblemKind if kind.row.severity is Severity.NOTE}
     assert set(ProblemKind) - notes - covered == set()
 

@@ -13,8 +13,8 @@ from raftdjango.entries import Compare
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain
 from raftdjango.node.database.local import LocalDatabase
 from raftdjango.node.link.calls import Resync
-from tests.raftdjango.node.members.test_healing import await_copy, hold_copy
-from tests.raftdjango.node.members.test_successor import await_three_voters
+from tests.raftdjango.node.members.resyncing import await_copy, hold_copy
+from tests.raftdjango.node.members.voters import await_three_voters
 from tests.support.harness import damage
 from tests.support.node.members import ask, await_log, change, formed, join
 from tests.support.node.nodes import write

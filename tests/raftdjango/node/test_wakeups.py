@@ -18,7 +18,7 @@ from raftdjango.node.limits import WAIT_NAMES_LENGTH_MAX, WAIT_TABLES_MAX
 from raftdjango.node.link.calls import Upload
 from raftdjango.node.wakeups import Wakeups
 from raftdjango.wire.application_pb2 import Hello, Request
-from tests.raftdjango.node.members.test_healing import resync
+from tests.raftdjango.node.members.resyncing import resync
 from tests.support.node.members import ask, change
 from tests.support.node.nodes import GROUP, NOTES, command, insert, make_table, run_sql, write
 from tests.support.node.replicas import add_chain

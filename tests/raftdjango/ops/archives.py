@@ -81,3 +81,8 @@ class Shop(ArchivedDatabase):
         self.flush()
         self.base()
         return index
+
+
+def damage(shop: Shop, archive_file: Any) -> None:
+    path = shop.directory / archive_file.name
+    path.write_bytes(path.read_bytes()[:-1] + b"?")

@@ -15,8 +15,8 @@ from raftdjango.ops.health.overview import Overview
 from raftdjango.ops.restore import preview
 from raftdjango.ops.subcommands import backups
 from raftdjango.ops.subcommands.restoring import Restore
-from tests.raftdjango.admin.test_cluster_page import status
-from tests.raftdjango.management.commands.test_raftctl import raftctl
+from tests.raftdjango.admin.statuses import status
+from tests.raftdjango.management.commands.calling import raftctl
 
 
 def test_backup_download_advice_names_the_database() -> None:

@@ -9,47 +9,23 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable
 from importlib import import_module
-from io import StringIO
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from raftdjango.ops.deploy.remote.site import ownership_line
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.systemd import celery_needs, project
 from raftdjango.ops.text import systemd_quoting
+from tests.raftdjango.ops.systemd_units import NODES, Write, as_systemd_reads, out, write
+
+__all__ = ["out", "write"]
 
 ODD = """a b%h $HOME ${HOME} "c" 'd' \\n `e` ; é#"""
-NODES = {"a": "http://10.0.0.1:7001", "b": "http://10.0.0.2:7001", "c": "http://10.0.0.3:7001"}
-
-Write = Callable[..., str]
-
-
-@pytest.fixture
-def out(tmp_path: Path) -> Path:
-    return tmp_path / "deploy"
-
-
-@pytest.fixture
-def write(out: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Write:
-    """Runs the command on a machine that has neither a node id of `NODES` nor the secret yet."""
-    settings.RAFTDJANGO = {"NODES": NODES, "DATA_DIR": "/srv/mysite/data/raft"}
-    settings.WSGI_APPLICATION = "mysite.wsgi.application"
-    monkeypatch.setattr(project, "database_path", lambda alias: Path("/srv/mysite/data/db"))
-    monkeypatch.setattr(sys, "argv", ["/srv/mysite/manage.py"])
-    monkeypatch.delenv("RAFTDJANGO_SECRET", raising=False)
-
-    def write(*options: str) -> str:
-        arguments = ["systemd", str(out), "--user", "mysite", *options]
-        call_command("raftctl", *arguments, skip_checks=False, stdout=(printed := StringIO()))
-        return printed.getvalue()
-
-    return write
 
 
 def celery_app(directory: Path, name: str, scheduler: str, monkeypatch: pytest.MonkeyPatch) -> str:
@@ -57,16 +33,6 @@ def celery_app(directory: Path, name: str, scheduler: str, monkeypatch: pytest.M
     (directory / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(directory)
     return name
-
-
-def as_systemd_reads(directory: Path) -> str:
-    """Verify the units in a directory, and return systemd's dump of them."""
-    command = ["systemd-analyze", "verify", *map(str, directory.glob("*.service"))]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert "mysite" not in done.stderr
-    debug = os.environ | {"SYSTEMD_LOG_LEVEL": "debug"}
-    return subprocess.run(command, capture_output=True, text=True, env=debug).stdout
 
 
 def sourced(file: Path, name: str) -> str:

@@ -8,7 +8,7 @@ import pytest
 from django.core.management import CommandError
 
 from raftdjango.ops.certificates import issue_disposable
-from tests.raftdjango.ops.test_systemd import as_systemd_reads, out, write
+from tests.raftdjango.ops.systemd_units import as_systemd_reads, out, write
 from tests.support.needs import find
 
 __all__ = ["out", "write"]

@@ -25,8 +25,8 @@ from raftdjango.checks import check_django
 from raftdjango.patches import table
 from raftdjango.patches.table import FEATURES, IMPORTED_INTERNALS, NEWEST_TESTED
 from tests import ROOT
+from tests.raftdjango.patches.product_source import PRODUCT, is_self, last_part, module_of, sources
 
-PRODUCT = ROOT / "raftdjango"
 DJANGO = Path(django.__file__).parent
 DOCUMENTED = {"_base_manager", "_default_manager", "_meta", "_state"}
 STORAGE_HOOKS = {"_open", "_save"}
@@ -53,10 +53,6 @@ INSPECTING_SCRIPTS = {"init/child/__main__.py", "ops/deploy/remote/layout.py"}
 """Scripts that patch Django only in their own process, to find out what `manage.py` sets up."""
 
 
-def last_part(name: str) -> str:
-    return re.split("[.:#]", name)[-1]
-
-
 NAMES = sorted({name for feature in FEATURES for name in feature.names})
 KNOWN = set(map(last_part, NAMES))
 REMOVABLE = sorted(KNOWN - {"ready", "compile", "run", "__init__", "send", "connection_created"})
@@ -78,12 +74,6 @@ def private_names(path: Path = DJANGO) -> frozenset[str]:
     files = path.rglob("*.py") if path.is_dir() else [path]
     text = "".join(each.read_text() for each in files if "locale" not in each.parts)
     return frozenset(re.findall(r"\b_[A-Za-z]\w*", text))
-
-
-@cache
-def sources() -> dict[str, ast.Module]:
-    paths = [p for p in PRODUCT.rglob("*.py") if not p.stem.endswith("_pb2")]
-    return {str(path.relative_to(PRODUCT)): ast.parse(path.read_text()) for path in paths}
 
 
 def imported_from_django(tree: ast.Module) -> dict[str, str]:
@@ -133,10 +123,6 @@ def private_names_used(tree: ast.Module, module: str) -> set[str]:
     return (used & private_names()) - DOCUMENTED - OF_OTHERS
 
 
-def is_self(node: ast.expr) -> bool:
-    return getattr(getattr(node, "func", node), "id", "") in {"self", "cls", "super"}
-
-
 def patches_in(tree: ast.Module) -> Iterator[str]:
     """Yield the attributes of Django's modules and classes that a module assigns to."""
     imported = imported_from_django(tree)
@@ -147,10 +133,6 @@ def patches_in(tree: ast.Module) -> Iterator[str]:
                 root = root.value
             if isinstance(root, ast.Name) and root.id in imported:
                 yield ast.unparse(node)
-
-
-def module_of(file: str) -> str:
-    return "raftdjango." + file.removesuffix(".py").replace("/", ".").removesuffix(".__init__")
 
 
 def test_the_table_has_every_private_name_that_the_code_uses_and_no_other() -> None:

@@ -16,13 +16,10 @@ from tests.raftdjango.ops.databases import rows
 from tests.support.advice import await_health, await_problem, carries_out
 from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
-from tests.system.archive.test_nodes import archived
-from tests.system.workloads import wrong_clock
+from tests.system.archive.clocks import HOURS_S, WRONG_CLOCK, check_times, set_clock
+from tests.system.archive.progress import archived
 
 pytestmark = pytest.mark.cluster
-
-HOURS_S = 3 * 3600
-WRONG_CLOCK = "tests.system.archive.wrong_clock"
 
 
 def problem(cluster, words):
@@ -35,17 +32,6 @@ def restart(cluster):
     cluster.dismiss_workers()
     assert cluster.stop("n1") == 0
     cluster.start()
-
-
-def set_clock(cluster, name, ahead_s):
-    wrong_clock.set_clock(cluster.directory / name, ahead_s)
-
-
-def check_times(cluster, name, directory, began_ms):
-    timeline = archived(cluster, name, directory)
-    times = [each.time_ms for each in timeline.entries(1, timeline.end.last)]
-    assert times == sorted(times)
-    assert began_ms - 60_000 < times[0] <= times[-1] < time.time_ns() // 10**6 + 60_000
 
 
 @carries_out(ProblemKind.ARCHIVE_HAS_THE_SITE, ProblemKind.ARCHIVE_IS_SHARED)

@@ -14,23 +14,11 @@ import pytest
 from raftdjango.archive import open_archive
 from raftdjango.node.problems import ProblemKind
 from tests.support.advice import await_health, await_problem, carries_out
-from tests.support.harness import Cluster, applied_index
+from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
+from tests.system.archive.progress import archived
 
 pytestmark = pytest.mark.cluster
-
-
-def archived(cluster, name, directory, first=None):
-    """Wait until the archive covers a node's current state, and return the timeline."""
-    index = applied_index(cluster.database(name))
-
-    def reaching():
-        timelines = open_archive("default", directory).timelines()
-        spans = timelines[-1].spans() if timelines else []
-        is_whole = spans and spans[-1].last >= index and spans[-1].first <= (first or index + 9)
-        return is_whole and timelines[-1]
-
-    return wait_until(reaching, f"entry {index} in the archive")
 
 
 def items_in_base(timeline, index, path):

@@ -12,7 +12,7 @@ from raftdjango.archive import open_archive
 from tests.raftdjango.ops.databases import rows
 from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
-from tests.system.archive.test_nodes import archived
+from tests.system.archive.progress import archived
 
 pytestmark = pytest.mark.cluster
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
-from tests.system.archive.test_accidents import HOURS_S, WRONG_CLOCK, check_times, set_clock
+from tests.system.archive.clocks import HOURS_S, WRONG_CLOCK, check_times, set_clock
 
 pytestmark = pytest.mark.cluster
 

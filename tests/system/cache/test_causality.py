@@ -1,14 +1,13 @@
 """The cache and the channel layer have their own database, and one machine's main database lags."""
 
 import shutil
-import sqlite3
-from contextlib import closing, contextmanager
 
 import pytest
 
-from tests.support.harness import ROOT, Cluster, applied_index
+from tests.support.harness import ROOT, Cluster
 from tests.support.harness.releases import unpack
 from tests.support.waiting import wait_until
+from tests.system.cache.lag import lagging, sync_cache
 
 pytestmark = pytest.mark.cluster
 
@@ -28,23 +27,6 @@ def start(cluster):
     cluster.start_and_migrate()
     migrated = cluster.manage("n1", "migrate", "--run-syncdb", "--database=cache", "--skip-checks")
     assert migrated.returncode == 0, migrated.stderr
-
-
-@contextmanager
-def lagging(cluster, name):
-    """Keep a machine from applying entries to its main database, as a large entry does."""
-    cluster.settle()
-    with closing(sqlite3.connect(cluster.database(name), timeout=60)) as database:
-        database.execute("BEGIN IMMEDIATE")
-        yield
-
-
-def sync_cache(cluster, source, target):
-    def index(name):
-        return applied_index(cluster.database(name).with_name("cache.sqlite3"))
-
-    required = index(source)
-    wait_until(lambda: index(target) >= required, f"{target} to apply the cache's writes")
 
 
 def change_price(writer, price):

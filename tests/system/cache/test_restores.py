@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.harness import ROOT, Cluster
 from tests.support.harness.releases import unpack
-from tests.system.cache.test_causality import lagging, sync_cache
+from tests.system.cache.lag import lagging, sync_cache
 
 pytestmark = pytest.mark.cluster
 

@@ -18,11 +18,7 @@ from tests.support.harness import Cluster
 from tests.support.harness.worker import WorkerError
 from tests.support.node.nodes import command
 from tests.support.waiting import TIMEOUT_S, wait_until
-
-ENDLESS = (
-    'UPDATE "project_item" SET "name" = \'FROM "a secret"\' WHERE "value" < '
-    "(WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT max(x) FROM n)"
-)
+from tests.system.cluster.endless_statement import ENDLESS
 
 
 @pytest.fixture(scope="module")

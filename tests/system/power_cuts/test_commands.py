@@ -19,7 +19,7 @@ from raftdjango.entries import Pins, Statement, WriteSet
 from raftdjango.exceptions import CommitUncertain
 from tests.support.node.nodes import command
 from tests.support.waiting import wait_until
-from tests.system.cluster.test_stuck_entry import ENDLESS
+from tests.system.cluster.endless_statement import ENDLESS
 from tests.system.power_cuts.site import Site, check_database
 from tests.system.power_cuts.steps import steps
 

@@ -8,7 +8,7 @@ from django.test import TestCase
 from django.test.utils import isolate_apps
 
 from raftdjango.exceptions import NotReplicable
-from tests.raftdjango.backends.sqlite3.capture.test_project_triggers import (
+from tests.raftdjango.backends.sqlite3.capture.project_triggers import (
     ProjectTriggers,
     rows_elsewhere,
     unverified,

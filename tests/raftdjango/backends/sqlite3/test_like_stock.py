@@ -12,10 +12,7 @@ from django.db.models import TextField
 from django.db.models.functions import Cast
 
 from raftdjango.exceptions import NotReplicable
-from tests.raftdjango.backends.sqlite3.capture.test_project_triggers import (
-    ProjectTriggers,
-    unverified,
-)
+from tests.raftdjango.backends.sqlite3.capture.project_triggers import ProjectTriggers, unverified
 from tests.support.backend.helpers import elsewhere, entries, kinds, raw
 from tests.support.backend.models import Account, Booking, Reading
 

@@ -10,26 +10,17 @@ from typing import Any
 import pytest
 from django.db import ProgrammingError, connection, transaction
 
-from raftdjango.backends.sqlite3 import base
 from raftdjango.backends.sqlite3.reuse import idle_connections
 from raftdjango.events.sources import local_database
 from raftdjango.middleware.read_your_writes import _local_position
 from raftdjango.transaction.waiting import applied_index
+from tests.raftdjango.backends.sqlite3.connection_reuse import _as_with_nodes
 from tests.support.backend.models import Account
+
+__all__ = ["_as_with_nodes"]
 
 pytestmark = pytest.mark.django_db(transaction=True)
 ALL = "SELECT * FROM backend_account"
-
-
-@pytest.fixture(autouse=True)
-def _as_with_nodes(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    Account.objects.bulk_create(Account(name=name) for name in ("ada", "bob"))
-    monkeypatch.setattr(base, "may_keep_file_open", lambda alias: True)
-    monkeypatch.setattr(idle_connections, "serves_requests", True)
-    connection.close()
-    yield
-    connection.close()
-    idle_connections.close()
 
 
 def request(view: Callable[[], Any]) -> tuple[Any, Any]:

@@ -16,8 +16,8 @@ from raftdjango.celery import send
 from raftdjango.celery.broker import cancelling, command, queues
 from raftdjango.celery.models import Message, Notice, QueuedTask
 from raftdjango.celery.outbox import deliver
-from tests.raftdjango.celery.broker.test_holder import Worker, put
-from tests.raftdjango.celery.broker.test_transport import echo, queued
+from tests.raftdjango.celery.broker.fake_workers import Worker, put
+from tests.raftdjango.celery.broker.messages import echo, queued
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

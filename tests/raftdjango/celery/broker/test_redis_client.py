@@ -9,9 +9,7 @@ from django.db import OperationalError, connection, transaction
 from django.utils import timezone
 
 from raftdjango.celery.models import QueuedTask
-from tests.raftdjango.celery.broker.test_transport import app, echo
-
-__all__ = ["app"]
+from tests.raftdjango.celery.broker.messages import echo
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -19,9 +19,7 @@ from raftdjango.celery.broker import sending
 from raftdjango.celery.broker.worker import WorkerProcessState
 from raftdjango.celery.models import Notice, QueuedTask
 from raftdjango.exceptions import ClusterUnavailable, CommitUncertain, TransactionTooLarge
-from tests.raftdjango.celery.broker.test_transport import app, echo, queued
-
-__all__ = ["app"]
+from tests.raftdjango.celery.broker.messages import echo, queued
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

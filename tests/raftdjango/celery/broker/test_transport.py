@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
-from celery import Celery, chain, chord, current_app, group
+from celery import Celery, chain, chord, group
 from celery.app.trace import build_tracer
 from celery.exceptions import SoftTimeLimitExceeded
 from click.testing import CliRunner
@@ -39,30 +39,10 @@ from raftdjango.exceptions import (
     TransactionConflict,
     TransactionTooLarge,
 )
+from tests.raftdjango.celery.broker.messages import echo, queued
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
-
-
-@pytest.fixture
-def app():
-    before = current_app._get_current_object()
-    with Celery("broker", broker="raftdjango://", fixups=[]) as app:
-
-        @app.task(name="echo", shared=False)
-        def task(value=None):
-            return value
-
-        yield app
-    before.set_current()
-
-
-def queued(using: str = "default") -> list[str]:
-    return list(QueuedTask.objects.using(using).order_by("pk").values_list("task_id", flat=True))
-
-
-def echo(app: Celery, name: str, **options: object):
-    return app.signature("echo", task_id=name, **options)
 
 
 def fails_once(*errors: Exception, after_writing: bool = False):

@@ -19,12 +19,9 @@ from raftdjango.celery.broker import holder as holder_module
 from raftdjango.celery.broker import leases, queues, transport
 from raftdjango.celery.broker.holder import Disposition, Holder
 from raftdjango.celery.models import QueuedTask, WorkerLease
-from tests.raftdjango.celery.broker.test_holder import put
-from tests.raftdjango.celery.broker.test_transport import app
+from tests.raftdjango.celery.broker.fake_workers import put
 from tests.support.node.wakeups import NEVER_S, own_dispatcher
 from tests.support.waiting import TIMEOUT_S, wait_until
-
-__all__ = ["app"]
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

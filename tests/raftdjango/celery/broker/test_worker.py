@@ -20,10 +20,8 @@ from celery.worker.consumer import Consumer
 from raftdjango.celery.broker.queues import DEATHS_MAX
 from raftdjango.celery.broker.worker import GateStep, WorkerProcessState
 from raftdjango.celery.models import QueuedTask
-from tests.raftdjango.celery.broker.test_transport import app, echo, queued
+from tests.raftdjango.celery.broker.messages import echo, queued
 from tests.support.waiting import wait_until
-
-__all__ = ["app"]
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

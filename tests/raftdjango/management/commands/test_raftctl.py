@@ -28,6 +28,7 @@ from raftdjango.ops.repair import reject, verify
 from raftdjango.ops.subcommands.formatting import format_table
 from raftdjango.ops.subcommands.operation import Operation
 from tests import ROOT
+from tests.raftdjango.management.commands.calling import raftctl
 from tests.support.fake_status import (
     CLOSED_STATUS,
     FOLLOWER_STATUS,
@@ -39,13 +40,6 @@ from tests.support.fake_status import (
 )
 
 pytestmark = pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")
-
-
-def raftctl(*arguments: str) -> str:
-    """Run the command, and return its output."""
-    out = io.StringIO()
-    call_command("raftctl", *arguments, stdout=out, no_color=True)
-    return out.getvalue()
 
 
 def test_json_output_is_the_nodes_status() -> None:

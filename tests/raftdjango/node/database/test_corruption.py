@@ -15,6 +15,11 @@ from raftdjango.data_dir.corruption_report import report_corruption
 from raftdjango.entries import Compare
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
+from tests.raftdjango.node.database.corruption import (
+    await_healing,
+    kept_files,
+    overwrite_the_header,
+)
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, member, run_sql
 from tests.support.node.notes import Notes, await_reason, form_with_notes
@@ -35,21 +40,6 @@ def notes(cluster):
     notes.write(3)
     cluster.settle()
     return notes
-
-
-def await_healing(cluster, name: str) -> str:
-    """Wait until a node has healed and is ready. Return the line in its status."""
-    wait_until(lambda: "healed itself from a snapshot" in cluster.log_of(name), f"{name} to heal")
-    return cluster.await_ready(name)["healed"]
-
-
-def kept_files(healed: str) -> list[Path]:
-    paths = healed.partition(" were moved to ")[2].removesuffix(".")
-    return [Path(path) for path in paths.split(" and ")]
-
-
-def overwrite_the_header(database: Path) -> None:
-    damage.overwrite_page(database, 1, bytes(100))
 
 
 def overwrite_the_schema(database: Path) -> None:

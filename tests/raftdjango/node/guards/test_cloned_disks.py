@@ -9,22 +9,11 @@ import pytest
 from raftdjango.node.errors import StartupError
 from raftdjango.node.link.calls import GetStatus
 from raftdjango.node.link.client import CallFailed
+from tests.raftdjango.node.guards.cloned_disks import MEMBERS, STAGING, copy_of
 from tests.support.node.members import ask, await_log, await_voters, expect, stored_members
 from tests.support.node.nodes import run_sql
 from tests.support.node.notes import Notes, await_reason, log_folder
 from tests.support.waiting import wait_until
-
-MEMBERS = "n1", "n2", "n3"
-STAGING = {name: f"http://staging-{name}" for name in MEMBERS}
-
-
-def copy_of(cluster, name, nodes=STAGING):
-    """Add a machine with a copy of a member's disk and this `NODES`, and return its name."""
-    network, copy = cluster.network, f"staging-{name}"
-    before = dict(network.machines)
-    cluster.add(copy, node_id=name, nodes=nodes).put_image(cluster[name].take_image())
-    network.machines |= before  # A copy of its settings does not give it the member's address.
-    return copy
 
 
 def readdress(cluster, name, nodes):

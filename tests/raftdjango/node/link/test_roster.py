@@ -20,6 +20,7 @@ from raftcore.messages import (
 from raftdjango.entries import MemberRole, member_id
 from raftdjango.node.link.roster import PeerRejected, Roster, digest_of_nodes, sorted_nodes
 from raftdjango.system_tables.members import MemberRow
+from tests.raftdjango.node.link.incarnations import bind
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -45,12 +46,6 @@ def formed(node_id: str, cluster: bytes = X, **options) -> Roster:
     made = node(node_id, **options)
     made.set_cluster(cluster, URLS)
     return made
-
-
-def bind(host: Roster, node_id: str, incarnation: bytes) -> None:
-    """Have the host's table of members name this incarnation."""
-    rows = {**host.rows, node_id: replace(host.rows[node_id], incarnation=incarnation)}
-    host.set_members(rows.values())
 
 
 def rejection(host: Roster, guest: Roster) -> PeerRejected:

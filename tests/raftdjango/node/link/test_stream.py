@@ -25,7 +25,7 @@ from raftdjango.node.link.signing import frame_keys
 from raftdjango.node.link.sockets import wrap_in_streams
 from raftdjango.node.link.stream import HEADER
 from raftdjango.wire.peer_pb2 import Batch, Fragment, NodeIdentity
-from tests.raftdjango.node.link.http.test_tls import issue
+from tests.raftdjango.node.link.http.certificates import issue
 from tests.support.peers.callers import HEARTBEAT, PATH, PROTOBUF, Caller
 from tests.support.peers.nodes import Node, make_node, nowhere, running
 from tests.support.waiting import TIMEOUT_S, await_until

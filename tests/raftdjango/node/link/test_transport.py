@@ -23,7 +23,7 @@ from raftdjango.node.link.client import Peer
 from raftdjango.node.link.roster import Roster
 from raftdjango.node.link.transport import Transport
 from raftdjango.wire.peer_pb2 import MemberInfo
-from tests.raftdjango.node.link.test_roster import bind
+from tests.raftdjango.node.link.incarnations import bind
 from tests.support.harness import free_ports
 from tests.support.peers.nodes import make_node, nowhere, running, send_until
 from tests.support.waiting import await_until

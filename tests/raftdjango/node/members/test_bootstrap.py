@@ -8,6 +8,7 @@ import pytest
 
 from raftdjango.entries import FORMAT_VERSION
 from raftdjango.exceptions import ClusterUnavailable
+from tests.raftdjango.node.members.node_lists import run_alone, set_nodes
 from tests.support.node.members import (
     await_log,
     await_voters,
@@ -42,21 +43,6 @@ def await_one_cluster(cluster):
     (one,) = {cluster_id(cluster, name) for name in cluster.names}
     assert one
     return one
-
-
-def set_nodes(cluster, name, nodes):
-    cluster[name].settings = replace(cluster.settings(name), nodes=nodes)
-
-
-def run_alone(cluster, name):
-    """Run a machine as a cluster of its own, write one note, and restore its `NODES`."""
-    nodes = cluster.settings(name).nodes
-    set_nodes(cluster, name, {name: nodes[name]})
-    cluster.start(name).await_ready(name)
-    make_table(cluster.client(name))
-    run_sql(cluster.client(name), "INSERT INTO note VALUES (1, 'alone')")
-    cluster.stop(name)
-    set_nodes(cluster, name, nodes)
 
 
 def test_first_node_waits_for_the_others_to_form_a_cluster(machines):

@@ -12,35 +12,11 @@ from greenlet import GreenletExit
 
 from raftdjango.entries import Restore
 from raftdjango.node.link.calls import Resync, Upload
+from tests.raftdjango.node.members.resyncing import await_copy, hold_copy, resync
 from tests.support.harness import applied_index, damage
 from tests.support.node.members import ask, await_log, await_voters, change, formed, join, transfer
 from tests.support.node.nodes import command, insert, write
 from tests.support.simulated_nodes.clockwork import Event
-from tests.support.waiting import wait_until
-
-
-def resync(cluster):
-    ask(cluster, "n2", Resync())
-
-
-def hold_copy(cluster):
-    """Resync n2, and block the snapshot's download until the returned event is set."""
-    arrives, machine = Event(), cluster["n2"]
-    asked = []
-
-    def wait(path):
-        if path.match("copy.*.part"):
-            asked.append(path)
-            arrives.wait()
-
-    machine.before_io = wait
-    resync(cluster)
-    wait_until(lambda: asked, "the copy")
-    return arrives
-
-
-def await_copy(cluster, name="n2"):
-    wait_until(lambda: cluster.status(name).get("from_copy"), f"{name} to serve its copy")
 
 
 def watch_applied_index(cluster):

@@ -11,17 +11,17 @@ from raftcore import Config
 from raftdjango.data_dir import layout
 from raftdjango.node.errors import StartupError
 from raftdjango.node.raft import opening as startup
-from tests.raftdjango.node.database.test_corruption import (
+from tests.raftdjango.node.database.corruption import (
     await_healing,
     kept_files,
     overwrite_the_header,
 )
-from tests.raftdjango.ops.repair.test_recover import recover
+from tests.raftdjango.node.members.voters import await_three_voters
+from tests.raftdjango.ops.repair.recovery import recover
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP, make_table, member
 from tests.support.node.notes import NOTE_BYTES, Notes, await_reason, form_with_notes, log_folder
 from tests.support.simulated_nodes.cluster import Cluster
-from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -30,15 +30,6 @@ def notes(cluster):
     notes.write(3)
     cluster.settle()
     return notes
-
-
-def await_three_voters(cluster, group: str = GROUP) -> None:
-    def has_them(name: str) -> bool:
-        rows = cluster.status(name, group).get("members", ())
-        return sorted((row["id"], row["voter"]) for row in rows) == voters
-
-    voters = [(name, True) for name in cluster.names]
-    wait_until(lambda: all(map(has_them, cluster.names)), "three voters")
 
 
 @pytest.mark.parametrize("harm", damage.OF_THE_LOG)

@@ -43,9 +43,9 @@ def test_the_new_kind_is_shown_everywhere():
     from raftdjango.admin.context import page_context
     from raftdjango.api.metrics import exposition
     from raftdjango.node.problems import ProblemKind
-    from tests.raftdjango.admin.test_cluster_page import text_of
-    from tests.raftdjango.management.commands.test_raftctl import raftctl
-    from tests.raftdjango.ops.health.test_site_view import site_is
+    from tests.raftdjango.admin.cluster_page import text_of
+    from tests.raftdjango.management.commands.calling import raftctl
+    from tests.raftdjango.ops.health.fake_site import site_is
     from tests.support.advice import await_health, await_problem
     from tests.support.simulated_nodes.cluster import Cluster
 

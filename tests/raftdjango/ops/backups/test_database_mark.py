@@ -14,7 +14,7 @@ from raftdjango.ops.backups import database_mark
 from raftdjango.ops.backups.backup import back_up
 from raftdjango.ops.errors import OperationAborted
 from tests.raftdjango.ops.databases import cluster_database, rows
-from tests.raftdjango.ops.timelines.test_sites import ALIASES
+from tests.raftdjango.ops.timelines.archived_sites import ALIASES
 
 
 @pytest.mark.django_db(databases=ALIASES)

@@ -13,7 +13,7 @@ from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore.request import Source
 from raftdjango.ops.restore.source import SourceReader
 from raftdjango.ops.timelines.resolver import Scope
-from tests.raftdjango.ops.timelines.test_sites import ALIASES
+from tests.raftdjango.ops.timelines.archived_sites import ALIASES
 
 
 def file_taken(directory, alias):

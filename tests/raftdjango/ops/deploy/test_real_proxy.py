@@ -14,7 +14,7 @@ from raftdjango.ops.proxy.options import Forwarding, Proxy
 from raftdjango.ops.proxy.servers import caddy_config
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.proxy import conftest as proxy_fixtures
-from tests.system.proxy.test_certificates import DOMAIN, Pebble
+from tests.system.proxy.pebble import DOMAIN, Pebble
 
 create = proxy_fixtures.create
 directory = proxy_fixtures.directory

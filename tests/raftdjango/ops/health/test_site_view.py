@@ -5,16 +5,12 @@ from __future__ import annotations
 import html
 import json
 import re
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 from django.core.management import CommandError
 
-from raftdjango.admin.activity import context_from_activity
 from raftdjango.node.problems import ProblemKind, Problems
 from raftdjango.node.status.summary import down_health
 from raftdjango.ops.errors import OperationAborted
@@ -24,9 +20,10 @@ from raftdjango.ops.health.site_view import SiteView, build_site_view
 from raftdjango.ops.subcommands.members import Transfer
 from raftdjango.ops.subcommands.operation import AdminResult
 from raftdjango.ops.subcommands.repairs import Resync
-from tests.raftdjango.admin.test_activity import QUIET
-from tests.raftdjango.admin.test_cluster_page import PAGE, OperatorTestCase, member, status, text_of
-from tests.raftdjango.management.commands.test_raftctl import raftctl
+from tests.raftdjango.admin.cluster_page import PAGE, OperatorTestCase, text_of
+from tests.raftdjango.admin.statuses import member, status
+from tests.raftdjango.management.commands.calling import raftctl
+from tests.raftdjango.ops.health.fake_site import site_is
 from tests.support.fake_status import not_ready, own_facts, raftnode_says
 
 ALIASES = ["default", "files", *(f"shard_{number}" for number in range(32))]
@@ -52,26 +49,6 @@ def site(*rows: dict[str, Any], **own: dict[str, Any]) -> dict[str, Any]:
 
 def view(statuses: dict[str, Any]) -> SiteView:
     return build_site_view([Overview(alias, each, "n1") for alias, each in statuses.items()])
-
-
-@contextmanager
-def site_is(statuses: dict[str, Any]) -> Iterator[None]:
-    """Give the project these databases, with these statuses."""
-    with ExitStack() as stack:
-        for module in ("admin.views", "ops.subcommands.operation"):
-            name = f"raftdjango.{module}.replicated_aliases"
-            stack.enter_context(mock.patch(name, lambda: list(statuses)))
-        for name, fake in {
-            "admin.views.get_overview": lambda alias: Overview(alias, statuses[alias], "n1"),
-            "admin.context.get_overview": lambda alias: Overview(alias, statuses[alias], "n1"),
-            "admin.context.activity_context": lambda alias: context_from_activity(QUIET),
-            "ops.health.overview.get_status": lambda alias, **_: statuses[alias],
-            "ops.health.overview.node_client": mock.Mock(),
-            "admin.context.read_audit_trail": lambda alias: [],
-            "ops.subcommands.backups.database_path": lambda alias: Path(__file__),
-        }.items():
-            stack.enter_context(mock.patch(f"raftdjango.{name}", fake))
-        yield
 
 
 def test_problems_that_differ_only_in_numbers_are_combined() -> None:

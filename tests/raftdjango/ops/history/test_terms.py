@@ -7,7 +7,7 @@ import re
 from raftdjango.storage.tables import SCHEMA
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop
-from tests.raftdjango.ops.restore.test_as_of import counts, history, raftctl, shop  # noqa: F401
+from tests.raftdjango.ops.commands import counts, history, raftctl
 
 
 def lines(*arguments: str) -> list[str]:
@@ -24,7 +24,7 @@ def upload(name: str, bucket: str = "default") -> list:
     ]
 
 
-def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) -> None:  # noqa: F811
+def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) -> None:
     shop.write(*map(sql, SCHEMA), clock="10:00")
     shop.write(*upload("cv.pdf"), *upload("a\x1b", "private"), clock="10:01")
     shop.write(*(each for n in range(12) for each in upload(f"{n:02}")), clock="10:02")
@@ -50,7 +50,7 @@ def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) 
     ]
 
 
-def test_history_does_not_suggest_restoring_sent_tasks_or_locks(shop: Shop) -> None:  # noqa: F811
+def test_history_does_not_suggest_restoring_sent_tasks_or_locks(shop: Shop) -> None:
     shop.write(
         sql("CREATE TABLE raft_outbox (id integer PRIMARY KEY, task text)"),
         sql("CREATE TABLE raft_lock_place (id integer PRIMARY KEY)"),

@@ -6,10 +6,14 @@ from django.db import connection
 from raftdjango.cache import ReplicatedCache
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.system_tables.cache import CACHE_TABLES
-from tests.raftdjango.ops.missing_rows.test_plan import Backup, m, pytestmark, sql  # noqa: F401
+from tests.raftdjango.ops.missing_rows.store_database import Backup, m, sql, uses_store
+
+__all__ = ["m"]
+
+pytestmark = uses_store
 
 
-def test_the_cache_table_is_rejected(m, tmp_path):  # noqa: F811
+def test_the_cache_table_is_rejected(m, tmp_path):
     cache = ReplicatedCache("default", {})
     try:
         cache.add("lock", 1)
@@ -21,7 +25,7 @@ def test_the_cache_table_is_rejected(m, tmp_path):  # noqa: F811
         sql(*[f"DROP TABLE {table}" for table in CACHE_TABLES])
 
 
-def test_a_project_table_named_raft_cache_is_restored(m, tmp_path):  # noqa: F811
+def test_a_project_table_named_raft_cache_is_restored(m, tmp_path):
     sql("CREATE TABLE raft_cache (id integer PRIMARY KEY)", "INSERT INTO raft_cache VALUES (1)")
     try:
         backup = Backup(tmp_path)

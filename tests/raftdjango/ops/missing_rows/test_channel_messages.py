@@ -4,7 +4,11 @@ import pytest
 
 from raftdjango.models import ChannelMessage
 from raftdjango.ops.errors import OperationAborted
-from tests.raftdjango.ops.missing_rows.test_plan import Backup, m, pytestmark  # noqa: F401
+from tests.raftdjango.ops.missing_rows.store_database import Backup, m, uses_store
+
+__all__ = ["m"]
+
+pytestmark = uses_store
 
 
 @pytest.mark.parametrize("name", ["RAFT_channel_message", "raftdjango.ChannelMessage"])

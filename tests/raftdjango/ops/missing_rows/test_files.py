@@ -15,7 +15,11 @@ from raftdjango.ops.missing_rows import writing
 from raftdjango.ops.missing_rows.writing import RowWriter
 from raftdjango.storage import bucket, tables
 from raftdjango.storage.backend import bucket_of
-from tests.raftdjango.ops.missing_rows.test_plan import Backup, m, pytestmark, sql  # noqa: F401
+from tests.raftdjango.ops.missing_rows.store_database import Backup, m, sql, uses_store
+
+__all__ = ["m"]
+
+pytestmark = uses_store
 
 LARGE = bytes(range(256)) * 40
 THEN_S = 1_700_000_000
@@ -51,11 +55,11 @@ def purge(clock: list[int]) -> None:
         pass
 
 
-def scan(m: Any, name: str, content: bytes = b"x") -> Any:  # noqa: F811
+def scan(m: Any, name: str, content: bytes = b"x") -> Any:
     return m.Scan.objects.create(file=ContentFile(content, name))
 
 
-def test_preview_reports_rows_whose_file_was_replaced_or_deleted(m, then) -> None:  # noqa: F811
+def test_preview_reports_rows_whose_file_was_replaced_or_deleted(m, then) -> None:
     rows = [scan(m, name) for name in ("taken", "anew", "gone", "kept", "shared")]
     stays = m.Scan.objects.create(file="shared")
     m.Scan.objects.create()
@@ -81,7 +85,7 @@ def test_preview_reports_rows_whose_file_was_replaced_or_deleted(m, then) -> Non
     assert "raftctl history --database default --since 2023-11-14T" in gone
 
 
-def test_reused_file_name_is_detected_in_any_storage(m, then, settings) -> None:  # noqa: F811
+def test_reused_file_name_is_detected_in_any_storage(m, then, settings) -> None:
     config = {"BACKEND": "django.core.files.storage.InMemoryStorage"}
     settings.STORAGES = {**settings.STORAGES, "default": config}
     first = scan(m, "cv.pdf")

@@ -31,7 +31,7 @@ from django.test import modify_settings
 
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.missing_rows.migrating import migrate_file
-from tests.raftdjango.ops.missing_rows.test_plan import Backup, sql
+from tests.raftdjango.ops.missing_rows.store_database import Backup, sql
 
 pytestmark = pytest.mark.django_db(
     transaction=True, available_apps=["raftdjango", "tests.raftdjango.ops.ledger"]

@@ -13,20 +13,11 @@ from raftcore.storage.wal import WriteAheadLog
 from raftdjango.node.errors import StartupError
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.repair import recover as recovering
+from tests.raftdjango.ops.repair.recovery import recover
 from tests.support.harness import damage
 from tests.support.node.nodes import GROUP
 from tests.support.node.notes import Notes, log_folder
 from tests.support.simulated_nodes.commands import run_command
-
-
-def recover(cluster, name: str) -> Path | None:
-    """Do what `raftctl recover --yes` does once it has found that no other member answers."""
-
-    def run() -> Path | None:
-        with recovering.node_stopped():
-            return recovering.recover(recovering.read_surviving_state(GROUP))
-
-    return run_command(cluster[name], run)
 
 
 @pytest.fixture

@@ -4,72 +4,20 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator
 from contextlib import closing
-from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from raftdjango.entries import BlindDelete, BlindInsert, BlindUpdate, ChangeWhere, Subscribe
-from raftdjango.fileio.progress import no_progress
-from raftdjango.ops.restore import undo
 from raftdjango.ops.subcommands import backups
-from raftdjango.ops.timelines import local_cluster, restore_points
+from raftdjango.ops.timelines import restore_points
 from tests.raftdjango.applier.replica import sql
-from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of
-
-
-@pytest.fixture
-def shop(tmp_path: Path, settings) -> Iterator[Shop]:
-    with closing(Shop(tmp_path)) as shop:
-        settings.TIME_ZONE = "UTC"
-        settings.RAFTDJANGO = {
-            "ARCHIVE": shop.directory,
-            "DATA_DIR": tmp_path / "raft",
-            "NODES": {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"},
-        }
-        yield shop
-
-
-@pytest.fixture
-def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This machine has the shop's database, and its raftnode is down."""
-    use_database(shop.directory.with_name("source"), monkeypatch)
-
-
-def create_undo_point(restored_bytes: int = 0) -> undo.UndoPoint:
-    check = undo.BackgroundIntegrityCheck("default")
-    return undo.create_undo_point("default", restored_bytes, check, no_progress, no_progress)
-
-
-def use_database(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (local_cluster, undo):
-        monkeypatch.setattr(module, "database_path", lambda alias: path)
-
-
-def raftctl(*arguments: object) -> str:
-    out = StringIO()
-    call_command("raftctl", *map(str, arguments), stdout=out)
-    return out.getvalue()
-
-
-def history(*arguments: str) -> dict[str, Any]:
-    return json.loads(raftctl("history", "--since", "2025-06-02", "--json", *arguments))
-
-
-def counts(found: dict[str, Any]) -> dict[int, dict[str, tuple[Any, ...]]]:
-    return {
-        change["index"]: {name: tuple(each.values()) for name, each in change["tables"].items()}
-        for change in found["changes"]
-    }
-
-
-def damage(shop: Shop, archive_file: Any) -> None:
-    path = shop.directory / archive_file.name
-    path.write_bytes(path.read_bytes()[:-1] + b"?")
+from tests.raftdjango.ops.archives import LINE, ORDER, SCHEMA, Shop, at, contents_of, damage
+from tests.raftdjango.ops.commands import counts, history, raftctl
+from tests.raftdjango.ops.restore.local_database import create_undo_point, use_database
 
 
 def test_history_finds_a_deletion_and_suggests_restore_commands(shop: Shop) -> None:

@@ -7,10 +7,7 @@ import pytest
 from raftdjango.archive import ArchiveError, open_archive
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.restore import rehearsal
-from tests.raftdjango.ops.archives import Shop
-from tests.raftdjango.ops.restore.test_as_of import damage, on_a_node, shop  # noqa: F401
-
-# ruff: noqa: F811 - the fixtures
+from tests.raftdjango.ops.archives import Shop, damage
 
 
 @pytest.mark.django_db

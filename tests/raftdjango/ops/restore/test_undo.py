@@ -20,10 +20,8 @@ from raftdjango.ops.restore.preview import preview
 from raftdjango.ops.subcommands import restoring
 from raftdjango.sql.integrity import find_corruption
 from tests.raftdjango.ops.archives import Shop, contents_of
-from tests.raftdjango.ops.restore.test_as_of import create_undo_point, on_a_node, shop  # noqa: F401
+from tests.raftdjango.ops.restore.local_database import create_undo_point
 from tests.support.harness.damage import overwrite_page, root_page
-
-# ruff: noqa: F811 - the fixtures
 
 
 @pytest.mark.usefixtures("on_a_node")

@@ -11,9 +11,6 @@ from raftdjango.archive.writing import write_segment
 from raftdjango.exceptions import ClusterUnavailable
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.timelines import local_cluster
-from tests.raftdjango.ops.restore.test_as_of import shop  # noqa: F401
-
-# ruff: noqa: F811 - the fixture
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from raftdjango.entries import Barrier
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.timelines import local_cluster, resolver
 from raftdjango.ops.timelines.resolver import Scope, scope_for_one_database
-from tests.raftdjango.ops.timelines.test_sites import ALIASES, restored, site  # noqa: F401
+from tests.raftdjango.ops.timelines.archived_sites import ALIASES, restored, site
 
-# ruff: noqa: F811 - the fixture
+__all__ = ["site"]
 
 
 class Fails(NamedTuple):

@@ -20,10 +20,9 @@ from raftdjango.ops.subcommands.backup_text import format_preview
 from raftdjango.ops.timelines import local_cluster
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at
-from tests.raftdjango.ops.restore.test_as_of import history, on_a_node, raftctl, shop, use_database  # noqa: F401
+from tests.raftdjango.ops.commands import history, raftctl
+from tests.raftdjango.ops.restore.local_database import use_database
 from tests.support.archive.writing import ArchivedDatabase
-
-# ruff: noqa: F811 - the fixtures
 
 
 @pytest.fixture

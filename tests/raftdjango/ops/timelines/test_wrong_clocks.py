@@ -17,9 +17,8 @@ from raftdjango.ops.text.times import format_time
 from raftdjango.ops.timelines import local_cluster, restore_points
 from tests.raftdjango.applier.replica import sql
 from tests.raftdjango.ops.archives import Shop, at, contents_of
-from tests.raftdjango.ops.restore.test_as_of import raftctl, shop  # noqa: F401
+from tests.raftdjango.ops.commands import raftctl
 
-# ruff: noqa: F811 - the fixture
 HOURS = 3 * 3_600_000
 
 

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import random
 import sqlite3
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import closing, nullcontext
 
 import pytest
 from django.db import DatabaseError, IntegrityError, connection, models, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import TestCase
 from django.test.utils import isolate_apps
 
 from raftdjango.entries import Insert
 from raftdjango.exceptions import NotReplicable
+from tests.raftdjango.backends.sqlite3.capture.project_triggers import (
+    ProjectTriggers,
+    rows_elsewhere,
+    unverified,
+)
 from tests.support.backend.helpers import elsewhere, entries, far_key, raw, together
 from tests.support.backend.models import Account, Booking
 
@@ -22,42 +27,6 @@ AUDIT = (
     "CREATE TRIGGER audited AFTER INSERT ON backend_account BEGIN"
     " INSERT INTO audit (name, at) VALUES (NEW.name, datetime('now') || random()); END",
 )
-
-
-def rows_elsewhere(sql: str) -> list[tuple[object, ...]]:
-    """Return the query's committed rows, read on another connection."""
-    return elsewhere(lambda: raw(sql))  # type: ignore[no-any-return]
-
-
-@contextmanager
-def unverified() -> Iterator[None]:
-    """Turn off verify mode, so that a TestCase keeps its rows as SQLite wrote them."""
-    options = connection.settings_dict["TEST"]
-    before, options["VERIFY"] = options["VERIFY"], False
-    try:
-        yield
-    finally:
-        options["VERIFY"] = before
-
-
-class ProjectTriggers(TransactionTestCase):
-    """Creates `schema` before each test, and drops all new schema objects afterwards."""
-
-    schema: tuple[str, ...] = ()
-
-    def setUp(self) -> None:
-        self.names = {row[0] for row in raw("SELECT name FROM sqlite_master")}
-        for sql in self.schema:
-            raw(sql)
-
-    def tearDown(self) -> None:
-        for kind in ("trigger", "view", "table"):
-            for name, sql in raw(f"SELECT name, sql FROM sqlite_master WHERE type = '{kind}'"):
-                if name not in self.names and (kind != "table" or "VIRTUAL" in sql):
-                    raw(f'DROP {kind} "{name}"')
-        for (name,) in raw("SELECT name FROM sqlite_master WHERE type = 'table'"):
-            if name not in self.names and not name.startswith("sqlite_"):
-                raw(f'DROP TABLE "{name}"')
 
 
 class TestAudit(ProjectTriggers):

@@ -23,20 +23,13 @@ from raftdjango.node.errors import StartupError
 from raftdjango.node.link.client import describe_failure, new_session
 from raftdjango.node.link.http import server, tls
 from raftdjango.node.link.interface import Forward
-from raftdjango.ops.certificates import make_certificates
+from tests.raftdjango.node.link.http.certificates import issue
 from tests.support.harness import free_ports
 from tests.support.peers.callers import HEARTBEAT, refusal
 from tests.support.peers.nodes import Node, make_node
 from tests.support.waiting import TIMEOUT_S, await_until
 
 TOKEN = "what monitoring sends"
-
-
-def issue(directory: Path, host: str = "127.0.0.1", days: float = 100) -> dict[str, str]:
-    """Make or renew a certificate, and return the settings that use it."""
-    list(make_certificates(directory, {"node": host}, days))
-    names = {"ca_file": "ca.crt", "cert_file": "node.crt", "key_file": "node.key"}
-    return {setting: str(directory / name) for setting, name in names.items()}
 
 
 def tls_node(name: str, **settings: Any) -> Node:

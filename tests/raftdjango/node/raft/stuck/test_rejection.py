@@ -3,67 +3,32 @@
 from __future__ import annotations
 
 import pytest
-from django.db.backends.sqlite3 import _functions
 
-from raftdjango.entries import ApplyResultKind, Pins, Statement, WriteSet
+from raftdjango.entries import ApplyResultKind
 from raftdjango.exceptions import CommitUncertain
 from raftdjango.ops.errors import OperationAborted
 from raftdjango.ops.health.status import collect_notes
-from raftdjango.ops.repair.reject import find_stuck_entry, format_stuck_entry, reject
+from raftdjango.ops.repair.reject import format_stuck_entry
 from raftdjango.ops.repair.resync import resync
-from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, command, write
-from tests.support.simulated_nodes.clockwork import sleep
-from tests.support.simulated_nodes.cluster import running_on
+from tests.raftdjango.node.raft.stuck.entries import (
+    ENDLESS,
+    begin_statement,
+    failing,
+    raftctl_reject,
+    stuck_entry,
+)
+from tests.support.node.nodes import GROUP, NODE_TIMEOUT_S, write
 from tests.support.simulated_nodes.commands import run_command
 from tests.support.waiting import wait_until
 
+__all__ = ["failing"]
+
 INSERT = "INSERT INTO \"note\" VALUES ({}, REVERSE('stuck'))"
-ENDLESS = (
-    'INSERT INTO "note" ("text") WITH RECURSIVE n(x) AS'
-    " (SELECT 1 UNION ALL SELECT x + length(REVERSE(CAST(x AS TEXT))) FROM n) SELECT max(x) FROM n"
-)
-
-
-@pytest.fixture
-def failing(monkeypatch) -> set[str]:
-    """The machines on which SQL's `REVERSE()` fails. On the others it takes a moment."""
-    names: set[str] = set()
-
-    def reverse(text: str) -> str:
-        if running_on() in names:
-            raise MemoryError
-        sleep(0.1)
-        return text[::-1]
-
-    monkeypatch.setattr(_functions, "_sqlite_reverse", reverse)
-    return names
 
 
 @pytest.fixture
 def cluster(failing, cluster):
     return cluster
-
-
-def begin_statement(cluster, name: str, sql: str):
-    """Propose a statement in the background. The call returns the apply result."""
-    client, pins = cluster.client(name), Pins(bytes(16), "2026-01-01 00:00:00.000")
-    body = WriteSet(0, (Statement(sql, (), pins),))
-    proposal = command(body, client=client, expires_in_ms=600_000)
-    return cluster.begin(lambda: client.propose(*proposal, timeout_s=90).apply_result)
-
-
-def stuck_entry(cluster, name: str, **members: str) -> dict:
-    def found():
-        entry = cluster.status(name).get("stuck_entry")
-        return entry if entry and members.items() <= entry["members"].items() else None
-
-    return wait_until(found, f"{name} to report {members}")
-
-
-def raftctl_reject(cluster, name: str, index: int = 0, lost: tuple[str, ...] = ()) -> dict:
-    entry = run_command(cluster[name], find_stuck_entry, GROUP, index, lost, timeout_s=10)
-    run_command(cluster[name], reject, GROUP, entry, lost, timeout_s=10)
-    return entry
 
 
 def test_writes_that_fail_on_all_nodes_are_errors_for_their_callers(cluster, failing):

@@ -1,0 +1,3 @@
+from tests.raftdjango.celery.broker.echo_app import app
+
+__all__ = ["app"]

@@ -1,0 +1,97 @@
+"""Sites with two databases that write to a shared archive."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+
+import pytest
+
+from raftdjango.entries import MigrationLock, Restore, WriteSet
+from raftdjango.ops.dialog import Dialog
+from raftdjango.ops.restore.request import Source
+from raftdjango.ops.restore.source import SourceReader
+from raftdjango.ops.subcommands import backups
+from raftdjango.ops.subcommands.restore_text import SourcePrinter
+from raftdjango.ops.timelines import local_cluster
+from raftdjango.ops.timelines.resolver import Scope
+from tests.raftdjango.applier.replica import sql
+from tests.raftdjango.ops.archives import at
+from tests.raftdjango.ops.databases import stock_database
+from tests.support.archive.writing import ArchivedDatabase
+
+ALIASES = ("default", "other")
+NOTE = "CREATE TABLE note (id integer PRIMARY KEY)"
+
+
+class Site:
+    """Both databases of a site, which has been migrated."""
+
+    def __init__(self, directory, name, clock, *, has_marks=True):
+        self.directory, self.databases = directory / name, {}
+        self.directory.mkdir()
+        for number, alias in enumerate(ALIASES):
+            ids = {"group": alias, "cluster_id": bytes.fromhex(f"{name}{number}" * 16)}
+            self.databases[alias] = each = ArchivedDatabase(
+                directory / "archive", self.directory / alias, time_ms=at(clock), **ids
+            )
+            each.apply(MigrationLock(b"holder", 10**9))
+            self._write(each, NOTE, fence=b"holder")
+            if number and has_marks:
+                each.timeline.mark(self.databases["default"].timeline.cluster_id)
+        self.names = {alias: each.timeline.name for alias, each in self.databases.items()}
+
+    def _write(self, each, statement, time_ms=None, **options):
+        write_set = WriteSet(each.applier.state.schema_version, (sql(statement),), **options)
+        assert each.apply(write_set, time_ms=time_ms).is_applied
+        each.flush()
+
+    def use(self, clock, aliases=ALIASES):
+        for alias in aliases:
+            self._write(self.databases[alias], "INSERT INTO note VALUES (NULL)", at(clock))
+        return self
+
+    def restore(self, *aliases):
+        for each in map(self.databases.get, aliases):
+            file = stock_database(self.directory / f"file-{each.archive.group}", NOTE)
+            each.applier.find_file = lambda digest, file=file: file
+            each.apply(Restore(bytes(32))), each.flush(), each.base()
+        return self
+
+
+@pytest.fixture
+def site(tmp_path, settings, monkeypatch):
+    """A function that archives a site. With `is_here`, this machine belongs to that site."""
+    settings.TIME_ZONE = "UTC"
+    settings.RAFTDJANGO = {
+        "ARCHIVE": tmp_path / "archive",
+        "DATA_DIR": tmp_path / "raft",
+        "NODES": {"n1": "http://127.0.0.1:1", "n2": "http://127.0.0.1:2"},
+        "NODE_ID": "n1",
+    }
+    monkeypatch.setattr(backups, "backup_order", lambda: ALIASES)
+
+    def live_in(directory):
+        monkeypatch.setattr(local_cluster, "database_path", directory.joinpath)
+
+    live_in(tmp_path / "empty")
+    with ExitStack() as stack:
+
+        def site(name, clock, *, is_here=False, **options):
+            made = Site(tmp_path, name, clock, **options)
+            for each in made.databases.values():
+                stack.enter_context(closing(each))
+            if is_here:
+                live_in(made.directory)
+            return made
+
+        yield site
+
+
+def restored(timeline="", as_of="latest", scope=Scope.RESTORE_SITE):
+    """Return the timelines that `restore --all --as-of latest` takes."""
+    reader = SourceReader(Source(as_of=as_of, timeline=timeline), scope, ALIASES)
+    results = {alias: {} for alias in ALIASES}
+    for alias in ALIASES:
+        with reader.open(alias, SourcePrinter(Dialog(), results)):
+            pass
+    return {alias: result["as_of"]["timeline"] for alias, result in results.items()}

@@ -1,0 +1,29 @@
+"""Helpers that parse and inspect the product's source code."""
+
+from __future__ import annotations
+
+import ast
+import re
+from functools import cache
+
+from tests import ROOT
+
+PRODUCT = ROOT / "raftdjango"
+
+
+def last_part(name: str) -> str:
+    return re.split("[.:#]", name)[-1]
+
+
+@cache
+def sources() -> dict[str, ast.Module]:
+    paths = [p for p in PRODUCT.rglob("*.py") if not p.stem.endswith("_pb2")]
+    return {str(path.relative_to(PRODUCT)): ast.parse(path.read_text()) for path in paths}
+
+
+def is_self(node: ast.expr) -> bool:
+    return getattr(getattr(node, "func", node), "id", "") in {"self", "cls", "super"}
+
+
+def module_of(file: str) -> str:
+    return "raftdjango." + file.removesuffix(".py").replace("/", ".").removesuffix(".__init__")

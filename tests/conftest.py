@@ -1,7 +1,7 @@
 """Hooks for the whole suite.
 
 If `RAFTDJANGO_SKIP_NOTHING` is set, a test that would be skipped fails. Hypothesis has no deadline,
-so that no test fails for taking long. A failure shows the end of its cluster's logs.
+so that no test fails for being slow. A failure shows the end of its cluster's logs.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ pytest.register_assert_rewrite(
 hypothesis.settings.register_profile(
     "raftdjango",
     deadline=None,
-    derandomize=False,  # The run's seed decides, also in CI.
+    derandomize=False,  # The test run's seed determines the examples, even in CI.
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("raftdjango")
@@ -103,10 +103,14 @@ def pytest_runtest_makereport(
         report.longrepr = f"skipped, which this run does not allow: {reason}"
     if report.failed:
         directories = {
-            getattr(each, "directory", None) for each in getattr(item, "funcargs", {}).values()
+            getattr(fixture, "directory", None)
+            for fixture in getattr(item, "funcargs", {}).values()
         }
         for log in sorted(
-            log for each in directories if isinstance(each, Path) for log in each.glob("*/*.log")
+            log
+            for directory in directories
+            if isinstance(directory, Path)
+            for log in directory.glob("*/*.log")
         ):
             report.sections.append((str(log), log.read_text(errors="replace")[-2000:]))
     return report

@@ -97,7 +97,7 @@ class EndpointTests(TestCase):
         keys = ["a_", "a_/b", "a_\U0010ffff\U0010ffff", "A_", "ab", "a", "b"]
         for key in keys:
             self.write(key, b"")
-        assert [each["key"] for each in self.client.get("/watch/a_").json()["pairs"]] == keys[:3]
+        assert [pair["key"] for pair in self.client.get("/watch/a_").json()["pairs"]] == keys[:3]
 
 
 class PageTests(TestCase):

@@ -17,7 +17,9 @@ from tests.demo_site.world import make_event, make_user
 @mock.patch("demo_site.booking.live.HEARTBEAT_INTERVAL_S", 0)
 class LiveTests(TestCase):
     def setUp(self) -> None:
-        self.event, self.other, self.ana = make_event("a"), make_event("b"), make_user()
+        self.event = make_event("a")
+        self.other = make_event("b")
+        self.ana = make_user()
         self.url = reverse("booking:changes", args=[self.event.pk])
 
     def stream(self, after: int, **headers: str) -> Iterator[bytes]:

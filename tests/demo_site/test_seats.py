@@ -93,7 +93,8 @@ class SeatsTests(TestCase):
 
 class PayTests(TestCase):
     def setUp(self) -> None:
-        self.event, self.ana = make_event(seats=4), make_user()
+        self.event = make_event(seats=4)
+        self.ana = make_user()
 
     def age(self, booking: Booking, minutes: int) -> None:
         moment = timezone.now() - timedelta(minutes=minutes)
@@ -122,7 +123,7 @@ class PayTests(TestCase):
 
 
 class RaceTests(TransactionTestCase):
-    """Connections that book at the same moment, each on a snapshot of its own."""
+    """Concurrent bookings, in which each connection reads from its own snapshot."""
 
     def race(self, attempts: int, book: Callable[[int], object]) -> list[str]:
         """Run the attempts in concurrent threads, and return their sorted results."""
@@ -142,13 +143,15 @@ class RaceTests(TransactionTestCase):
             return sorted(threads.map(attempt, range(attempts)))
 
     def test_concurrent_bookings_of_one_seat_have_one_winner(self) -> None:
-        event, user = make_event(seats=4), make_user()
+        event = make_event(seats=4)
+        user = make_user()
         results = self.race(6, lambda number: book_seats(event.pk, user, [3]))
         assert results == ["booked", *["gone"] * 5]
         assert Booking.objects.count() == 1
 
     def test_concurrent_bookings_do_not_exceed_capacity(self) -> None:
-        event, user = make_event(seats=5), make_user()
+        event = make_event(seats=5)
+        user = make_user()
         results = self.race(8, lambda number: book_any_seats(event.pk, user, 1))
         assert results == [*["booked"] * 5, *["gone"] * 3]
         seats = Booking.objects.order_by("seat").values_list("seat", flat=True)

@@ -21,7 +21,9 @@ from raftcore.codec import decode_membership, encode_membership
 from raftcore.proto import raft_pb2 as pb
 from tests.support.core.changing import of
 
-AUTO, ALWAYS, EXPLICIT = JointMode.AUTO, JointMode.ALWAYS, JointMode.EXPLICIT
+AUTO = JointMode.AUTO
+ALWAYS = JointMode.ALWAYS
+EXPLICIT = JointMode.EXPLICIT
 
 
 def make(membership: Membership, *changes, mode: JointMode = AUTO) -> Membership:

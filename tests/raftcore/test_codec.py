@@ -139,7 +139,8 @@ def test_snapshot_with_later_term_than_its_message_is_malformed():
 
 
 def test_a_membership_has_one_encoding():
-    # The entry's bytes are compared between nodes; a set's order differs from run to run.
+    # Nodes compare the entry's bytes, so the encoding must not depend on set iteration order, which
+    # varies between runs.
     assert encode_membership(Membership(frozenset("abc"))) == b"\n\x01a\n\x01b\n\x01c"
 
 

@@ -38,7 +38,7 @@ def core_of(node_id="n1", bootstrap=ALONE, now_ms=0):
 
 @pytest.fixture
 def leader():
-    """A leader that has committed an entry, with nothing left to do."""
+    """An idle leader that has committed an entry."""
     core = core_of()
     core.handle_timer(0)
     for _ in range(3):

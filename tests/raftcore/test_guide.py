@@ -81,7 +81,8 @@ class Servers:
     """Runs the guide's example servers as processes, and queries them with the example client."""
 
     def __init__(self, directory, stack):
-        self.directory, self.stack = directory, stack
+        self.directory = directory
+        self.stack = stack
         self.ports = free_pairs_of_ports(len(SERVERS))
         self.addresses = {
             name: f"127.0.0.1:{port}" for name, port in zip(SERVERS, self.ports, strict=True)
@@ -273,12 +274,14 @@ def test_requirements_in_guide_match_pyproject():
 def described(body: list[ast.stmt]) -> set[str]:
     """Return the names of the methods and attributes in a class body that have a docstring."""
     methods = {
-        each.name for each in body if isinstance(each, ast.FunctionDef) and ast.get_docstring(each)
+        statement.name
+        for statement in body
+        if isinstance(statement, ast.FunctionDef) and ast.get_docstring(statement)
     }
     attributes = {
-        each.target.id
-        for each, below in pairwise(body)
-        if isinstance(each, ast.AnnAssign) and isinstance(each.target, ast.Name)
+        statement.target.id
+        for statement, below in pairwise(body)
+        if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name)
         if isinstance(below, ast.Expr) and isinstance(below.value, ast.Constant)
     }
     return methods | attributes

@@ -60,8 +60,8 @@ def test_the_same_seed_gives_the_same_run(seed: int) -> None:
 def test_simulated_cluster_can_be_replayed_from_its_traces() -> None:
     names = frozenset(f"n{number}" for number in range(MACHINES_MAX))
     coverage = [run(seed, recorded=names).coverage for seed in RECORDED_SEEDS]
-    assert all(each["trace run again"] >= 3 for each in coverage)
-    assert [what for what in RECORDED if not any(each[what] for each in coverage)] == []
+    assert all(counts["trace run again"] >= 3 for counts in coverage)
+    assert [what for what in RECORDED if not any(counts[what] for counts in coverage)] == []
 
 
 def test_different_seeds_give_different_runs() -> None:

@@ -125,7 +125,10 @@ def test_status_reports_pending_reads():
 
 def test_status_marks_witnesses():
     node = member(entries=[begins_with(members("abc", witnesses="c"))])
-    seen = {one.id: (one.voter, one.witness) for one in status_of(node).members}
+    seen = {
+        member_status.id: (member_status.voter, member_status.witness)
+        for member_status in status_of(node).members
+    }
     assert seen == {"a": (True, False), "b": (True, False), "c": (True, True)}
 
 
@@ -134,21 +137,28 @@ def test_status_marks_joining_and_leaving_voters_in_joint_configuration():
     status = status_of(node)
     assert status.joint
     assert status.membership_pending
-    seen = {one.id: (one.voter, one.joining, one.leaving) for one in status.members}
-    both, old, new = (True, False, False), (True, False, True), (True, True, False)
+    seen = {
+        member_status.id: (member_status.voter, member_status.joining, member_status.leaving)
+        for member_status in status.members
+    }
+    both = (True, False, False)
+    old = (True, False, True)
+    new = (True, True, False)
     assert seen == {"a": both, "b": old, "c": old, "d": new, "e": (False, False, False)}
 
 
 def test_outside_of_a_joint_configuration_no_member_joins_or_leaves():
     status = status_of(member(voters="abc"))
     assert not status.joint
-    assert not any(one.joining or one.leaving for one in status.members)
+    assert not any(
+        member_status.joining or member_status.leaving for member_status in status.members
+    )
 
 
 def test_status_lists_removed_nodes():
     node = member(entries=[begins_with(members("abc", removed="ed"))])
     assert status_of(node).removed == ("d", "e")
-    assert [one.id for one in status_of(node).members] == ["a", "b", "c"]
+    assert [member_status.id for member_status in status_of(node).members] == ["a", "b", "c"]
     assert status_of(member(voters="abc")).removed == ()
 
 

@@ -36,7 +36,8 @@ seeded = settings(max_examples=EXAMPLES, database=None)
 T = TypeVar("T")
 
 numbers = st.one_of(st.integers(0, 5), st.integers(0, NUMBER_MAX))
-# Printable text is drawn directly: a filter would discard many values that hold several ids.
+# Draw printable text directly, because a filter would discard many of the values that contain
+# several ids.
 _PRINTABLE = st.characters(exclude_categories=("C", "Z"), include_characters=" ")
 ids = st.text(_PRINTABLE, min_size=1, max_size=255)
 

@@ -74,7 +74,7 @@ def test_corrupt_message_decodes_or_raises_malformed(data):
 @seeded
 @given(st.data())
 def test_messages_of_any_fields_are_a_message_or_malformed(data):
-    # Well-formed protobuf with numbers of all sizes, columns of all lengths, ids of all kinds.
+    # Generate well-formed protobuf messages with arbitrary numbers, column lengths and ids.
     bodies = pb.Message.DESCRIPTOR.fields
     field = data.draw(st.sampled_from(list(bodies)))
     parsed = pb.Message()
@@ -91,8 +91,8 @@ def fill(body, part, data, numbers):
         if part.message_type.name != "Membership" or data.draw(st.booleans()):
             inner = getattr(body, part.name)
             inner.SetInParent()
-            for one in part.message_type.fields:
-                fill(inner, one, data, numbers)
+            for inner_field in part.message_type.fields:
+                fill(inner, inner_field, data, numbers)
         return
     values = {
         part.CPPTYPE_UINT64: numbers,
@@ -131,7 +131,7 @@ SMALL = st.integers(0, 6)
 
 @st.composite
 def plausible(draw):
-    """A message with small numbers and known names: one that gets past the first check."""
+    """Draw a message with small numbers and known names, so that it passes the first check."""
     message = draw(messages)
     changed = {}
     for name in message.__slots__:

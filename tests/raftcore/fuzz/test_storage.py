@@ -141,7 +141,7 @@ def test_corrupt_log_opens_at_a_batch_boundary_or_is_rejected(data):
         except LogVersionUnknown:
             pass
         else:
-            # Only whole batches at the end can be gone, as after a torn write.
+            # Only whole batches at the end of the log may be missing, as after a torn write.
             assert found in states
 
 

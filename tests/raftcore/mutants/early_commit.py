@@ -1,10 +1,11 @@
-"""Mistakes in the rule by which a follower commits before its leader."""
+"""Mutants of the rule that lets a follower commit before its leader."""
 
 from __future__ import annotations
 
 from tests.raftcore.mutants.mutant import tested
 
-RULE, READS = "protocol/early_commit.py", "protocol/reads.py"
+RULE = "protocol/early_commit.py"
+READS = "protocol/reads.py"
 HIGHEST = "early_commit.highest_commit_index(node, leader_state)"
 EDITS = (
     (

@@ -1,4 +1,4 @@
-"""Mistakes in changes of the membership."""
+"""Mutants of membership changes."""
 
 from __future__ import annotations
 

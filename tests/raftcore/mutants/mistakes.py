@@ -84,4 +84,4 @@ TESTED_ELSEWHERE = {
     64: "raftdjango/node/test_cluster.py::test_a_proposal_repeated_under_its_id_is_written_once",
     67: "raftdjango/applier/test_statements.py::test_nondeterministic_statements_give_the_same_rows_on_two_nodes",
 }
-"""By number: the test that fails with this mistake."""
+"""Maps a mistake's number to the test that detects it."""

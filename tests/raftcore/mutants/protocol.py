@@ -1,4 +1,4 @@
-"""Mistakes in elections, replication and durability, most of which the simulator notices."""
+"""Mutants of elections, replication and durability, most of which the simulator detects."""
 
 from __future__ import annotations
 

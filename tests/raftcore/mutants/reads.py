@@ -1,4 +1,4 @@
-"""Mistakes in linearizable reads."""
+"""Mutants of linearizable reads."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ _IGNORED = (
     "snapshot_stream",
 )
 _STORAGE = "storage"
-"""The tests of the storage are slow, so they run only for a mutant that changes it."""
+"""The storage tests are slow, so they run only for mutants of the storage code."""
 _PLUGINS_OFF = ("django", "randomly", "xdist", "cacheprovider", "playwright", "base_url")
 _CACHES = shutil.ignore_patterns("__pycache__")
 _SIMULATION = """
@@ -90,7 +90,7 @@ class Verdict:
 
 
 def simulate(mutant: Mutant, seeds: int, *, first_only: bool) -> Verdict:
-    """Run seeds against the mutant."""
+    """Run the simulator on the mutant with up to `seeds` seeds."""
     with _copy(mutant) as copy_root:
         done = subprocess.run(
             [
@@ -110,7 +110,7 @@ def simulate(mutant: Mutant, seeds: int, *, first_only: bool) -> Verdict:
 def failing_tests(
     mutant: Mutant, files: tuple[str, ...] = (), *, first_only: bool
 ) -> tuple[str, ...]:
-    """Return the tests that fail with the mutant, out of `files` or else all of `SUITE`."""
+    """Run `files` (by default, all of `SUITE`) on the mutant, and return the failed tests."""
     with _copy(mutant) as copy_root:
         ignored = _IGNORED
         if not any(file.startswith(f"{_STORAGE}/") for file, _, _ in mutant.edits):

@@ -1,6 +1,6 @@
-"""Mistakes in elections and replication that a test notices and the simulator may not.
+"""Mutants of elections and replication that the tests detect but the simulator may miss.
 
-Most of them cost time or availability rather than data.
+Most of them cause delays or outages rather than data loss.
 """
 
 from __future__ import annotations

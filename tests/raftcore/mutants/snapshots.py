@@ -1,4 +1,4 @@
-"""Mistakes with snapshots and compacted logs."""
+"""Mutants of the handling of snapshots and compacted logs."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def test_mutant_applies_to_current_source_and_compiles(mutant: Mutant) -> None:
     files = edited(mutant)
     assert files
     for file, text in files.items():
-        # Code that does not compile would fail every test, whether or not one notices the mistake.
+        # A mutant that does not compile would fail every test, and so wrongly count as detected.
         compile(text, file, "exec")
 
 

@@ -40,7 +40,7 @@ def commit(node, follower):
 def test_entries_are_sent_immediately_only_to_the_fastest_majority(voters, quick):
     node = batching(voters)
     node.propose(b"x")
-    assert "".join(each for each in voters[1:] if sent(node, each)) == quick
+    assert "".join(voter for voter in voters[1:] if sent(node, voter)) == quick
 
 
 def test_all_followers_get_entries_within_the_batching_interval():

@@ -222,7 +222,7 @@ def test_entries_up_to_the_last_included_index_are_deleted():
     assert node.entries() == []
     assert node.core.last_index == 6
     node.propose(b"x")
-    assert [one.index for one in node.entries()] == [7]
+    assert [entry.index for entry in node.entries()] == [7]
 
 
 def test_trailing_entries_are_kept_for_lagging_followers():

@@ -29,7 +29,7 @@ from tests.support.core.cluster import (
 
 
 def follower(voters="abc", **options):
-    """Node b, with entry 1 of term 1, which is committed."""
+    """Return node b, which has committed entry 1 of term 1."""
     return member("b", voters, entries=log_of(1), applied_index=1, **options)
 
 
@@ -48,7 +48,7 @@ def test_a_follower_commits_what_both_disks_hold(voters):
     node.write_and_pump()
     assert node.core.commit_index == 3
     node.receive(append(stable=4, after=(4, 1)))
-    assert [each.index for each in node.applied] == [2, 3, 4]
+    assert [log_entry.index for log_entry in node.applied] == [2, 3, 4]
 
 
 def test_late_message_does_not_lower_leader_stable_index():
@@ -134,7 +134,8 @@ def test_follower_keeps_commit_index_higher_than_the_leaders():
 
 
 def acknowledge_early(node, *, commits_early=True):
-    term, last_index = node.core.current_term, node.core.last_index
+    term = node.core.current_term
+    last_index = node.core.last_index
     node.receive(AppendEntriesResponse(term, "b", 1, True, last_index, commits_early=commits_early))
 
 
@@ -151,7 +152,11 @@ def hurrying(*, commits_early=True, **options):
 def told(node):
     """Return (entry indexes, commit index, leader's stable index) for each message to b."""
     return [
-        ([each.index for each in message.entries], message.leader_commit, message.leader_stable)
+        (
+            [log_entry.index for log_entry in message.entries],
+            message.leader_commit,
+            message.leader_stable,
+        )
         for message in node.take(AppendEntries, "b")
     ]
 

@@ -15,7 +15,7 @@ from raftcore.messages import (
 from tests.support.core.cluster import ELECTION_MS, HEARTBEAT_MS, Cluster, candidate, leader, member
 
 STEP_MS = 20
-"""Each message takes this long."""
+"""The time that it takes to deliver a message."""
 
 
 class SlowCluster(Cluster):

@@ -39,7 +39,8 @@ def test_learners_do_not_count():
 def test_figure_8_an_entry_of_an_earlier_term_is_not_committed_by_counting():
     # "Raft never commits log entries from previous terms by counting replicas. Only log entries
     # from the leader's current term are committed by counting replicas" (§5.4.2). The leader of
-    # term 4 has an entry of term 2 on a majority; one of term 3 elsewhere could still replace it.
+    # term 4 has replicated an entry of term 2 to a majority, but an entry of term 3 on another node
+    # could still replace it.
     node = leader(voters="abcde", entries=log_of(1, 2), term=3, settled=False)
     assert node.terms() == [1, 2, 4]
     acknowledge(node, "b", 2)
@@ -62,7 +63,8 @@ def test_a_new_leader_appends_an_entry_of_its_own_term():
 
 
 def test_commit_index_is_recomputed_from_all_voters():
-    # Neither the order of acknowledgements nor how far each jumps makes a difference.
+    # The result does not depend on the order of the acknowledgements, or on how many entries each
+    # of them covers.
     node = leader(voters="abcde")
     for index in range(6):
         node.propose(b"%d" % index)
@@ -97,8 +99,9 @@ def test_commit_index_is_piggybacked_on_next_entries():
 
 
 def test_commit_only_append_entries_gets_no_response():
-    # An answer would be one more message per write, without news for the leader.
-    node, follower = leader(settled=False), member("b")
+    # A response would add a message to every write without telling the leader anything new.
+    node = leader(settled=False)
+    follower = member("b")
     follower.receive(node.take_one(AppendEntries, "b"))
     node.receive(follower.take_one(AppendEntriesResponse))
     follower.receive(node.take_one(AppendEntries, "b"))
@@ -108,8 +111,8 @@ def test_commit_only_append_entries_gets_no_response():
 
 @pytest.mark.parametrize("behind", [0, 1, 2])
 def test_heartbeat_commit_index_is_capped_at_match_index(behind):
-    # A follower cannot check a heartbeat against its log: what the leader has committed may be
-    # missing there, or be another entry.
+    # A follower cannot check a heartbeat against its log. At the leader's commit index, the
+    # follower may have a different entry or none at all.
     node = leader(voters="abcde")
     node.propose(b"x")
     node.propose(b"y")
@@ -130,7 +133,7 @@ def test_a_heartbeat_commits_what_the_follower_holds():
 
 @pytest.mark.parametrize("seed", range(10))
 def test_every_new_leader_has_all_committed_entries(seed):
-    # Leader Completeness (Figure 3): crash the leader again and again.
+    # Check Leader Completeness (Figure 3) by crashing the leader repeatedly.
     cluster = Cluster("abcde", seed=seed)
     written = []
     for round_ in range(4):

@@ -46,7 +46,7 @@ def test_follower_does_not_campaign_while_it_hears_from_leader(message):
 
 def test_a_follower_that_hears_nothing_campaigns():
     # "If election timeout elapses without receiving AppendEntries RPC from current leader or
-    # granting vote to candidate: convert to candidate" (Figure 2); here by way of a pre-vote.
+    # granting vote to candidate: convert to candidate" (Figure 2). Here a pre-vote comes first.
     node = member()
     node.tick(node.core.next_timer() - 1)
     assert node.role is Role.FOLLOWER
@@ -63,7 +63,8 @@ def test_granting_a_vote_starts_the_election_timer_again():
 
 
 def test_denying_a_vote_does_not_reset_election_timer():
-    # Nor does a later term alone: a server with a short log must not delay the others' elections.
+    # Seeing a later term does not reset the timer either, because a server with a short log must
+    # not delay the other servers' elections.
     node = member(entries=log_of(1, 1), term=1)
     due_ms = node.core.next_timer()
     node.now_ms = due_ms - 1
@@ -163,8 +164,8 @@ def test_follower_of_a_leader_denies_votes_in_the_same_term():
         (3, 2, True),  # the same log
         (4, 2, True),  # longer
         (2, 2, False),  # shorter
-        (1, 3, True),  # a later term wins, however short
-        (99, 1, False),  # an earlier term loses, however long
+        (1, 3, True),  # a later term wins, even with a shorter log
+        (99, 1, False),  # an earlier term loses, even with a longer log
         (0, 0, False),
     ],
 )

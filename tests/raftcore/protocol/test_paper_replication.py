@@ -147,7 +147,7 @@ def test_append_below_commit_index_is_not_a_conflict():
 @pytest.mark.parametrize("terms", PAPER_FOLLOWERS.values(), ids=PAPER_FOLLOWERS)
 def test_figure_7_every_follower_becomes_equal_to_the_leader(terms):
     # "The leader handles inconsistencies by forcing the followers' logs to duplicate its own"
-    # (§5.3); with hints of terms, in a few messages.
+    # (§5.3). With term hints, this takes only a few messages.
     node = leader("a", "abc", entries=log_of(*PAPER_LEADER), term=7, settled=False)
     follower = member("b", entries=log_of(*terms), term=8)
     rounds = 0
@@ -192,7 +192,7 @@ def test_a_hint_never_points_below_what_is_committed():
 
 
 def test_thousands_of_differing_entries_cost_two_probes():
-    # "Decrementing one at a time" would take 3,000.
+    # Decrementing nextIndex by one entry at a time would take 3,000 probes.
     node = leader("a", entries=log_of(1, *[3] * 3000), settled=False)
     follower = member("b", entries=log_of(1, *[2] * 4000), term=3)
     probes = 0

@@ -55,8 +55,8 @@ def test_a_later_term_in_any_message_is_adopted_as_a_follower(make, message):
 @pytest.mark.parametrize("message", [*with_term(3), TimeoutNow(3, "b")], ids=repr)
 @pytest.mark.parametrize("make", [candidate, leader], ids=lambda make: make.__name__)
 def test_messages_of_an_earlier_term_change_nothing(make, message):
-    # "If a server receives a request with a stale term number, it rejects the request" (§5.1);
-    # answers to what was asked in an earlier term are dropped.
+    # "If a server receives a request with a stale term number, it rejects the request" (§5.1).
+    # Responses to requests from an earlier term are dropped.
     node = make(term=4)
     before = (node.role, node.core.current_term, node.core.commit_index, node.core.leader)
     persists = len(node.persists)

@@ -30,7 +30,8 @@ from tests.support.core.cluster import (
 
 def answer(node: Member, **priorities: int) -> None:
     """Deliver a response to the latest heartbeat from each follower, with its priority."""
-    term, sequence = node.core.current_term, node.core._node.leader_state.sequence
+    term = node.core.current_term
+    sequence = node.core._node.leader_state.sequence
     for follower, priority in priorities.items():
         node.receive(HeartbeatResponse(term, follower, sequence, priority))
 
@@ -43,7 +44,7 @@ def lead_for(node: Member, duration_ms: int, **priorities: int) -> None:
 
 
 def cluster_of(seed: int = 1, **priorities: int) -> Cluster:
-    """Members that differ in their priorities."""
+    """Return a cluster whose members have the given priorities."""
     cluster = ChangingCluster("abc", seed=seed)
     for name, priority in priorities.items():
         cluster.members[name] = member(name, "abc", seed=seed, priority=priority)
@@ -224,7 +225,7 @@ def test_failed_priority_transfer_is_retried_with_backoff():
 
 
 def test_priority_transfer_backoff_persists_across_terms():
-    """The preferred voter may be unreachable for the others: it ends the term and does not win."""
+    """If the other nodes cannot reach the preferred voter, it ends the term but cannot win."""
 
     def offered_after(limit: int) -> int:
         begin_ms = node.now_ms

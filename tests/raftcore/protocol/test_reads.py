@@ -1,4 +1,4 @@
-"""Reads that bypass the log: thesis §6.4, one test per sentence."""
+"""Tests of reads that bypass the log, with one test for each sentence of thesis §6.4."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def answer(node, follower, sequence):
     node.receive(HeartbeatResponse(node.core.current_term, follower, sequence))
 
 
-# ---------------------------------------------------------------- step 1: an entry of its own
+# ---------------------------------------------------------------- step 1: an entry of this term
 
 
 def test_a_leader_without_a_committed_entry_of_its_term_waits_until_it_has_one():

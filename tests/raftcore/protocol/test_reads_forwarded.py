@@ -77,7 +77,7 @@ def test_concurrent_reads_share_one_read_index_request():
 
 
 def test_response_to_another_request_is_dropped():
-    # Its read index may predate this request.
+    # The read index in such a response may predate this request.
     node = following()
     node.read()
     request = node.take_one(ReadIndex)
@@ -206,7 +206,8 @@ def test_denied_request_fails_the_read():
 
 def test_later_term_fails_sent_and_queued_reads():
     node = following(voters="ab")
-    asked, waiting = node.read(), node.read()
+    asked = node.read()
+    waiting = node.read()
     node.receive(HeartbeatResponse(2, "a", 1))  # a later term: the leader is lost
     assert node.reads[asked] == ReadRefused(asked, "leader lost")
     assert node.reads[waiting] == ReadRefused(waiting, "no leader")
@@ -246,12 +247,12 @@ def test_granted_read_times_out_without_further_leader_contact():
     second = node.read()
     assert node.core.next_timer() == 100 + ELECTION_MS, "the deadline of the second request"
     node.tick()
-    assert node.reads == {one: ReadRefused(one, "no answer") for one in (read, second)}
+    assert node.reads == {read_id: ReadRefused(read_id, "no answer") for read_id in (read, second)}
     assert node.core.next_timer() is None
 
 
 def test_read_with_committed_index_does_not_time_out():
-    # The state machine is slow; no other node is needed.
+    # The read waits only for the slow state machine, and does not depend on another node.
     node = following()
     node.slow_state = True
     node.receive(AppendEntries(1, "a", 1, 1, (entry(2, 1),), 2, 1))

@@ -35,7 +35,7 @@ LEASE_MS = int((ELECTION_MS - 1) / 1.25) - 1
 
 
 def leader_with_lease(**options):
-    """A leader whose heartbeat of time 0 was answered by a majority."""
+    """Return a leader whose heartbeat, sent at time 0, has been acknowledged by a majority."""
     node = leader(lease_reads=True, clock_drift=DRIFT, **options)
     answer_heartbeat(node, "b")
     node.take()
@@ -130,7 +130,8 @@ def test_renewed_lease_serves_reads_of_lost_heartbeat_round():
 
 
 def test_a_transfer_ends_the_lease_for_the_rest_of_the_term():
-    # The target's election succeeds although voters hear the leader; its TimeoutNow may be late.
+    # The target can win its election even while the voters hear from the leader, and the TimeoutNow
+    # message may arrive late.
     node = leader_with_lease()
     node.core.transfer_leadership("b", node.now_ms)
     node.pump()
@@ -256,7 +257,7 @@ def test_late_answers_of_an_earlier_term_give_no_lease():
 
 
 def test_without_leases_a_later_term_frees_a_voter():
-    # No lease depends on the promise then, so an election need not wait for it.
+    # Without lease reads, nothing depends on the promise, so it need not delay an election.
     node = member("b", entries=log_of(1))
     node.receive(Heartbeat(1, "a", 0, 1))
     node.receive(RequestVoteResponse(5, "c", granted=False))

@@ -1,4 +1,4 @@
-"""Changes of the membership, and servers that are new (paper §6; thesis chapter 4)."""
+"""Tests of membership changes and of adding servers (paper §6; thesis chapter 4)."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_a_restart_finds_the_configuration_in_the_log():
 
 
 def test_a_voter_made_by_uncommitted_entries_campaigns():
-    # Its log may be the only one that is up to date enough to win.
+    # The new voter may be the only node whose log is up to date enough to win.
     node = member("d", "")
     data = encode_membership(of("abcd"))
     node.receive(AppendEntries(1, "a", 0, 0, (entry(1, 1, data, EntryKind.MEMBERSHIP),), 0, 1))
@@ -319,7 +319,7 @@ def test_changes_under_lost_messages_keep_one_history(seed):
             cluster.run_for(ELECTION_MS)
     applied = [[(e.index, e.term) for e in node.applied] for node in cluster.members.values()]
     longest = max(applied, key=len)
-    assert all(one == longest[: len(one)] for one in applied)
+    assert all(history == longest[: len(history)] for history in applied)
     assert cluster.leader.core.membership.voters == {*"de"}
 
 

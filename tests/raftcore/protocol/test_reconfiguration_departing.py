@@ -14,8 +14,8 @@ from tests.support.core.changing import ChangingCluster
 def test_a_server_that_is_not_part_of_its_own_latest_configuration_still_starts_elections(
     change, restarted
 ):
-    # "It might still be needed until the C_new entry is committed": the other one's log is shorter,
-    # and by that log's configuration it needs the vote of the one that is leaving.
+    # "It might still be needed until the C_new entry is committed". The remaining node has a
+    # shorter log, whose configuration still requires the departing node's vote.
     cluster = ChangingCluster("ab")
     leaving = cluster.elect()
     other = next(node for node in cluster.members.values() if node is not leaving)

@@ -1,4 +1,4 @@
-"""Joint configurations (paper §6; thesis §4.3): from their append until they are left."""
+"""Tests of entering, using and leaving joint configurations (paper §6; thesis §4.3)."""
 
 from __future__ import annotations
 
@@ -140,8 +140,8 @@ def test_a_joint_configuration_may_wait_to_be_left_on_request():
 
 
 def test_the_next_leader_leaves_the_joint_configuration():
-    # "If the leader crashes" after C_old,new (§6), its successor finds it in its log; and it too
-    # commits an entry of its own term first.
+    # "If the leader crashes" after C_old,new (§6), the next leader finds that configuration in its
+    # log. Like any leader, it must first commit an entry from its own term.
     data = encode_membership(of("abd", outgoing="abc", auto_leave=True))
     entries = [entry(1, 1, data, EntryKind.MEMBERSHIP)]
     node = candidate("a", "abcd", entries=entries, applied_index=1)

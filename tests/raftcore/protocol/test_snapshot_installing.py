@@ -1,4 +1,4 @@
-"""A follower that is brought up to date by a snapshot (paper §7, Figure 13)."""
+"""Tests of a follower that catches up by installing a snapshot (paper §7, Figure 13)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_entries_after_snapshot_are_retained():
     assert not node.snapshot_arrives(snapshot(5, 2), STATE)
     assert node.installs == []
     assert (node.core.last_index, node.core.commit_index) == (7, 5)
-    assert [one.index for one in node.applied] == [2, 3, 4, 5], "applied as any"
+    assert [log_entry.index for log_entry in node.applied] == [2, 3, 4, 5], "applied as any"
     (answer,) = node.take(AppendEntriesResponse)
     assert (answer.success, answer.match_index) == (True, 5)
 
@@ -81,11 +81,11 @@ def test_entries_are_appended_after_installed_snapshot():
     node.snapshot_arrives(snapshot(5, 2), STATE)
     node.receive(AppendEntries(2, "b", 5, 2, (entry(6, 2),), 6, 8))
     assert node.entries() == [entry(6, 2)]
-    assert [one.index for one in node.applied] == [1, 2, 3, 4, 5, 6]
+    assert [log_entry.index for log_entry in node.applied] == [1, 2, 3, 4, 5, 6]
 
 
 def test_install_reports_first_skipped_index():
-    """A client that waits for a skipped entry must learn that it never comes."""
+    """A client that waits for a skipped entry must learn that this node will never apply it."""
     node = follower(1, 1, 1, applied_index=2)
     node.snapshot_arrives(snapshot(5, 2), STATE)
     (install,) = node.installs
@@ -99,7 +99,10 @@ def test_newer_snapshot_is_accepted_during_install():
     assert node.snapshot_arrives(snapshot(5, 2))
     assert node.snapshot_arrives(snapshot(9, 2))
     assert not node.snapshot_arrives(snapshot(7, 2))
-    assert [(one.meta.index, one.skipped_from) for one in node.installs] == [(5, 2), (9, 6)]
+    assert [(install.meta.index, install.skipped_from) for install in node.installs] == [
+        (5, 2),
+        (9, 6),
+    ]
     node.apply()
     assert (node.core.applied_index, node.core.status(0).installing_index) == (9, 0)
 
@@ -109,7 +112,7 @@ def test_only_newer_of_two_simultaneous_snapshots_is_installed():
     for index in (5, 9):
         assert node.core.snapshot_arrived(snapshot(index, 2), 0)
     node.pump()
-    assert [(one.meta.index, one.skipped_from) for one in node.installs] == [(9, 2)]
+    assert [(install.meta.index, install.skipped_from) for install in node.installs] == [(9, 2)]
 
 
 def test_install_cancels_pending_compaction():
@@ -195,7 +198,7 @@ def test_later_entries_are_not_applied_before_snapshot_is_durable():
     node.receive(AppendEntries(2, "b", 5, 2, (entry(6, 2),), 6, 8))
     assert node.applied == []
     node.write_and_pump()
-    assert [one.index for one in node.applied] == [1, 2, 3, 4, 5, 6]
+    assert [log_entry.index for log_entry in node.applied] == [1, 2, 3, 4, 5, 6]
 
 
 # ---------------------------------------------------------------- terms and votes
@@ -210,7 +213,9 @@ def test_snapshot_from_stale_leader_is_answered_with_current_term():
 
 
 def test_snapshot_from_stale_leader_is_still_installed():
-    """Its entries are committed, whichever node leads now; it may have taken hours to arrive."""
+    """A snapshot's entries are committed regardless of which node leads now, and the transfer may
+    have taken hours.
+    """
     node = follower(1, term=4)
     assert node.snapshot_arrives(snapshot(5, 2), STATE)
     assert (node.core.last_index, node.core.current_term) == (5, 4)
@@ -281,7 +286,7 @@ def test_snapshot_does_not_count_as_leader_contact():
     assert node.take_one(PreVoteResponse).granted
 
 
-# ---------------------------------------------------------------- while it is installed
+# ---------------------------------------------------------------- during installation
 
 
 @pytest.mark.parametrize("slow", ["slow_disk", "slow_state"])

@@ -1,4 +1,4 @@
-"""A leader sending snapshots (paper §7)."""
+"""Tests of how a leader sends snapshots (paper §7)."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from tests.support.core.snapshots import SnapshotCluster
 def states_match(cluster):
     """Return whether all state machines have applied the same entries, without gaps."""
     first, *others = cluster.states()
-    assert [one.index for one in first] == list(range(1, len(first) + 1))
+    assert [entry.index for entry in first] == list(range(1, len(first) + 1))
     return all(list(other) == list(first) for other in others)
 
 
@@ -58,7 +58,8 @@ def test_follower_behind_compacted_log_catches_up_by_snapshot():
 
 def test_normal_operation_goes_on_while_a_snapshot_is_on_its_way():
     cluster = behind()
-    cluster.cut, cluster.stuck = set(), {"c"}
+    cluster.cut = set()
+    cluster.stuck = {"c"}
     cluster.elect()
     term = cluster.leader.core.current_term
     cluster.write(60)
@@ -73,7 +74,8 @@ def test_normal_operation_goes_on_while_a_snapshot_is_on_its_way():
 
 def test_a_snapshot_that_fails_is_sent_again():
     cluster = behind()
-    cluster.cut, cluster.stuck = set(), {"c"}
+    cluster.cut = set()
+    cluster.stuck = {"c"}
     cluster.elect()
     cluster.cut = {"c"}
     cluster.stuck = set()
@@ -87,7 +89,8 @@ def test_a_snapshot_that_fails_is_sent_again():
 
 def test_leader_change_during_snapshot_transfer_installs_one_snapshot():
     cluster = behind()
-    cluster.cut, cluster.stuck = set(), {"c"}
+    cluster.cut = set()
+    cluster.stuck = {"c"}
     first = cluster.elect()
     cluster.run(lambda: bool(first.to_send))
     second = next(name for name in "ab" if name != first.name)
@@ -171,7 +174,8 @@ def test_cluster_with_snapshots_converges_despite_message_loss(seed):
                 rng.choice(cluster.leaders).propose(b"x" * 100)
             cluster.run_for(100)
         cluster.restart(cluster[rng.choice("abc")])
-    cluster.cut, cluster.lose = set(), lambda _sender, _send: False
+    cluster.cut = set()
+    cluster.lose = lambda _sender, _send: False
     cluster.elect()
     cluster.write(1)
     cluster.run_for(3 * ELECTION_MS)
@@ -180,7 +184,8 @@ def test_cluster_with_snapshots_converges_despite_message_loss(seed):
 
 
 def test_trace_with_snapshots_can_be_replayed():
-    cluster, tapes = SnapshotCluster(), {}
+    cluster = SnapshotCluster()
+    tapes = {}
     for name in "abc":
         tapes[name] = Tape(name)
         cluster.members[name] = member(name, trace=tapes[name].trace, **cluster.config)

@@ -1,4 +1,4 @@
-"""The membership that a snapshot brings (paper §7; thesis §4.1)."""
+"""Tests of the membership that is stored in a snapshot (paper §7; thesis §4.1)."""
 
 from __future__ import annotations
 

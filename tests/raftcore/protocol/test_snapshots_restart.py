@@ -15,7 +15,7 @@ from tests.support.core.snapshots import ON, compacted, elected, lags, meta
 
 
 def restarted(entries, snapshot, applied_index=None, term=3, **options):
-    """A node that starts from a log that was compacted to these entries."""
+    """Return a node that starts from a compacted log in which only `entries` remain."""
     disk = MemoryLog()
     disk.reset(snapshot)
     disk.append(HardState(term), entries)
@@ -46,7 +46,7 @@ def test_conflict_with_snapshot_term_stops_node():
 def test_compacted_entries_are_not_a_conflict():
     node = restarted([], meta(5, 2))
     node.receive(AppendEntries(3, "b", 2, 1, tuple(log_of(1, 1, 1, 2, 2, 3)[2:]), 6, 1))
-    assert [one.index for one in node.entries()] == [6]
+    assert [log_entry.index for log_entry in node.entries()] == [6]
     assert node.core.commit_index == 6
 
 
@@ -89,7 +89,7 @@ def test_time_goes_on_from_the_snapshot():
     node.tick()
     assert node.core.cluster_time_ms(node.now_ms) == 5000
     node.propose(b"x")
-    assert min(one.time_ms for one in node.entries()) >= 5000
+    assert min(log_entry.time_ms for log_entry in node.entries()) >= 5000
 
 
 def test_votes_are_compared_against_snapshot_when_log_is_empty():
@@ -108,7 +108,7 @@ def test_retained_entries_are_reapplied_if_state_machine_is_behind():
     disk.compact(meta(4), 1)
     node = start("a", disk, "abc", 1, **ON)
     node.pump()
-    assert [one.index for one in node.applied] == [2, 3, 4]
+    assert [log_entry.index for log_entry in node.applied] == [2, 3, 4]
 
 
 def test_node_refuses_to_start_if_state_machine_is_behind_compacted_log():
@@ -176,7 +176,10 @@ def test_a_log_that_holds_everything_sends_a_new_member_everything():
     node = elected(start("a", disk, "abc", 3, **ON), "bc")
     lags(node, "b", 0, 0)
     message = node.take(AppendEntries, "b")[-1]
-    assert (message.prev_log_index, [one.index for one in message.entries]) == (0, [1, 2, 3])
+    assert (message.prev_log_index, [log_entry.index for log_entry in message.entries]) == (
+        0,
+        [1, 2, 3],
+    )
     assert node.to_send == []
 
 
@@ -192,7 +195,7 @@ def test_first_retained_entry_supplies_previous_term_after_restart():
     assert node.core._node.log.term(3) == 1
 
 
-# ---------------------------------------------------------------- log and snapshot at a start
+# ---------------------------------------------------------------- log and snapshot at startup
 
 
 def log_with(*terms, term=2):

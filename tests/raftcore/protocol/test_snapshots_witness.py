@@ -126,7 +126,7 @@ def test_witness_installs_snapshot_when_snapshots_are_disabled():
 
 
 def test_a_witness_compacts_its_log_by_itself():
-    """It has no state that a driver would have to keep."""
+    """A witness has no state that the driver would need to save in a snapshot."""
     node = member("w", "abw", witnesses="w", **ON | {"snapshot_log_bytes": 640})
     entries = tuple(entry(i, 1, b"x" * 1000) for i in range(1, 12))
     node.receive(AppendEntries(1, "a", 0, 0, entries, 11, 1))

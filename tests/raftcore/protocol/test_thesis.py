@@ -1,4 +1,7 @@
-"""What the thesis adds: stickiness §4.2.3, check quorum §6.2, pre-vote §9.6; and cluster time."""
+"""Tests of cluster time, and of the extensions in the thesis.
+
+The extensions are leader stickiness (§4.2.3), check quorum (§6.2) and pre-vote (§9.6).
+"""
 
 from __future__ import annotations
 
@@ -129,8 +132,8 @@ def test_partitioned_node_rejoins_without_disrupting_leader():
 
 
 def test_a_node_with_a_later_term_is_taken_back():
-    # The other nodes deny it their votes while they hear from the leader, and it cannot follow a
-    # leader of an earlier term. The leader must learn of the later term and step down.
+    # The other nodes deny this node their votes while they hear from the leader, and it cannot
+    # follow a leader of an earlier term. The leader must learn of the later term and step down.
     cluster = Cluster("abc")
     cluster.elect()
     away = cluster["c"]
@@ -264,7 +267,8 @@ def test_follower_cluster_time_never_decreases():
 
 
 def test_a_node_that_was_down_learns_the_time_from_a_heartbeat():
-    # Even if no entry was written meanwhile, its proposals must not be expired on arrival.
+    # The node's proposals must not arrive already expired, even if no entry was written while the
+    # node was down.
     node = leader()
     node.now_ms += 1_000_000
     node.tick(node.now_ms)

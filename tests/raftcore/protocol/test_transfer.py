@@ -161,7 +161,7 @@ def test_non_voter_does_not_campaign():
 
 
 def test_a_learner_that_is_asked_to_vote_does():
-    # Its own configuration may be the one that is out of date.
+    # The learner's own configuration may be out of date.
     node = member("l", "abc", learners="l")
     node.receive(RequestVote(1, "a", 0, 0))
     assert node.take_one(RequestVoteResponse).granted

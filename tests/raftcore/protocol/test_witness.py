@@ -114,7 +114,8 @@ def test_witness_priority_does_not_trigger_transfer():
     node = leader()
     end_ms = node.now_ms + 8 * ELECTION_MS
     while node.now_ms < end_ms:
-        term, sequence = node.core.current_term, node.core._node.leader_state.sequence
+        term = node.core.current_term
+        sequence = node.core._node.leader_state.sequence
         node.receive(HeartbeatResponse(term, "w", sequence, 9))
         node.receive(HeartbeatResponse(term, "b", sequence, 1))
         node.tick()
@@ -140,7 +141,7 @@ def test_witness_setting_cannot_change_across_restart():
 
 
 def test_witness_acknowledgement_does_not_count_for_data_voter():
-    # A witness that the membership does not name as one: the setting was forgotten at the leader.
+    # Node b runs as a witness, but the leader's membership mistakenly lists it as a data voter.
     node = member("a", "abc")
     node.tick()
     node.receive(PreVoteResponse(1, "b", granted=True))

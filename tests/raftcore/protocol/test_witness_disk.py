@@ -12,8 +12,9 @@ from tests.support.core.cluster import acknowledge
 
 
 def test_a_witness_is_told_only_of_what_is_on_the_leaders_own_disk():
-    # To another voter a leader sends in parallel with its own write (thesis §10.2.1). If the
-    # witness held an entry that the leader lost in a crash, no node could win its vote.
+    # A leader sends entries to data voters in parallel with its own write (thesis §10.2.1). But if
+    # the witness held an entry that the leader lost in a crash, no node could win the witness's
+    # vote.
     node = leader("aw")
     node.slow_disk = True
     node.propose(b"x")

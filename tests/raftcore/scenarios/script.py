@@ -1,4 +1,4 @@
-"""Reading, running and writing of scenario files."""
+"""Reads, runs and writes scenario files."""
 
 from __future__ import annotations
 

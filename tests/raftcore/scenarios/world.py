@@ -16,7 +16,7 @@ _DELIVERIES_MAX = 2000
 
 
 class ScenarioError(Exception):
-    """The script asks for something that cannot be done."""
+    """A command in the scenario is invalid or cannot be run."""
 
 
 class Unsafe(Exception):
@@ -123,7 +123,7 @@ class World:
         raise ScenarioError("messages without end")
 
     def run(self, left_ms: int) -> None:
-        """Let time pass equally on all nodes, and deliver every message as it is sent."""
+        """Advance all clocks together, and deliver each message as soon as it is sent."""
         all_nodes = set(self.machines)
         self.collect()
         self.stabilize(all_nodes)
@@ -154,10 +154,10 @@ class World:
                 term = machine.core.current_term
                 if self._leaders.setdefault(term, name) != name:
                     raise Unsafe(f"{self._leaders[term]} and {name} both lead in term {term}")
-            for one in machine.applied[self._checked.get(name, 0) :]:
-                if one.kind is EntryKind.WITNESSED:
+            for entry in machine.applied[self._checked.get(name, 0) :]:
+                if entry.kind is EntryKind.WITNESSED:
                     continue
-                other = self._applied.setdefault(one.index, one)
-                if (other.term, other.kind, other.data) != (one.term, one.kind, one.data):
-                    raise Unsafe(f"{name} applies {words.entry(one)}, not {words.entry(other)}")
+                other = self._applied.setdefault(entry.index, entry)
+                if (other.term, other.kind, other.data) != (entry.term, entry.kind, entry.data):
+                    raise Unsafe(f"{name} applies {words.entry(entry)}, not {words.entry(other)}")
             self._checked[name] = len(machine.applied)

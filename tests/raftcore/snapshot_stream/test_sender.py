@@ -62,8 +62,10 @@ def test_transfer_takes_one_query_and_one_chunk_per_block() -> None:
 
 
 def test_sender_respects_rate_limit() -> None:
-    sending, receiving = Sending(bytes_per_s=300, now_ms=7), Receiving()
-    now_ms, sent = 7, []
+    sending = Sending(bytes_per_s=300, now_ms=7)
+    receiving = Receiving()
+    now_ms = 7
+    sent = []
     while (timer := sending.sender.next_timer()) is not None:
         assert sending.next(timer - 1) is None
         now_ms = max(now_ms, timer)
@@ -122,7 +124,8 @@ def test_sender_gives_up_after_attempts_without_progress(
 
 
 def test_only_consecutive_losses_count_towards_attempt_limit(sender: SnapshotSender) -> None:
-    now_ms, offset = 0, 0
+    now_ms = 0
+    offset = 0
     for _ in range(4):
         for _ in range(4):
             now_ms = sender.next_timer() or 0

@@ -19,7 +19,9 @@ ONE_AFTER_THE_OTHER = (
     (NEW, message(NEW, index=40, term=6)),
     (OTHER, message(OTHER, index=40, term=6, session=2)),
 )
-"""A snapshot, a newer one, the same from a later leader, and other bytes in a new session."""
+"""Successive transfers: an old snapshot, a newer snapshot, the newer snapshot from a later leader,
+and different content in a new session.
+"""
 
 
 class Transfer(RuleBasedStateMachine):
@@ -77,14 +79,15 @@ class Transfer(RuleBasedStateMachine):
 
     @invariant()
     def what_arrives_is_what_was_sent(self) -> None:
-        for one in self.receiving.arrived:
-            content = self.receiving.content(one)
-            assert (content, one.meta) in {(what, of.meta) for what, of in ONE_AFTER_THE_OTHER}
+        for arrival in self.receiving.arrived:
+            content = self.receiving.content(arrival)
+            assert (content, arrival.meta) in {(what, of.meta) for what, of in ONE_AFTER_THE_OTHER}
         self.receiving.arrived.clear()
 
     def teardown(self) -> None:
         # Finish the transfer without faults or competing senders.
-        sending, receiving = self.sending, self.receiving
+        sending = self.sending
+        receiving = self.receiving
         if sending.sender.ok is None:
             self.now_ms += 20_000
             for _ in range(100):

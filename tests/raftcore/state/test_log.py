@@ -50,7 +50,7 @@ class Model:
         keep = max(self.log.commit_index, keep % (len(self.entries) + 1))
         base = self.entries[keep - 1].term if keep else 1
         last = self.entries[-1].term if self.entries else 0
-        # A new leader's entries are of a term that no follower has seen.
+        # A new leader's entries have a term that no follower has seen.
         new = [entry(keep + 1, last + 1)] + [
             entry(keep + 1 + i, last + 1 + t, b"y" * t) for i, t in enumerate(sorted(terms), 1)
         ]
@@ -77,7 +77,8 @@ class Model:
         self.log.trim(min(self.log.commit_index, self.log.stable_index))
 
     def check(self) -> None:
-        log, entries = self.log, self.entries
+        log = self.log
+        entries = self.entries
         assert log.last_index == len(entries)
         assert log.last_term == (entries[-1].term if entries else 0)
         assert [log.term(i) for i in range(len(entries) + 1)] == [0, *(e.term for e in entries)]
@@ -154,7 +155,7 @@ def test_without_a_membership_in_the_log_the_bootstrap_is_in_force():
 
 
 def test_the_last_membership_in_the_log_is_in_force_from_its_append():
-    # "A server always uses the latest configuration in its log" (paper §6), at a start as well.
+    # "A server always uses the latest configuration in its log" (paper §6), even at startup.
     _, log = raft_log(
         [membership_entry(1, 1, "abcd"), entry(2, 1), membership_entry(3, 1, "abcde")]
     )

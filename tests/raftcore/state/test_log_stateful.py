@@ -166,7 +166,8 @@ class LogMachine(RuleBasedStateMachine):
 
     def meta(self, index: int) -> SnapshotMeta:
         """Return the expected metadata of a snapshot at `index`."""
-        term, time_ms = self.entries[index - 1].term, self.entries[index - 1].time_ms
+        term = self.entries[index - 1].term
+        time_ms = self.entries[index - 1].time_ms
         at, data = self.membership(index)
         return SnapshotMeta(index, term, time_ms, decode_membership(data), at)
 
@@ -196,7 +197,8 @@ class LogMachine(RuleBasedStateMachine):
 
     @invariant()
     def the_log_is_the_list(self) -> None:
-        log, entries = self.log, self.entries
+        log = self.log
+        entries = self.entries
         assert log.last_index == len(entries)
         assert log.last_term == self.last_term
         assert (log.commit_index, log.stable_index) == (self.commit, self.stable)
@@ -208,7 +210,7 @@ class LogMachine(RuleBasedStateMachine):
         assert log.last_time_ms() == (entries[-1].time_ms if entries else 0)
         found = (log.membership_index, encode_membership(log.membership))
         assert found == self.membership(len(entries))
-        # Entries from before the start do not count as uncommitted: no client waits for them.
+        # Entries loaded at startup do not count as uncommitted, because no client waits for them.
         waiting = entries[max(self.commit, self.from_disk) :]
         assert log.uncommitted_bytes == sum(map(entry_size, waiting))
 

@@ -62,10 +62,11 @@ class MembershipMachine(RuleBasedStateMachine):
         caught_up=st.one_of(st.just(frozenset(NAMES)), st.frozensets(names)),
     )
     def change(self, wanted: list[Change], mode: JointMode, caught_up: frozenset[str]) -> None:
-        kinds, witnesses = dict(self.kinds), set(self.witnesses)
+        kinds = dict(self.kinds)
+        witnesses = set(self.witnesses)
         allowed = bool(wanted) and len({c.id for c in wanted}) == len(wanted)
-        for one in wanted:
-            allowed = allowed and self.apply(one, kinds, witnesses, caught_up)
+        for change in wanted:
+            allowed = allowed and self.apply(change, kinds, witnesses, caught_up)
         voters = {name for name, kind in kinds.items() if kind == "voter"}
         majority = len(voters) // 2 + 1
         allowed = allowed and bool(voters) and len(voters & witnesses) < majority
@@ -80,7 +81,8 @@ class MembershipMachine(RuleBasedStateMachine):
         assert after.joint is (mode is not JointMode.AUTO or len(altered) > 1)
         assert after.auto_leave is (after.joint and mode is not JointMode.EXPLICIT)
         self.before, self.membership = self.membership, after
-        self.kinds, self.witnesses = kinds, witnesses
+        self.kinds = kinds
+        self.witnesses = witnesses
 
     @staticmethod
     def apply(

@@ -273,7 +273,7 @@ def test_replaced_entries_do_not_count_as_uncommitted_bytes():
 
 
 def test_old_entries_are_read_from_disk_a_few_at_a_time():
-    # A follower that is far behind must not keep the leader's loop reading.
+    # A lagging follower must not keep the leader's event loop busy with disk reads.
     entries = [entry(i, 1, KIB) for i in range(1, 101)]
     node = leader(entries=entries, settled=False, append_bytes_max=2048)
     refuse(node, progress_of(node).session, 100, 0, 0)

@@ -105,7 +105,7 @@ def test_acknowledgement_is_sent_only_once_entries_are_durable():
 
 
 def test_acknowledgement_of_duplicate_entries_waits_for_disk():
-    # The second message has no new entries, but its entries are not durable yet either.
+    # The second message only repeats entries, but those entries are not durable yet.
     node = member(term=1, slow_disk=True)
     node.receive(append(1, 0, 0, 1, 1))
     node.held.clear()
@@ -249,8 +249,9 @@ def test_late_write_confirmation_does_not_cover_replaced_entries():
 
 
 def test_late_write_confirmation_does_not_cover_entry_replaced_and_restored():
-    # A, B, A: written, replaced, written again. When the first write is confirmed, the log holds
-    # an equal entry, but on disk the second write is still to come and will remove it.
+    # An ABA problem: an entry is written, replaced and written again. When the first write is
+    # confirmed, the log holds an equal entry, but the pending second write will remove that entry
+    # from the disk.
     node = member(slow_disk=True)
     first = append(1, 0, 0, 1, 1)
     node.receive(first)
@@ -323,7 +324,7 @@ def test_a_node_that_lost_what_it_acknowledged_stops():
 
 
 def test_a_leader_whose_disk_hangs_steps_down():
-    # Its heartbeats would keep it in office while it can write nothing.
+    # Otherwise the node's heartbeats would keep it the leader even though it cannot write.
     node = leader(write_stall_ms=3000)
     node.slow_disk = True
     node.propose(b"x")

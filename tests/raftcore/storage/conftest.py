@@ -21,7 +21,7 @@ def log(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[LogStore]:
 
 
 class Reopening:
-    """Closes and opens its log after every sync, so that reads see what was really stored."""
+    """A log that is reopened after every sync, so that reads see what was really stored."""
 
     def __init__(self, directory: Path, log: LogStore) -> None:
         self._directory = directory

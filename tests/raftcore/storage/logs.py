@@ -48,7 +48,7 @@ def open_log(
 
 
 def files(directory: Path) -> dict[str, bytes]:
-    """Every file of a log and its content."""
+    """Return the content of each of the log's files."""
     return {path.name: path.read_bytes() for path in sorted(directory.glob("*.*"))}
 
 

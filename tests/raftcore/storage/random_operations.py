@@ -14,7 +14,7 @@ def covered(log: LogStore) -> int:
 
 
 def drawn_append(rng: random.Random, log: LogStore, term: int) -> list[Entry]:
-    """Entries that continue a log, or replace the end of it."""
+    """Draw entries that extend the log or replace a suffix of it."""
     first = rng.randint(max(covered(log) + 1, log.last_index - 4), log.last_index + 1)
     if rng.random() < 0.7:
         first = log.last_index + 1

@@ -30,7 +30,7 @@ def segments(directory: Path) -> list[int]:
 
 @pytest.fixture
 def log(tmp_path: Path):
-    """Entries 1 to 20, two to a segment."""
+    """A log with entries 1 to 20, and two entries in each segment."""
     log = open_log(tmp_path)
     log.append(HardState(1, "n1"), [])
     for index in range(1, 21):
@@ -171,7 +171,7 @@ class TestLeftovers:
         log.close()
         for name, whole in old.items():
             if name < f"{6:016d}":
-                # Their content is irrelevant, so truncate it.
+                # The content of a leftover file is irrelevant, so truncate it.
                 (tmp_path / name).write_bytes(whole[:700])
         with closing(open_log(tmp_path)) as again:
             assert again.first_index == 11
@@ -336,7 +336,8 @@ def test_a_compaction_does_not_block_the_log(tmp_path: Path) -> None:
 
     class Slow(QuickDisk):
         def __init__(self) -> None:
-            self.reached, self.go = threading.Event(), threading.Event()
+            self.reached = threading.Event()
+            self.go = threading.Event()
 
         def put(self, path: Path, content: bytes) -> None:
             if path.stem == "base":

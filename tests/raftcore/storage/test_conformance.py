@@ -76,8 +76,8 @@ def test_membership_indexes_follow_truncation(log: LogStore) -> None:
 
 def test_read_respects_size_limit_but_returns_at_least_one_entry(log: LogStore) -> None:
     entries = [entry(index, data=bytes(100)) for index in range(1, 11)]
-    for one in entries:
-        write(log, [one])
+    for log_entry in entries:
+        write(log, [log_entry])
     assert log.entries(3, 10, 0) == tuple(entries[2:3])
     few = log.entries(1, 10, 450)
     assert 1 <= len(few) <= 4

@@ -88,7 +88,7 @@ def test_tables_of_contents_give_the_same_log_as_a_replay(tmp_path: Path, seed: 
         hard_state = HardState(term, "n1") if rng.random() < 0.2 else None
         log.append(hard_state, drawn_append(rng, log, term))
         if rng.random() < 0.1 and (compaction := drawn_compaction(rng, log)):
-            log.sync()  # Only what is durable is covered by a snapshot.
+            log.sync()  # A snapshot may cover only durable entries.
             log.compact(*compaction)
         if rng.random() < 0.03:
             log.reset(snapshot(log.last_index + rng.randint(1, 9), term))

@@ -130,14 +130,14 @@ class TestCorruption:
         log.compact(snapshot(8), 5)
         point, damaged = starting_point(store, log)
         assert point == meta(5, size=15)
-        assert [str(path)] == [one.name for one in damaged]
+        assert [str(path)] == [file.name for file in damaged]
         log.compact(snapshot(8), 6)
         with pytest.raises(SnapshotDamaged, match="000008-"):
             starting_point(store, log)
 
     def test_complete_log_suffices_if_all_snapshots_are_corrupt(self, tmp_path, store) -> None:
-        for one in (meta(5), meta(8, 2)):
-            store.path(one).write_bytes(b"?")
+        for stored in (meta(5), meta(8, 2)):
+            store.path(stored).write_bytes(b"?")
         point, damaged = starting_point(open_store(tmp_path), MemoryLog())
         assert point is None
         assert damaged
@@ -214,7 +214,7 @@ def test_full_disk_is_reported_and_leaves_no_partial_snapshot(
     assert store.latest() == meta(5, size=5)
     if operation != "sync_folder":  # otherwise the complete file exists, but is not durable
         assert files(tmp_path) == before
-    # There is room again.
+    # The disk has free space again.
     put(store, meta(9), b"newer")
     assert read_content(open_store(tmp_path), meta(9)) == b"newer"
 
@@ -238,7 +238,7 @@ def test_an_old_snapshot_that_cannot_be_removed_does_not_prevent_a_new_one(tmp_p
     disk.arm()
     put(store, meta(4), b"state")
     assert len(files(tmp_path)) == 4
-    assert [one.index for one in store.snapshots()] == [4, 3, 2]
+    assert [stored.index for stored in store.snapshots()] == [4, 3, 2]
     put(open_store(tmp_path), meta(5), b"state")
     assert len(files(tmp_path)) == 3
 
@@ -307,16 +307,16 @@ def test_a_power_cut_at_any_moment_leaves_whole_snapshots(tmp_path: Path, *, kil
         disk.operations = 1 << 30
         store = DiskSnapshots(directory, keep=2, disk=disk)
         assert not list(directory.glob("*.unfinished"))
-        found = [one.index for one in store.snapshots()]
+        found = [stored.index for stored in store.snapshots()]
         newest = done[-1] if done else 0
         assert max(found, default=0) in {newest, newest + 1}
         if killed:
             # Opening the store must have made the snapshots that it found durable.
             disk.lose(rng)
             store = DiskSnapshots(directory, keep=2, disk=disk)
-            assert [one.index for one in store.snapshots()] == found
-        for one in store.snapshots():
-            assert read_content(store, one) == b"%d" % one.index * 700 + b"rest"
+            assert [stored.index for stored in store.snapshots()] == found
+        for stored in store.snapshots():
+            assert read_content(store, stored) == b"%d" % stored.index * 700 + b"rest"
         with pytest.raises(SnapshotMissing):
             store.open(meta(77))
         if done == [1, 2, 3, 4]:

@@ -35,7 +35,7 @@ def seal_of(path: Path) -> Seal:
 
 
 def copied(path: Path, offset: int) -> bytes:
-    """Return a copy of the log's real frames, as a program that can read the file could make."""
+    """Return a copy of the log's real frames, which any program with read access could make."""
     return path.read_bytes()[HEADER_BYTES:].rstrip(b"\0")
 
 

@@ -60,7 +60,8 @@ class Story:
         steps: list[Step] = []
         twin = MemoryLog()
         for term in range(1, 13):
-            last, covered = twin.last_index, twin.snapshot.index if twin.snapshot else 0
+            last = twin.last_index
+            covered = twin.snapshot.index if twin.snapshot else 0
             first = max(covered + 1, last - rng.randrange(5)) if rng.random() < 0.3 else last + 1
             entries = [
                 entry(index, term, bytes([term]) * rng.choice((0, 50, 700, 3000)))
@@ -81,7 +82,7 @@ class Story:
         return cls(steps)
 
     def write(self, log: LogStore) -> None:
-        """Take the steps that are not yet acknowledged."""
+        """Perform the steps that the log has not yet acknowledged."""
         for step in self.steps[self.acknowledged :]:
             step(log)
             self.acknowledged += 1

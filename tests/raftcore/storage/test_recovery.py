@@ -66,7 +66,7 @@ def written(tmp_path: Path) -> Written:
 
 @pytest.fixture(params=[0xAA, 0], ids=["full", "zeros"])
 def wide(tmp_path: Path, request: pytest.FixtureRequest) -> Written:
-    """The last batch covers several sectors."""
+    """A log whose last batch spans several sectors."""
     return Written(tmp_path, [entry(7, data=bytes([request.param]) * 1900)])
 
 

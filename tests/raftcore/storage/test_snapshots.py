@@ -107,11 +107,11 @@ def test_snapshots_with_highest_indexes_are_kept(store: SnapshotStore) -> None:
     # The order is numeric: neither alphabetical by file name, nor by time of writing.
     for index in (9, 10_000_000_000_000_000_000 // 2, 99, 100):
         put(store, meta(index), b"%d" % index)
-    assert [one.index for one in store.snapshots()] == [5 * 10**18, 100, 99]
+    assert [stored.index for stored in store.snapshots()] == [5 * 10**18, 100, 99]
     with pytest.raises(SnapshotMissing):
         store.open(meta(9))
     put(store, meta(50), b"too late")
-    assert [one.index for one in store.snapshots()] == [5 * 10**18, 100, 99]
+    assert [stored.index for stored in store.snapshots()] == [5 * 10**18, 100, 99]
     assert read_content(store, meta(99)) == b"99"
 
 
@@ -134,9 +134,9 @@ def test_snapshot_at_same_index_and_term_replaces_previous(tmp_path: Path) -> No
             assert second.commit() == meta(5, size=10)
             assert reader.read(99) == b"rst"
         assert read_content(store, kept) == b"the second"
-        assert [one.index for one in store.snapshots()] == [5]
+        assert [stored.index for stored in store.snapshots()] == [5]
         other.commit()
-        assert [one.index for one in store.snapshots()] == [6, 5]
+        assert [stored.index for stored in store.snapshots()] == [6, 5]
 
 
 def test_open_snapshot_stays_readable_after_it_is_pruned(store: SnapshotStore) -> None:
@@ -166,8 +166,10 @@ def test_several_threads_write_at_once(tmp_path: Path) -> None:
         for thread in threads:
             thread.join()
         assert not errors
-        assert [one.index for one in store.snapshots()] == [19, 18, 17]
-        assert all(read_content(store, one)[1:] == b"x" * one.index for one in store.snapshots())
+        assert [stored.index for stored in store.snapshots()] == [19, 18, 17]
+        assert all(
+            read_content(store, stored)[1:] == b"x" * stored.index for stored in store.snapshots()
+        )
     assert len(list(tmp_path.iterdir())) == 3
 
 

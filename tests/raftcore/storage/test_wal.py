@@ -99,7 +99,7 @@ def test_preallocated_segment_is_used_when_first_is_full(tmp_path: Path) -> None
     log.close()
     assert (tmp_path / "0000000000000003.wal").exists()
     log = open_log(tmp_path)
-    assert [one.index for one in content(log)] == [1, 2, 3, 4, 5]
+    assert [log_entry.index for log_entry in content(log)] == [1, 2, 3, 4, 5]
     log.close()
 
 
@@ -113,7 +113,8 @@ def test_no_segment_is_started_when_has_room_is_true(tmp_path: Path) -> None:
         write(log, [entry(index, data=data)], HardState(index, "n" * 200))
         files_now = len(list((tmp_path / "log").glob("*.wal")))
         assert files_now == begun or not had_room
-        begun, roomy = files_now, roomy + had_room
+        begun = files_now
+        roomy = roomy + had_room
     assert begun > 5
     assert roomy > 100
     log.close()
@@ -189,7 +190,7 @@ def test_full_disk_is_reported_with_directory_and_remedy(tmp_path: Path) -> None
     assert str(tmp_path) in str(caught.value)
     log.close()
     log = open_log(tmp_path)
-    assert [one.index for one in content(log)] == [1]
+    assert [log_entry.index for log_entry in content(log)] == [1]
     log.close()
 
 
@@ -246,8 +247,8 @@ def test_reading_is_safe_while_another_thread_writes(tmp_path: Path) -> None:
         try:
             while not done.is_set():
                 entries = log.entries(1, 10, 1 << 20)
-                assert [one.index for one in entries] == list(range(1, 11))
-                terms = [one.term for one in entries]
+                assert [log_entry.index for log_entry in entries] == list(range(1, 11))
+                terms = [log_entry.term for log_entry in entries]
                 assert terms == sorted(terms)
                 assert log.term(1) == 1
         except BaseException as error:
@@ -282,8 +283,8 @@ def test_every_format_version_can_be_read_and_appended_to(tmp_path: Path, versio
     with closing(open_log(tmp_path / "old", segment_bytes=1024)) as old:
         assert content(old) == OF_EACH_VERSION
         assert old.hard_state == HardState(3, "n2")
-        for one in more:
-            write(old, [one])
+        for log_entry in more:
+            write(old, [log_entry])
     with closing(open_log(tmp_path / "old", segment_bytes=1024)) as again:
         assert content(again) == OF_EACH_VERSION + more
 

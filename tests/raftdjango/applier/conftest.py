@@ -1,4 +1,4 @@
-"""Replicas that are closed after the test."""
+"""A fixture that creates replicas and closes them after the test."""
 
 from __future__ import annotations
 
@@ -21,5 +21,5 @@ def replica() -> Iterator[Callable[..., Replica]]:
         return made[-1]
 
     yield make
-    for each in made:
-        each.connection.close()
+    for node in made:
+        node.connection.close()

@@ -116,7 +116,10 @@ class Replica:
     def query(
         self, text: str, parameters: Row = (), tables: tuple[str, ...] = (), *, stale: bool = False
     ) -> Query:
-        """Record a query as a serializable transaction would. `stale` adds a row that is gone."""
+        """Record a query as a serializable transaction would.
+
+        With `stale`, the recorded result includes a row that no longer exists.
+        """
         try:
             rows = self.select(text, *parameters)
         except sqlite3.Error:

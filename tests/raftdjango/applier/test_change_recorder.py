@@ -50,7 +50,7 @@ SCHEMA = (
 
 @pytest.fixture
 def node(replica: MakeReplica) -> Replica:
-    """A replica with the items 1 and 2, and subscriptions created after they were inserted."""
+    """A replica with items 1 and 2, which were inserted before the subscriptions were created."""
     made = replica(*SCHEMA, "INSERT INTO item VALUES (1, 'a', 0), (2, 'b', 0)")
     made.do(Subscribe("item", "task"))
     made.do(Subscribe("part", ""))
@@ -58,14 +58,14 @@ def node(replica: MakeReplica) -> Replica:
 
 
 def changes(node: Replica, table: str = "item", first: int | None = None) -> list[tuple[Any, ...]]:
-    """Return the action and key of each change of the last entry, or of all from `first` on."""
+    """Return the action and key of each change in the last entry, or from entry `first` onwards."""
     start = Position(node.state.applied_index if first is None else first)
     found, _ = read_changes(node.connection, table, start, 10**6)
-    return [(each.action.name.lower(), *each.key) for each in found]
+    return [(change.action.name.lower(), *change.key) for change in found]
 
 
 def pass_time(node: Replica, ms: int) -> None:
-    """Apply entries up to the next one that prunes."""
+    """Apply entries until the applier next prunes the recorded changes."""
     node.time_ms += ms
     node.batch(
         [None] * (PRUNE_INTERVAL_ENTRIES - node.state.applied_index % PRUNE_INTERVAL_ENTRIES)
@@ -148,7 +148,7 @@ def test_row_left_by_failed_entry_is_not_attributed_to_next_entry(
 ) -> None:
     node = replica("CREATE TABLE item (id INTEGER PRIMARY KEY, name DEFAULT (x'ff' || ''), n)")
     node.do(Subscribe("item", "task"))
-    # The driver cannot decode what is returned, but SQLite has inserted the row by then.
+    # The driver cannot decode the returned value, but SQLite has already inserted the row.
     result = node.apply(BlindInsert(ITEM, (0, 2), (1, 0), returning=(1,)))
     assert (result.kind, changes(node)) == (ApplyResultKind.OPERATIONAL_ERROR, [("insert", 1)])
     node.apply(node.insert(ITEM, 2, "b", 0))
@@ -185,7 +185,8 @@ REMAKE = (
 
 
 def test_rebuilt_table_records_a_reset_and_stays_subscribed(node: Replica) -> None:
-    before, after = "DELETE FROM item WHERE id = 1", "INSERT INTO item VALUES (3, 'c', 0)"
+    before = "DELETE FROM item WHERE id = 1"
+    after = "INSERT INTO item VALUES (3, 'c', 0)"
     node.apply(*map(sql, (before, *REMAKE, after)), foreign_keys_off=True)
     assert changes(node) == [("delete", 1), ("insert", 3), ("reset",)]
     assert changes(node, "part") == []
@@ -247,10 +248,11 @@ def test_restore_records_a_reset_and_keeps_unsent_changes(
 
 def test_a_large_entry_is_read_in_parts(node: Replica) -> None:
     node.apply(*[node.insert(ITEM, key, str(key), 0) for key in range(3, 253)])
-    position, keys = Position(0), []
+    position = Position(0)
+    keys = []
     for _ in range(8):
         found, position = read_changes(node.connection, "item", position, 33)
-        keys += [each.key[0] for each in found]
+        keys += [change.key[0] for change in found]
     assert (keys, position) == (list(range(3, 253)), Position(node.state.applied_index + 1))
 
 
@@ -299,7 +301,10 @@ def test_a_subscription_ends_unless_it_is_renewed(node: Replica) -> None:
 
 
 def random_operation(rng: random.Random, node: Replica) -> Operation:
-    key, other, name, n = rng.randrange(9), rng.randrange(9), rng.choice("abcdefg"), rng.random()
+    key = rng.randrange(9)
+    other = rng.randrange(9)
+    name = rng.choice("abcdefg")
+    n = rng.random()
     captured = (
         [node.update(ITEM, key, n=n), node.update(ITEM, key, id=other), node.delete(ITEM, key)]
         if node.row(ITEM, key)
@@ -330,7 +335,9 @@ def rows_by_key(node: Replica, table: str) -> dict[tuple[Any, ...], Any]:
 
 @pytest.mark.parametrize("seed", range(2))
 def test_recorded_changes_match_row_differences_on_all_nodes(seed: int, tmp_path: Path) -> None:
-    rng, node, other = random.Random(seed), Replica(), Replica(path=tmp_path / "db")
+    rng = random.Random(seed)
+    node = Replica()
+    other = Replica(path=tmp_path / "db")
     log = [node.command(*map(sql, SCHEMA))]
     log += [node.wrap(Subscribe(table, "task")) for table in ("item", "part")]
     node.batch(log)
@@ -342,7 +349,8 @@ def test_recorded_changes_match_row_differences_on_all_nodes(seed: int, tmp_path
         log.append(node.command(*ddl, *operations))
         node.submit(log[-1])
         for table, old in before.items():
-            new, told = rows_by_key(node, table), changes(node, table)
+            new = rows_by_key(node, table)
+            told = changes(node, table)
             differing = {
                 ("delete" if key not in new else "update" if key in old else "insert", *key)
                 for key in old | new
@@ -352,9 +360,9 @@ def test_recorded_changes_match_row_differences_on_all_nodes(seed: int, tmp_path
             undone = {("update", *key) for key in old if old[key] == new.get(key)}
             assert len(set(told)) == len(told)
             assert differing <= set(told) <= differing | (undone if operations[1:] else set())
-            seen |= {each[0] for each in told}
+            seen |= {change[0] for change in told}
     assert seen == {"insert", "update", "delete"}
-    while log:  # The other node restarts, makes other batches, and visits rows in another order.
+    while log:  # The other node restarts, and uses different batches and a different row order.
         other.connection.close()
         other.connection = open_database(tmp_path / "db")
         other.connection.execute("PRAGMA reverse_unordered_selects = ON")

@@ -1,4 +1,4 @@
-"""Each node finds the rows of a `ChangeWhere` by its condition."""
+"""Each node evaluates the condition of a `ChangeWhere` to find the rows to change."""
 
 from __future__ import annotations
 

@@ -21,7 +21,8 @@ from tests.raftdjango.applier.replica import sql
 
 AUTO = "CREATE TABLE auto (id integer PRIMARY KEY AUTOINCREMENT, v)"
 PLAIN = "CREATE TABLE Plain (id INTEGER PRIMARY KEY, v)"
-A, P = Table("auto", ("id", "v"), (0,)), Table("Plain", ("id", "v"), (0,))
+A = Table("auto", ("id", "v"), (0,))
+P = Table("Plain", ("id", "v"), (0,))
 APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
 
@@ -83,7 +84,7 @@ def test_resetting_the_sequence_resets_the_allocator(replica):
 
 
 def test_rebuilt_table_keeps_its_leases(replica):
-    """Django's schema editor copies into a new table, drops the old one and renames."""
+    """Django's schema editor copies the rows, drops the old table and renames the new table."""
     node = replica(AUTO)
     node.apply(Insert(A, (50, 0)), Insert(A, (3, 0)))
     node.do(KeyLease("auto", 10))
@@ -190,7 +191,7 @@ def test_fenced_write_set_conflicts_without_the_migration_lock(replica, kind):
 
 
 def test_fence_is_checked_before_schema_and_rows(replica):
-    """A retry for a newer schema or newer rows would be pointless without the lock."""
+    """Without the lock, there is no point in retrying against a newer schema or newer rows."""
     node = replica(PLAIN)
     node.apply(Insert(P, (1, "a")))
     lost = node.apply(Insert(P, (1, "a")), fence=b"me", schema_version=0)

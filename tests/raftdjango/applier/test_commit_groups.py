@@ -43,7 +43,8 @@ SCHEMA = (
     f"CREATE TABLE c (id integer PRIMARY KEY, p int NOT NULL REFERENCES p (id) {DEFERRED})",
 )
 ROWS = ("INSERT INTO p VALUES (1, 'a'), (2, 'b'), (3, 'x')", "INSERT INTO c VALUES (1, 1), (2, 2)")
-P, C = Table("p", ("id", "name"), (0,)), Table("c", ("id", "p"), (0,))
+P = Table("p", ("id", "name"), (0,))
+C = Table("c", ("id", "p"), (0,))
 
 keys = st.integers(1, 4)
 names = st.sampled_from("abc")

@@ -146,14 +146,14 @@ def test_a_change_in_the_same_batch_counts(node):
     reads = Reads(now(node), ("p",), ())
     write = node.command(Insert(P, (3, "c")))
     late = node.command(Insert(OTHER, (1, 1)), reads=reads)
-    assert [each.result for each in node.batch([write, late])][1] == conflict("p")
+    assert [outcome.result for outcome in node.batch([write, late])][1] == conflict("p")
 
 
 def test_failed_change_in_the_same_batch_causes_no_conflict(node):
     reads = Reads(now(node), ("p",), ())
     rejected = node.command(Insert(P, (3, "c")), Insert(P, (4, "c")))
     late = node.command(Insert(OTHER, (1, 1)), reads=reads)
-    kinds = [each.result.kind for each in node.batch([rejected, late])]
+    kinds = [outcome.result.kind for outcome in node.batch([rejected, late])]
     assert kinds == [ApplyResultKind.CONSTRAINT_CONFLICT, APPLIED]
 
 
@@ -248,7 +248,8 @@ def test_reads_are_validated_before_the_entrys_own_changes(node, names):
 
 
 def test_entry_with_queries_or_many_read_tables_is_not_applied_inline(node, names):
-    tables, queries = Reads(0, ("other",), ()), Reads(now(node), (), (names,))
+    tables = Reads(0, ("other",), ())
+    queries = Reads(now(node), (), (names,))
     batch = node.entries([node.command(Insert(OTHER, (1, 1)), reads=queries)])
     assert node.applier.apply_inline(batch) is None
     batch = node.entries([node.command(Insert(OTHER, (1, 1)), reads=tables)])

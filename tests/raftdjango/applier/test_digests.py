@@ -37,7 +37,9 @@ ALIKE = [
     ["a", "A", "a ", b"a", "a\0", "a\0b", "a\0c"],
     [RawText(b"\xff"), RawText(b"\xfe"), "\\xff", b"\xff", "\ufffd", RawText(b"\xed\xb3\xbf")],
 ]
-"""Values that SQLite's order, its text for a value, or a careless encoding takes for equal."""
+"""Groups of distinct values that look equal when SQLite sorts them or converts them to text, or
+when they are encoded carelessly.
+"""
 ANY = st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=False) | st.text() | st.binary()
 
 
@@ -46,7 +48,7 @@ def database(table: str, rows: list[tuple[Any, ...]]) -> closing[sqlite3.Connect
     connection = sqlite3.connect(":memory:")
     connection.execute(f"CREATE TABLE {table}")
     for row in rows:
-        marks = ", ".join("CAST(? AS TEXT)" if type(each) is RawText else "?" for each in row)
+        marks = ", ".join("CAST(? AS TEXT)" if type(value) is RawText else "?" for value in row)
         try:
             connection.execute(f"INSERT INTO t VALUES ({marks})", row)
         except (sqlite3.IntegrityError, sqlite3.OperationalError):
@@ -57,7 +59,10 @@ def database(table: str, rows: list[tuple[Any, ...]]) -> closing[sqlite3.Connect
 def stored_rows(connection: sqlite3.Connection) -> Counter[Any]:
     connection.text_factory = RawText
     return Counter(
-        tuple((type(each), struct.pack("d", each) if type(each) is float else each) for each in row)
+        tuple(
+            (type(value), struct.pack("d", value) if type(value) is float else value)
+            for value in row
+        )
         for row in connection.execute("SELECT * FROM t")
     )
 
@@ -87,19 +92,19 @@ def test_digests_are_equal_if_and_only_if_rows_are_equal(
 def test_similar_values_have_different_digests_in_any_row_order(table: str) -> None:
     for alike in ALIKE:
         for rows in (
-            [(each, 1) for each in alike],
-            [(None, each) for each in alike],
+            [(value, 1) for value in alike],
+            [(None, value) for value in alike],
             list(enumerate(alike)),
         ):
             assert_digests_match_rows(table, rows, rows[::-1])
-        for each in alike[1:]:
-            assert_digests_match_rows(table, [(1, alike[0])], [(1, each)])
+        for value in alike[1:]:
+            assert_digests_match_rows(table, [(1, alike[0])], [(1, value)])
     assert_digests_match_rows(table, [(1, RawText(b"\xff"))], [(1, "\\xff")])
 
 
 def test_the_digests_are_the_same_with_every_sqlite_and_python() -> None:
-    values = [each for alike in ALIKE for each in alike]
-    # Python 3.11 does not know the first of these characters, and 3.12 not the second.
+    values = [value for alike in ALIKE for value in alike]
+    # U+1FA77 is missing from Python 3.11's Unicode database, and U+10D50 from Python 3.12's.
     with database(
         "t (a DEFAULT '\U0001fa77', b)", list(zip(values, values[::-1], strict=True))
     ) as c:
@@ -168,5 +173,5 @@ def test_an_ordinary_table_is_read_once_and_not_sorted() -> None:
         statements: list[str] = []
         connection.set_trace_callback(statements.append)
         database_digests(connection)
-        (query,) = [each for each in statements if "v69" in each]
+        (query,) = [statement for statement in statements if "v69" in statement]
         assert "TEMP" not in str(connection.execute(f"EXPLAIN QUERY PLAN {query}").fetchall())

@@ -37,7 +37,9 @@ def test_full_disk_is_an_environment_fault(replica, tmp_path):
     )
     with pytest.raises(EnvironmentFault, match="SQLITE_FULL") as caught:
         node.applier.apply_batch(entries)
-    assert [each.index for each in caught.value.applied] == [2], "the entries before the faulty one"
+    assert [outcome.index for outcome in caught.value.applied] == [2], (
+        "the entries before the faulty one"
+    )
     assert node.select("SELECT * FROM t") == [(1, 1)]
     assert node.applier.state.applied_index == 2
     node.connection.execute("PRAGMA max_page_count = 100000")
@@ -213,7 +215,8 @@ REPLACED = {
 @pytest.mark.parametrize("way", ["apply_batch", "apply_inline"])
 @pytest.mark.parametrize("replace", REPLACED)
 def test_replaced_database_file_is_not_written(replica, tmp_path, replace, way):
-    path, copy = tmp_path / "db.sqlite3", tmp_path / "copy.sqlite3"
+    path = tmp_path / "db.sqlite3"
+    copy = tmp_path / "copy.sqlite3"
     node = replica(SCHEMA, path=path)
     node.apply(Insert(T, (1, 1)))
     with closing(sqlite3.connect(copy)) as other:

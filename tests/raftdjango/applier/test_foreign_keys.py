@@ -80,7 +80,8 @@ def test_insert_with_missing_parent_fails(node, row):
 
 
 def test_order_within_an_entry_does_not_matter(node):
-    child, parent = Insert(CHILD, (1, 5, None, None, None, None)), Insert(PARENT, (5, "5", 5, 5))
+    child = Insert(CHILD, (1, 5, None, None, None, None))
+    parent = Insert(PARENT, (5, "5", 5, 5))
     assert node.apply(child, parent) == APPLIED
     assert node.apply(node.delete(PARENT, 5), node.delete(CHILD, 1)) == APPLIED
 
@@ -98,7 +99,7 @@ def test_referenced_parent_cannot_be_deleted_or_rekeyed(node):
 
 
 def test_a_child_inserted_meanwhile_is_found(node):
-    """The transaction deleted a parent that had no children when it read."""
+    """The transaction deleted a parent that had no children in the transaction's snapshot."""
     deletion = node.delete(PARENT, 1)
     assert node.apply(Insert(CHILD, (1, 1, None, None, None, None))) == APPLIED
     assert node.apply(deletion).kind == ApplyResultKind.CONSTRAINT_CONFLICT
@@ -125,7 +126,8 @@ def test_foreign_keys_on_generated_columns_are_checked(replica):
         "CREATE TABLE p (id integer PRIMARY KEY, half int, k AS (half * 2) STORED UNIQUE)",
         f"CREATE TABLE c (id integer PRIMARY KEY, n int, r AS (n + 1) REFERENCES p (k) {DEFERRED})",
     )
-    parent, child = Table("p", ("id", "half"), (0,)), Table("c", ("id", "n"), (0,))
+    parent = Table("p", ("id", "half"), (0,))
+    child = Table("c", ("id", "n"), (0,))
     node.apply(Insert(parent, (1, 3)))
     assert node.apply(Insert(child, (1, 5))) == APPLIED
     assert node.apply(Insert(child, (2, 6))).kind == ApplyResultKind.CONSTRAINT_CONFLICT
@@ -215,7 +217,7 @@ def _rows(node: Replica, table: Table) -> list[tuple[object, ...]]:
 
 
 def _as_operations(node: Replica, transaction: list[tuple[object, ...]]) -> list[object]:
-    """The transaction as captured operations, made on the node's own snapshot and rolled back."""
+    """Run the transaction on the node's snapshot, roll back, and return the captured operations."""
     from raftdjango.entries import Delete, Update, row_digest
 
     operations: list[object] = []
@@ -238,7 +240,7 @@ def _as_operations(node: Replica, transaction: list[tuple[object, ...]]) -> list
 @given(st.lists(st.lists(steps, min_size=1, max_size=4), min_size=3, max_size=12))
 def test_foreign_key_checks_agree_with_sqlites_check_at_commit(transactions):
     node = Replica(*SCHEMA)
-    # Foreign keys of this connection stay as the applier wants them, also after the capture.
+    # The node's connection keeps the applier's foreign key setting, even after the capture.
     oracle = sqlite3.connect(":memory:", isolation_level=None)
     oracle.execute("PRAGMA foreign_keys = ON")
     for statement in SCHEMA:
@@ -277,7 +279,7 @@ blind_steps = st.one_of(
 
 
 def _blind(step: tuple[str, str, int, int | None]) -> tuple[object, str, tuple[object, ...]]:
-    """A step as a blind operation, and as SQL for the oracle."""
+    """Return a step both as a blind operation and as SQL for the oracle."""
     verb, name, key, value = step
     table = Table(name, ("id", "r"), (0,))
     if verb == "insert":
@@ -345,7 +347,8 @@ def test_restrict_is_checked_as_each_row_is_deleted(replica, on_delete, keys, re
     schema = f"CREATE TABLE a (id integer PRIMARY KEY, r int REFERENCES a ON DELETE {on_delete})"
     table = Table("a", ("id", "r"), (0,))
     rows = "INSERT INTO a VALUES (1, NULL), (2, 1), (4, 4)"
-    node, oracle = replica(schema), sqlite3.connect(":memory:", isolation_level=None)
+    node = replica(schema)
+    oracle = sqlite3.connect(":memory:", isolation_level=None)
     oracle.execute("PRAGMA foreign_keys = ON")
     for statement in (schema, rows):
         oracle.execute(statement)

@@ -41,7 +41,7 @@ def test_rejected_entry_changes_nothing_and_keeps_its_result(replica, way):
     node.applier.gate = ApplyGate({4: "no"})
     commands = inserts(node, 1, 2, 3)
     applied = getattr(node.applier, way)(node.entries(commands))
-    assert [each.result.message for each in applied] == ["", "no", ""]
+    assert [outcome.result.message for outcome in applied] == ["", "no", ""]
     assert node.submit(commands[1]).kind is ApplyResultKind.OPERATIONAL_ERROR, "sent again"
     assert keys(node) == [0, 1, 3]
 
@@ -51,7 +51,7 @@ def test_an_entry_is_rejected_without_being_decoded_or_restored(replica):
     node.applier.gate = ApplyGate({2: "unknown", 3: "no file"})
     unknown_field = b"\xf8\x07\x01"
     applied = node.batch([inserts(node, 1)[0] + unknown_field, node.wrap(Restore(bytes(32)))])
-    assert [each.result.message for each in applied] == ["unknown", "no file"]
+    assert [outcome.result.message for outcome in applied] == ["unknown", "no file"]
 
 
 def test_a_closed_gate_lets_the_earlier_entries_through(replica):

@@ -15,7 +15,8 @@ from raftdjango.entries import (
     packed,
 )
 
-PARENT, CHILD = Table("parent", ("id",), (0,)), Table("child", ("id", "parent"), (0,))
+PARENT = Table("parent", ("id",), (0,))
+CHILD = Table("child", ("id", "parent"), (0,))
 PARENTS = [Insert(PARENT, (n,)) for n in range(100)]
 CHILDREN = [Insert(CHILD, (n, n)) for n in range(100)]
 
@@ -37,8 +38,9 @@ def node(replica, monkeypatch):
 
 @pytest.fixture
 def checked(monkeypatch):
-    """The values whose foreign key is checked."""
-    values, check = [], foreign_key_checks._is_violated
+    """Record the values for which the applier checks a foreign key."""
+    values = []
+    check = foreign_key_checks._is_violated
     monkeypatch.setattr(
         foreign_key_checks, "_is_violated", lambda *args: values.append(args[2]) or check(*args)
     )

@@ -28,7 +28,8 @@ SCHEMA = (
     "CREATE TABLE c (id integer PRIMARY KEY, p int REFERENCES p DEFERRABLE INITIALLY DEFERRED)",
     "CREATE TABLE u (id integer PRIMARY KEY, k REFERENCES p (k) ON UPDATE CASCADE)",
 )
-P, C = Table("p", ("id", "at", "price", "ok", "k"), (0,)), Table("c", ("id", "p"), (0,))
+P = Table("p", ("id", "at", "price", "ok", "k"), (0,))
+C = Table("c", ("id", "p"), (0,))
 ROW = (1, "2026-01-01 10:00:00", 1.5, 1, "k")
 APPLIED = ApplyResult(ApplyResultKind.APPLIED)
 
@@ -49,7 +50,8 @@ class Nested(Replica):
         self.connection.execute("PRAGMA foreign_keys = ON")
         self.connection.execute("BEGIN")
         self.applier = NestedApplier(self.connection, Pinning(self.connection))
-        self.proposals, self.time_ms = 1000, 5000
+        self.proposals = 1000
+        self.time_ms = 5000
 
     @property
     def state(self):
@@ -107,7 +109,9 @@ def test_foreign_keys_are_checked_though_no_commit_comes(node):
 
 
 def test_actions_are_applied_in_the_order_of_the_capture(node):
-    """The cascaded update precedes the parent's, which must not violate an immediate foreign key."""
+    """The cascaded update precedes the parent's update. This order must not violate an immediate
+    foreign key.
+    """
     users = Table("u", ("id", "k"), (0,))
     node.apply(Insert(P, ROW), Insert(users, (1, "k")))
     result = node.apply(

@@ -111,7 +111,8 @@ def test_update_without_changes_validates_the_row(node):
 
 def test_validated_read_conflicts_if_the_row_changed(node):
     node.apply(node.insert(THING, 1, "a", 1))
-    read, absent = node.read(THING, 1), node.read(THING, 2)
+    read = node.read(THING, 1)
+    absent = node.read(THING, 2)
     assert node.apply(read, absent) == APPLIED
     node.apply(node.insert(THING, 2, "b", 1))
     assert node.apply(absent) == ApplyResult(
@@ -122,7 +123,7 @@ def test_validated_read_conflicts_if_the_row_changed(node):
 
 
 def test_before_images_are_checked_after_each_operation(node):
-    """A row's second change is checked against what the first one left."""
+    """A row's second change is checked against the result of its first change."""
     node.apply(node.insert(THING, 1, "a", 1))
     first = node.update(THING, 1, value=2)
     second = Update(THING, (1,), row_digest((1, "a", 2)), ((2, 3),))
@@ -261,7 +262,7 @@ def test_odd_names_are_quoted(replica):
 
 
 def test_a_conflict_clause_of_the_table_undoes_no_more_than_its_statement(replica):
-    """ON CONFLICT ROLLBACK would take the other entries of the batch with it."""
+    """ON CONFLICT ROLLBACK would also roll back the other entries in the batch."""
     node = replica("CREATE TABLE hard (id integer PRIMARY KEY, v UNIQUE ON CONFLICT ROLLBACK)")
     hard = Table("hard", ("id", "v"), (0,))
     kinds = [

@@ -51,7 +51,7 @@ def test_a_child_that_is_killed_changes_no_result():
 
 
 def test_a_forked_process_does_not_share_the_child(monkeypatch):
-    """Django's parallel tests fork after they have migrated."""
+    """Django's parallel test runner forks after it has run the migrations."""
     assert regexp(WORDS, "before")
     inherited = module._search_process.get()._process
     monkeypatch.setattr("os.getpid", lambda: -1)
@@ -62,9 +62,10 @@ def test_a_forked_process_does_not_share_the_child(monkeypatch):
 
 
 def test_other_threads_run_during_a_search():
-    """The search is over only when this thread has ended it, by killing the child."""
+    """The search runs until this thread kills the child process."""
     regexp(WORDS, "start")
-    child, results = module._search_process.get()._process, []
+    child = module._search_process.get()._process
+    results = []
     thread = threading.Thread(
         target=lambda: results.append(module._search_process.get().search(WORDS, "a" * 60 + "!")),
         daemon=True,

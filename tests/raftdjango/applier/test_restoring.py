@@ -81,7 +81,7 @@ def test_expired_or_duplicate_restore_does_nothing(replica: Replica) -> None:
 def test_restore_can_share_a_batch_with_other_entries(replica: Replica) -> None:
     before = replica.command(replica.insert(ITEM, 101, "lost"))
     done = replica.batch([before, replica.wrap(ENTRY), replica.wrap(Barrier())])
-    assert [each.result.kind for each in done] == [ApplyResultKind.APPLIED] * 3
+    assert [outcome.result.kind for outcome in done] == [ApplyResultKind.APPLIED] * 3
     assert replica.select("SELECT id FROM shop_item") == [(1,), (2,)]
 
 
@@ -98,7 +98,7 @@ def test_missing_file_stops_the_batch_at_the_restore(replica: Replica) -> None:
 def test_interrupted_restore_keeps_the_old_data(
     replica: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """The restore then succeeds when it is retried."""
+    """The restore succeeds when it is retried after the failure."""
 
     def end(*arguments: object) -> None:
         raise sqlite3.OperationalError("disk I/O error")
@@ -151,10 +151,11 @@ def test_restore_gives_the_same_rows_on_all_nodes(replica: Replica, tmp_path: Pa
     with closing(sqlite3.connect(tmp_path / "before")) as copy:
         replica.connection.backup(copy)
     twin = Replica(path=tmp_path / "before")
-    twin.proposals, twin.time_ms = replica.proposals, replica.time_ms
+    twin.proposals = replica.proposals
+    twin.time_ms = replica.time_ms
     twin.applier.find_file = lambda digest: stock_database(tmp_path / "again")
-    for each in (replica, twin):
-        each.do(ENTRY)
+    for node in (replica, twin):
+        node.do(ENTRY)
     for (name,) in replica.select("SELECT name FROM sqlite_master WHERE type = 'table'"):
         query = f"SELECT * FROM {name}"
         assert replica.select(query) == twin.select(query), name

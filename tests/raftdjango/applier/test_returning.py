@@ -18,7 +18,7 @@ SCHEMA = (
     " size INTEGER, twin INTEGER AS (nullif(size, 0)) REFERENCES t)"
 )
 ROWS = "INSERT INTO t VALUES (1, NULL, 0), (2, 1, 0), (3, 2, 1), (4, 99, 0)"
-"""The last is an orphan, which matters only to a write that touches it."""
+"""The last row is an orphan, which affects only the writes that touch that row."""
 
 keys = st.integers(0, 7)
 values = keys | st.none() | st.just("2")

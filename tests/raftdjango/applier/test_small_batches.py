@@ -1,4 +1,4 @@
-"""`apply_inline()` takes only small batches, and applies them as `apply_batch()` does."""
+"""`apply_inline()` accepts only small batches, and applies them as `apply_batch()` does."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_inline_batch_is_limited_by_its_total_row_count(operation):
         rest = node.command(operation(keys[1:]))
         two = node.command(operation(keys[:1]), Insert(P, (2, "b", None)))
         assert node.applier.apply_inline(node.entries([rest, two])) is None
-        assert [each.result.kind for each in node.batch([rest, two])] == [
+        assert [outcome.result.kind for outcome in node.batch([rest, two])] == [
             ApplyResultKind.APPLIED
         ] * 2
 
@@ -139,14 +139,15 @@ def test_long_row_rolls_back_the_whole_inline_batch(name):
         node.apply(Insert(FREE, (1, "short")))
         node.apply(BlindUpdate(C, ((9,),), ((3, LONG),)))
         commands = [node.command(Insert(P, (7, "b", "l"))), node.command(TOUCHED[name](node))]
-        before, state = node.dump(), node.applier.state
+        before = node.dump()
+        state = node.applier.state
         entries = node.entries(commands)
         assert node.applier.apply_inline(entries) is None
         assert node.dump() == before
         assert node.applier.state == state
         assert not node.connection.in_transaction
         done = node.applier.apply_batch(entries)
-        assert [each.result.kind for each in done] == [ApplyResultKind.APPLIED] * 2, (
+        assert [outcome.result.kind for outcome in done] == [ApplyResultKind.APPLIED] * 2, (
             "a long row must not affect the result"
         )
         short = node.entries([node.command(Insert(P, (8, "b", "n")))])
@@ -223,7 +224,7 @@ def _connect(path: object) -> sqlite3.Connection:
 
 
 def test_printf_constraint_is_enforced_when_applying_inline(replica):
-    """Under a lowered length limit printf() would give NULL, which passes any CHECK."""
+    """With a lower length limit, printf() would return NULL, which passes any CHECK."""
     node = replica(
         "CREATE TABLE f (id INTEGER PRIMARY KEY, v CHECK (length(printf('%s%s%s', v, v, v)) < 9))"
     )
@@ -248,7 +249,7 @@ def test_a_row_that_cannot_be_read_is_deleted_either_way(replica):
 
 
 def test_only_the_applier_thread_truncates_the_wal(tmp_path, monkeypatch):
-    """After a restore of gigabytes, that takes longer than an election timeout."""
+    """After a multi-gigabyte restore, truncating the WAL takes longer than an election timeout."""
     for module in (database, checkpoints):
         monkeypatch.setattr(module, "WAL_SIZE_LIMIT_BYTES", 100_000)
     with closing((node := cached_replica(path=tmp_path / "db")).connection):

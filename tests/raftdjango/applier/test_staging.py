@@ -53,7 +53,8 @@ def staged(node):
 
 @given(st.lists(st.lists(rows, min_size=1, max_size=3), min_size=1, max_size=3))
 def test_staged_rows_give_the_same_result_as_one_entry(chunks):
-    whole, node = Replica(SCHEMA), Replica(SCHEMA)
+    whole = Replica(SCHEMA)
+    node = Replica(SCHEMA)
     expected = whole.apply(*[Insert(T, row) for chunk in chunks for row in chunk])
     for number, chunk in enumerate(chunks):
         node.do(Stage(3 * number, tuple(chunk)))
@@ -66,7 +67,8 @@ def test_staged_rows_give_the_same_result_as_one_entry(chunks):
 
 def test_apply_log_waits_for_its_checkpoint(tmp_path):
     """The caller of `apply_log()` needs exclusive access to the file afterwards."""
-    node, ended = Replica(SCHEMA, path=tmp_path / "db"), threading.Event()
+    node = Replica(SCHEMA, path=tmp_path / "db")
+    ended = threading.Event()
     commands = node.wrap(Stage(0, ROWS)), node.command(InsertStaged(T, 0, len(ROWS)))
     entries = [Entry(e.index, 1, EntryKind.COMMAND, 0, e.command) for e in node.entries(commands)]
     checkpoint = threading.Timer(0.2, ended.set)
@@ -78,7 +80,8 @@ def test_apply_log_waits_for_its_checkpoint(tmp_path):
 
 
 def test_missing_staged_row_fails_the_whole_transaction():
-    node, inserts = Replica(SCHEMA), (InsertStaged(T, 0, 1), InsertStaged(T, 1, 2))
+    node = Replica(SCHEMA)
+    inserts = (InsertStaged(T, 0, 1), InsertStaged(T, 1, 2))
     assert node.apply(*inserts).kind is ApplyResultKind.CONFLICT
     assert node.do(Unstage(0, 1)).kind is ApplyResultKind.APPLIED
     node.do(Stage(0, ROWS))
@@ -96,7 +99,8 @@ def test_overlapping_chunk_conflicts():
 
 
 def test_later_keys_are_above_the_staged_rows():
-    node, keyless = Replica(SCHEMA), BlindInsert(T, (), (), (0,), without_key=True)
+    node = Replica(SCHEMA)
+    keyless = BlindInsert(T, (), (), (0,), without_key=True)
     node.do(Stage(0, ROWS))
     node.apply(keyless)
     node.apply(InsertStaged(T, 0, 3))
@@ -140,7 +144,7 @@ def test_restore_after_staging_makes_the_transaction_conflict(tmp_path):
 
 
 def test_staging_table_is_compared_only_if_it_exists():
-    """A node of an earlier release has no digest of it, and would be outvoted."""
+    """A node that runs an earlier release has no digest for this table, and would be outvoted."""
     node = Replica(SCHEMA)
     assert "raftdjango_staged" not in compared_tables(node.connection)
     node.do(Stage(0, ROWS))

@@ -37,7 +37,7 @@ INDEX = (
 
 
 def indexed(node: Replica) -> list[tuple[object, ...]]:
-    """Every word of the index and where it is."""
+    """Return every word in the full-text index, with its location."""
     node.connection.execute(
         "CREATE VIRTUAL TABLE temp.words USING fts5vocab (main, found, instance)"
     )
@@ -86,7 +86,7 @@ class TestIncompleteIndex:
         node = replica(*self.BEFORE, *INDEX)
         changes = [BlindUpdate(ITEM, ((key,),), ((1, "x"),)) for key in (1, 2)]
         applied = node.batch([node.command(Insert(ITEM, (3, "g"))), *map(node.command, changes)])
-        assert [each.result.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
+        assert [outcome.result.kind for outcome in applied] == [ApplyResultKind.APPLIED] * 3
         assert [row[:3] for row in indexed(node)] == [
             ("g", 3, "body"),
             ("x", 1, "body"),
@@ -99,7 +99,7 @@ class TestIncompleteIndex:
         changes = [BlindUpdate(ITEM, ((1,),), ((1, "a x y"),))]
         changes += [BlindDelete(ITEM, ((key,),)) for key in (1, 2)]
         applied = node.batch(list(map(node.command, changes)))
-        assert [each.result.kind for each in applied] == [ApplyResultKind.APPLIED] * 3
+        assert [outcome.result.kind for outcome in applied] == [ApplyResultKind.APPLIED] * 3
         assert indexed(node) == []
 
     def test_incomplete_contentless_index_stops_the_node(self, replica):
@@ -128,7 +128,8 @@ changes = st.tuples(st.sampled_from(["insert", "update", "delete"]), st.integers
 def test_full_text_index_does_not_depend_on_batch_boundaries(plan, borders):
     first, second, third = (Replica(*SCHEMA, *INDEX) for _ in range(3))
     try:
-        log, expected = [], []
+        log = []
+        expected = []
         for steps in plan:
             made = [
                 Insert(ITEM, (key, body))

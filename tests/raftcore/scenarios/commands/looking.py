@@ -18,7 +18,8 @@ def status(world: World, arguments: list[str]) -> None:
         if machine.down:
             world.say(f"{name}  down")
             continue
-        core, node = machine.core, machine.core._node
+        core = machine.core
+        node = machine.core._node
         ends = words.place(core.last_index, node.log.last_term)
         vote = f", vote {node.voted_for}" if node.voted_for else ""
         world.say(
@@ -53,7 +54,8 @@ def logs(world: World, arguments: list[str]) -> None:
     Show each log on disk as a list of terms, as in the paper's figures.
     """
     for name in some(world, arguments):
-        entries, begins = world[name].entries(), world[name].disk.first_index
+        entries = world[name].entries()
+        begins = world[name].disk.first_index
         first = f"from {begins}: " if begins > 1 else ""
         world.say(f"{name}  {first}{' '.join(str(entry.term) for entry in entries)}".rstrip())
 

@@ -1,4 +1,4 @@
-"""Changes of the membership."""
+"""Commands that change the membership."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _CHANGES: dict[str, Callable[[str], Change]] = {
 def node(world: World, arguments: list[str]) -> None:
     """node n4 [witness=yes ...]
 
-    Start a node with an empty disk that knows of no members yet, with these settings.
+    Start a node with these settings, an empty disk and no known members.
     """
     plain, pairs = options(arguments, SETTINGS)
     if len(plain) != 1 or not plain[0].lstrip("n").isdigit():
@@ -45,11 +45,13 @@ def node(world: World, arguments: list[str]) -> None:
 def change(world: World, arguments: list[str]) -> None:
     """change n1 promote n4 remove n3 [joint=always|explicit] [based_on=5]
 
-    Ask n1 for changes of the membership: `learner`, `witness` (a learner that keeps no data),
-    `voter`, `promote`, `demote` and `remove`, each with a node.
+    Ask n1 to change the membership. Each change is `learner`, `witness` (a learner that stores no
+    data), `voter`, `promote`, `demote` or `remove`, followed by a node.
     """
     plain, pairs = options(arguments, {"joint", "based_on"})
-    name, words, names = plain[0], plain[1::2], plain[2::2]
+    name = plain[0]
+    words = plain[1::2]
+    names = plain[2::2]
     if len(words) != len(names) or not set(words) <= set(_CHANGES):
         raise ScenarioError(f"each change is one of {', '.join(_CHANGES)} and a node")
     changes = [_CHANGES[word](member) for word, member in zip(words, names, strict=True)]

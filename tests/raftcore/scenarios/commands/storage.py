@@ -35,7 +35,7 @@ def propose(world: World, arguments: list[str]) -> None:
 def hurry(world: World, arguments: list[str]) -> None:
     """hurry n1 n2
 
-    Tell the leader n1 that clients of n2 wait.
+    Tell the leader n1 that clients of n2 are waiting.
     """
     if len(arguments) != 2:
         raise ScenarioError("hurry <leader> <member>")
@@ -46,7 +46,7 @@ def hurry(world: World, arguments: list[str]) -> None:
 def read(world: World, arguments: list[str]) -> None:
     """read n1 [3]
 
-    Ask n1 for a linearizable read, or for several at once; they are numbered per node.
+    Ask n1 for a linearizable read, or for several at once. Reads are numbered per node.
     """
     named, count = last_number(arguments)
     name = one(world, named)
@@ -109,8 +109,8 @@ def restart(world: World, arguments: list[str]) -> None:
 def lose(world: World, arguments: list[str]) -> None:
     """lose n1 5
 
-    Stop the node and remove the entries from this index on from its disk and its state machine, as
-    if an old backup had been restored.
+    Stop the node, and remove this entry and all later entries from its disk and its state machine,
+    as if an old backup had been restored.
     """
     named, first = last_number(arguments)
     machine = world[one(world, named)]

@@ -30,14 +30,14 @@ def arguments() -> argparse.Namespace:
 
 
 def cases(options: argparse.Namespace, system: System) -> list[Case]:
-    """What is measured on one system."""
+    """Return the cases to measure on one system."""
     return [
         Case(workload, placement, writers)
         for workload in options.workloads
         for writers in options.writers
         for placement in system.placements
         if placement in ("", *options.placements)
-        # Elsewhere than in these two, where the writers are makes no new point.
+        # In the remaining cases, varying the writers' placement shows nothing new.
         if placement in ("", "leader") or (workload in {"create", "atomic"} and writers <= 8)
     ]
 

@@ -1,7 +1,7 @@
-"""`python -m benchmarks.admin_page` measures what the admin's cluster page costs, and how soon it
-answers during an outage.
+"""`python -m benchmarks.admin_page` measures the admin's cluster page.
 
-The site is that of the browser tests, whose settings are the worst for the page.
+It reports the page's CPU cost and its response time during an outage. It uses the site from the
+browser tests, whose settings are the worst case for the page.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ import requests
 from benchmarks.processes import cpu_s
 from tests.system.browser.site.cluster import Sites
 
-UPDATES, LOADS = 300, 5
+UPDATES = 300
+LOADS = 5
 INTERVAL_S = 2.0
-"""How often an open page asks."""
+"""The polling interval of an open page."""
 
 
 def log_in(url: str) -> requests.Session:
@@ -37,7 +38,7 @@ def load_s(session: requests.Session, url: str) -> float:
 
 
 def print_cost(sites: Sites, session: requests.Session, name: str) -> None:
-    """Print the CPU time of many updates, less what the processes use in as long a time without."""
+    """Print the CPU time per update, after subtracting the processes' idle usage."""
     processes = {"the raftnode": sites.nodes[name], "the web server": sites.servers[name]}
 
     def used_s() -> list[float]:
@@ -56,7 +57,8 @@ def print_cost(sites: Sites, session: requests.Session, name: str) -> None:
 def main() -> None:
     with tempfile.TemporaryDirectory() as directory, Sites(Path(directory)) as sites:
         sites.begin()
-        here, others = sites.leader(), sites.followers()
+        here = sites.leader()
+        others = sites.followers()
         session = log_in(sites.page(here))
         print_cost(sites, session, here)
 

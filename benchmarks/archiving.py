@@ -1,8 +1,7 @@
-"""`python -m benchmarks.archiving` compares writes with and without an archive in a folder.
+"""`python -m benchmarks.archiving` compares writes with and without archiving to a directory.
 
-Two clusters run side by side and take short turns, so that whatever else the machine does slows
-both alike. A turn lasts until the archive has its entries, and the nodes' processor time counts
-all of it.
+Two clusters run side by side and take short turns, so that background load affects both equally. A
+turn lasts until its entries are archived, and the nodes' CPU time covers the whole turn.
 """
 
 from __future__ import annotations
@@ -29,8 +28,10 @@ _numbers = itertools.count()
 
 
 def write(workload: str, owner: int, seconds: float) -> int:
-    """Write for so long, and return the number of writes. This runs in a worker."""
-    step, end, count = WORKLOADS[workload](owner), time.perf_counter() + seconds, 0
+    """Write for `seconds`, and return the number of writes. This runs in a worker."""
+    step = WORKLOADS[workload](owner)
+    end = time.perf_counter() + seconds
+    count = 0
     while time.perf_counter() < end:
         step(next(_numbers))
         count += 1
@@ -38,7 +39,7 @@ def write(workload: str, owner: int, seconds: float) -> int:
 
 
 def start(stack: ExitStack, directory: Path, archive: str) -> tuple[Cluster, list[Worker]]:
-    """Start a cluster, and workers on all its nodes, the leader's first."""
+    """Start a cluster with workers on all its nodes. The first worker is on the leader."""
     cluster = Cluster(directory, django_settings=SETTINGS, COMMIT_TIMEOUT_S=60, ARCHIVE=archive)
     stack.enter_context(cluster).start_and_migrate()
     names = itertools.cycle([cluster.leader(), *cluster.followers()])
@@ -88,7 +89,7 @@ def main() -> None:
                 writes[side].append(count)
                 used[side] += seconds
             ratio = median(on / off for off, on in zip(*writes, strict=True))
-            rates = " | ".join(f"{median(each) / TURN_S:,.0f}" for each in writes)
+            rates = " | ".join(f"{median(counts) / TURN_S:,.0f}" for counts in writes)
             costs = " | ".join(f"{1e6 * used[side] / sum(writes[side]):.0f}" for side in (0, 1))
             print(f"| `{workload}` | {writers} | {rates} | {ratio:.2f} | {costs} |", flush=True)
             archived += sum(writes[1])

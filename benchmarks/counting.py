@@ -1,6 +1,6 @@
-"""Measures what the figures for the admin and the metrics cost: python -m benchmarks.counting
+"""`python -m benchmarks.counting` measures the cost of statistics for the admin and metrics.
 
-The cost is too small to show in the rate of whole writes, so this times the added calls alone.
+The cost is too small to show in write throughput, so only the added calls are timed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ def main() -> None:
     request.method = "POST"
     request.resolver_match = ResolverMatch(main, (), {}, route="events/<int:pk>/book/")
     callers.current_caller.set(request)
-    meter, granted, frame = Meter(time.monotonic), LockState(granted=True), Request()
+    meter = Meter(time.monotonic)
+    granted = LockState(granted=True)
+    frame = Request()
     take = LockRequest(proposal_id=bytes(16), holder="process 7", caller=callers.current())
     command = encode_command(Command(bytes(16), 10**9, WriteSet(1, ())))
 

@@ -1,7 +1,7 @@
 """`python -m benchmarks.encryption` compares writes with and without TLS and proxies.
 
-The clusters run side by side, set up with the blocks of docs/guides/security.md. They take turns of a
-few writes each, so that whatever else the machine does slows all of them alike.
+The clusters run side by side, configured from the code blocks in docs/guides/security.md. They
+alternate every few writes, so that background load affects all of them equally.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ WRITES_PER_TURN = 25
 
 def time_writes(workload: str) -> list[float]:
     """Return the seconds that each write of one turn took. This runs in a worker."""
-    write, times = WORKLOADS[workload](0), []
+    write = WORKLOADS[workload](0)
+    times = []
     for number in range(WRITES_PER_TURN):
         began = time.perf_counter()
         write(number)
@@ -59,11 +60,13 @@ def main() -> None:
             times[name, workload, place] += workers[name][place].call("time_writes", workload)
     # On a busy machine, the fastest writes are those that did not wait for a processor.
     for title, decile in (("median", 5), ("10th percentile", 1)):
-        print_table(title, {key: quantiles(each, n=10)[decile - 1] for key, each in times.items()})
+        print_table(
+            title, {key: quantiles(samples, n=10)[decile - 1] for key, samples in times.items()}
+        )
 
 
 def print_table(title: str, seconds: dict[tuple[str, str, str], float]) -> None:
-    """Print the time of a write in each set-up, and in brackets its ratio to plain HTTP."""
+    """Print each setup's write latency, with its ratio to plain HTTP in parentheses."""
     print(f"\n| {title} | {' | '.join(f'`{workload}`, {place}' for workload, place in CASES)} |")
     print("|---" * (1 + len(CASES)) + "|")
     for name in SET_UPS:

@@ -1,7 +1,7 @@
 """`python -m benchmarks.events` compares writes with and without a subscription to their table.
 
-Two clusters run side by side, and take turns as in `encryption.py`. With `--watcher`, it
-instead measures how soon a watcher sees a write of its machine, and what an idle watcher costs.
+Two clusters run side by side, and take turns as in `encryption.py`. With `--watcher`, the benchmark
+instead measures how soon a watcher sees a local write, and what an idle watcher costs.
 """
 
 from __future__ import annotations

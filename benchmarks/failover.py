@@ -18,13 +18,15 @@ from benchmarks.run import Writers
 from benchmarks.systems import RaftDjango
 from tests.support.waiting import wait_until
 
-WRITING_S, KILL_AFTER_S = 1.5, 0.75
+WRITING_S = 1.5
+KILL_AFTER_S = 0.75
 
 
 def longest_wait_s(system: RaftDjango) -> float:
     """Kill the leader once, and return the longest time that a write on another node took."""
     cluster = system.cluster
-    leader, followers = cluster.leader(), cluster.followers()
+    leader = cluster.leader()
+    followers = cluster.followers()
     writers = Writers(system, [("create", node) for node in followers], WRITING_S)
     threading.Timer(KILL_AFTER_S, cluster.kill, [leader]).start()
     reports = writers.run()

@@ -1,9 +1,9 @@
-"""`python -m benchmarks.files 475` times what is done with a whole database of so many MiB.
+"""`python -m benchmarks.files 475` times whole-database operations at the given size in MiB.
 
-Three raftnodes run, and one writer creates a row every 20 ms. The yardsticks come first: a plain
-copy (SQLite's backup, a sync, SHA-256) and SQLite's integrity check. The processor time is that of
-the nodes and the command, less what the nodes need for the writer alone. The disk space is the
-peak of all three machines and the backup together, above what they used before the step.
+Three raftnodes run, and one writer creates a row every 20 ms. The baselines come first: a plain
+copy (SQLite's backup, a sync, SHA-256) and SQLite's integrity check. CPU time covers the nodes and
+the command, minus what the nodes need for the writer alone. Disk space is the peak usage of all
+three machines and the backup together, minus their usage before the step.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.support.harness import Cluster
 from tests.support.waiting import wait_until
 
 ROW_BYTES = 207
-"""What a row takes in the file, with its entry in the index."""
+"""The size of a row on disk, including its index entry."""
 WRITE_EVERY_S = 0.02
 SAMPLE_EVERY_S = 0.1
 TIMEOUT_S = 7200
@@ -51,13 +51,15 @@ _numbers = itertools.count()
 
 
 def write_until(stop: str) -> tuple[list[float], int]:
-    """Write until this file exists; return each write's seconds, and how many failed.
+    """Write until the file `stop` exists. Return the latencies in seconds and the failure count.
 
     This runs in a worker.
     """
     from django.db import DatabaseError
 
-    create, latencies, failed = WORKLOADS["create"](0), [], 0
+    create = WORKLOADS["create"](0)
+    latencies = []
+    failed = 0
     while not latencies or not Path(stop).exists():
         began = time.monotonic()
         try:
@@ -70,7 +72,7 @@ def write_until(stop: str) -> tuple[list[float], int]:
 
 
 def fill(cluster: Cluster, size: int) -> None:
-    """Add a table with one index to the databases of nodes that are down and equal."""
+    """Add an indexed table to every node's database. The nodes must be stopped and in sync."""
     first, *others = map(cluster.database, cluster.names)
     with closing(sqlite3.connect(first, isolation_level=None)) as connection:
         connection.executescript(f"""
@@ -107,11 +109,13 @@ class Bench:
         self._command: int | None = None
 
     def yardsticks(self) -> None:
-        began, used = time.monotonic(), self._cpu_s()
+        began = time.monotonic()
+        used = self._cpu_s()
         with self._measuring("only the writer"):
             time.sleep(2)
         self._idle_share = (self._cpu_s() - used) / (time.monotonic() - began)
-        began, used = time.monotonic(), time.process_time()
+        began = time.monotonic()
+        used = time.process_time()
         with closing(sqlite3.connect(self.file)) as copy:
             with closing(sqlite3.connect(self.cluster.database("n1"))) as source:
                 source.backup(copy)
@@ -123,7 +127,8 @@ class Bench:
         self.file.unlink()
 
     def check(self) -> None:
-        began, used = time.monotonic(), time.process_time()
+        began = time.monotonic()
+        used = time.process_time()
         with closing(sqlite3.connect(self.cluster.database("n1"))) as connection:
             assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
         self._row("SQLite's check", time.monotonic() - began, f"{time.process_time() - used:.1f}")
@@ -133,10 +138,10 @@ class Bench:
             self._raftctl("backup", str(self.file))
 
     def join(self) -> None:
-        name = next(each for each in self.cluster.followers() if each != "n1")
+        name = next(node for node in self.cluster.followers() if node != "n1")
         self.cluster.kill(name)
         self.cluster.lose_disk(name)
-        time.sleep(3)  # Its name is given to another machine only once it is missed.
+        time.sleep(3)  # A node's name can be reused only once the node is seen to be down.
         with self._measuring("a new machine"):
             self.cluster.start(name, options=["--join"])
             self._await(lambda: self.cluster.status(name).get("ready"))
@@ -153,7 +158,7 @@ class Bench:
 
     def restart(self) -> None:
         with self._measuring("a follower's restart"):
-            self._restart(next(each for each in self.cluster.followers() if each != "n1"))
+            self._restart(next(node for node in self.cluster.followers() if node != "n1"))
 
     def archive(self) -> None:
         (directory := self.cluster.directory / "archive").mkdir()
@@ -183,7 +188,7 @@ class Bench:
         self._command = None
 
     def _cpu_s(self) -> float:
-        """Return the processor time of the nodes, and of the processes that have ended."""
+        """Return the CPU time of the nodes and of the child processes that have exited."""
         ended = resource.getrusage(resource.RUSAGE_CHILDREN)
         return ended.ru_utime + ended.ru_stime + sum(map(cpu_s, self._nodes()))
 
@@ -202,19 +207,22 @@ class Bench:
     @contextmanager
     def _measuring(self, step: str) -> Iterator[None]:
         (stop := self.cluster.directory / "stop").unlink(missing_ok=True)
-        disk, command_mib, done = [self._disk_bytes()], [0.0], threading.Event()
+        disk = [self._disk_bytes()]
+        command_mib = [0.0]
+        done = threading.Event()
 
         def sample() -> None:
             while not done.wait(SAMPLE_EVERY_S):
                 disk.append(self._disk_bytes())
-                with suppress(OSError, IndexError):  # The command may just have ended.
+                with suppress(OSError, IndexError):  # The command may have just exited.
                     command_mib.append(peak_memory(self._command) if self._command else 0)
 
         for pid in self._nodes():
             reset_peak_memory(pid)
         self.writer.begin("write_until", str(stop))
         threading.Thread(target=sample, daemon=True).start()
-        began, used = time.monotonic(), self._cpu_s()
+        began = time.monotonic()
+        used = self._cpu_s()
         try:
             yield
         finally:

@@ -33,14 +33,14 @@ COMMAND_TIMEOUT_S = 3600
 
 
 def raftctl(system: RaftDjango, *arguments: str) -> float:
-    """Run a command on the second machine; seconds."""
+    """Run `raftctl` on the second machine, and return the elapsed seconds."""
     began = time.monotonic()
     system.cluster.raftctl("n2", *arguments, timeout_s=COMMAND_TIMEOUT_S)
     return time.monotonic() - began
 
 
 def fill(path: Path, size: int) -> None:
-    """Add a table of so many MiB to a backup."""
+    """Add a table of `size` MiB to a backup."""
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("PRAGMA journal_mode = OFF")
         connection.execute("PRAGMA synchronous = OFF")
@@ -52,7 +52,7 @@ def fill(path: Path, size: int) -> None:
 
 
 def begin_with(system: RaftDjango, size: int) -> None:
-    """Have the cluster's database hold so many MiB."""
+    """Add `size` MiB of data to the cluster's database."""
     file = system.directory / "file.sqlite3"
     raftctl(system, "backup", str(file))
     fill(file, size)
@@ -61,7 +61,7 @@ def begin_with(system: RaftDjango, size: int) -> None:
 
 
 def write_entries(system: RaftDjango, count: int) -> None:
-    """Add so many entries of one short row each, without the ORM, which would take most of the time."""
+    """Append about `count` single-row entries. Bypass the ORM, which would dominate the time."""
     leader = system.node_of("leader", 0)
 
     def propose(write_set: WriteSet, times: int) -> int:

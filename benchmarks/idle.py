@@ -1,7 +1,7 @@
 """`python -m benchmarks.idle` measures what an idle database costs a raftnode.
 
-Two clusters of three nodes run side by side, and one has further databases that nobody uses. The
-difference between their nodes is divided by that number.
+Two three-node clusters run side by side, one of them with additional unused databases. The
+difference in resource usage per node is divided by the number of additional databases.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from benchmarks.processes import threads_cpu_s
 from tests.support.harness import ROOT, Cluster
 
 SETTLING_S = 8
-"""New databases need a few seconds to reach the newest level, and to spread their leaders."""
+"""New databases need a few seconds to reach the latest format version and balance their leaders."""
 SETTINGS = """
 from tests.support.project.settings import *
 for n in range({count}):
@@ -28,7 +28,7 @@ for n in range({count}):
 
 
 def usage(cluster: Cluster, name: str) -> dict[str, float]:
-    """Return what a node has used so far."""
+    """Return a node's resource usage so far."""
     process = Path("/proc", str(cluster.nodes[name].pid))
     files = [path for path in (cluster.directory / name).rglob("*") if path.is_file()]
     return {

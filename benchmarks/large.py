@@ -1,7 +1,7 @@
 """`python -m benchmarks.large` times large transactions, and how long they delay another writer.
 
-One writer updates or deletes ten thousand rows or creates a hundred thousand, again and again,
-while another creates single rows.
+One writer repeatedly updates or deletes 10,000 rows, or creates 100,000, while another writer
+creates single rows.
 """
 
 from __future__ import annotations

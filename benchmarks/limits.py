@@ -34,7 +34,7 @@ HEAD = (
 
 
 def measure(case: str, directory: Path, *, stock: bool) -> str:
-    """Return a row of the table. Memory is the peak above what the process had before."""
+    """Return a row of the table. Memory is a process's peak usage minus its initial usage."""
     kind, *numbers = case.split(":")
     settings = "tests.system.cluster.settings.large"
     with Cluster(directory, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
@@ -44,9 +44,10 @@ def measure(case: str, directory: Path, *, stock: bool) -> str:
             cluster.start_and_migrate()
             worker = cluster.worker(cluster.leader())
         worker.call("prepare", kind, *map(int, numbers), timeout_s=TIMEOUT_S)
-        pids = [each.pid for each in (worker.process, *cluster.nodes.values())]
+        pids = [process.pid for process in (worker.process, *cluster.nodes.values())]
         before = [(cpu_s(pid), reset_peak_memory(pid)) for pid in pids]
-        began, outcome = time.monotonic(), "committed"
+        began = time.monotonic()
+        outcome = "committed"
         try:
             worker.call("run", timeout_s=TIMEOUT_S)
         except WorkerError as error:

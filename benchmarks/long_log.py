@@ -1,8 +1,8 @@
 """`python -m benchmarks.long_log` measures what an ever growing log costs on three raftnodes.
 
-One writer creates rows while others fill the log. Its writes during a compaction are reported apart
-from the rest. After each round all nodes are killed and started again. In the end a machine is
-lost, and another one takes its place while the writer goes on.
+One writer creates rows while others fill the log. Writes during a compaction are reported
+separately. After each round, all nodes are killed and restarted. Finally, a machine is destroyed
+and replaced while the writer continues.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from benchmarks.workloads import WORKLOADS
 from tests.support.harness import Cluster
 
 JOIN_S = 20.0
-"""How long the writer goes on from when a machine begins to join; with a large database longer."""
+"""How long the writer runs after a machine starts to join. A large database adds to this time."""
 JOIN_MIB_S = 20.0
 BEFORE_S, AFTER_S = 0.5, 0.1
-"""A compaction is taken to last from so long before the log's new beginning shows until so long after."""
+"""The assumed duration of a compaction before and after the log's first index is seen to change."""
 
 
 class Beginnings:
-    """Watches where the logs begin; notes when that changes."""
+    """Records the times at which the first index of any node's log changes."""
 
     def __init__(self, system: RaftDjango) -> None:
         self.changes: list[float] = []
@@ -58,7 +58,7 @@ class Beginnings:
 
 
 def write(system: RaftDjango, fill: str, fillers: int, seconds: float) -> list[tuple[float, float]]:
-    """When each write of the first writer began, and what it took."""
+    """Run the writers, and return the start time and latency of the first writer's writes."""
     leader = system.node_of("leader", 0)
     workloads = [(workload, leader) for workload in ["create", *[fill] * fillers]]
     writers = Writers(system, workloads, seconds)
@@ -78,22 +78,25 @@ def restart(cluster: Cluster, *nodes: str) -> float:
 
 
 def replace(system: RaftDjango, size: int) -> tuple[float, list[tuple[float, float]]]:
-    """Lose a follower with its disk, and have another join; seconds until it is ready, and writes meanwhile."""
+    """Destroy a follower and its disk, and join a replacement.
+
+    Return the seconds until the replacement is ready, and the writes that began during that time.
+    """
     node = system.node_of("follower", 0)
     system.cluster.kill(node)
     system.cluster.lose_disk(node)
-    time.sleep(3)  # Until it is missed; else its name is not given to another.
+    time.sleep(3)  # A node's name can be reused only once the node is seen to be down.
     with ThreadPoolExecutor() as pool:
         began = time.monotonic()
         system.cluster.start(node, options=["--join"])
         writes = pool.submit(write, system, "create", 0, JOIN_S + size / JOIN_MIB_S)
         system.cluster.await_ready(node, timeout_s=600)
         ready = time.monotonic()
-        return ready - began, [each for each in writes.result() if each[0] < ready]
+        return ready - began, [timing for timing in writes.result() if timing[0] < ready]
 
 
 def after_restart(system: RaftDjango) -> str:
-    """How long log and database are, and a restart with them."""
+    """Restart the nodes, and return a table row of log size, database size and restart times."""
     cluster = system.cluster
     status = cluster.await_status("n1")
     size = cluster.database("n1").stat().st_size
@@ -104,7 +107,7 @@ def after_restart(system: RaftDjango) -> str:
 
 
 def percentile(latencies: list[float], percent: int) -> str:
-    """In milliseconds."""
+    """Format a percentile of the latencies in milliseconds."""
     if not latencies:
         return "-"
     return f"{sorted(latencies)[len(latencies) * percent // 100] * 1000:.1f}"
@@ -162,7 +165,8 @@ def main() -> None:
     print("\n| single writes | number | p50 ms | p99 ms | longest ms |\n|---|---|---|---|---|")
     kinds = (("while a node compacts", during), ("while a machine joins", joining), ("else", else_))
     for name, latencies in kinds:
-        middle, late = percentile(latencies, 50), percentile(latencies, 99)
+        middle = percentile(latencies, 50)
+        late = percentile(latencies, 99)
         print(
             f"| {name} | {len(latencies):,} | {middle} | {late} | {1000 * max(latencies, default=0):.0f} |"
         )

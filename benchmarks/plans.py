@@ -1,7 +1,7 @@
-"""`python -m benchmarks.plans` measures what each shortcut of a write earns beside captured rows.
+"""`python -m benchmarks.plans` compares each write optimization with plain row capture.
 
-A caller on one follower writes with the shortcut and without it, in turns. Meanwhile another writer
-on the other follower creates a row every 10 ms.
+A caller on one follower alternates between writing with and without the optimization. Meanwhile, a
+writer on the other follower creates a row every 10 ms.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ WAYS: dict[str, dict[str, dict[str, Any]]] = {
     "delete": {"counted": {}, "rows": NEVER_BLIND},
     "insert": {"pieces": {}, "rows": {f"{BACKEND}.large_inserts.CHUNKS_MIN": 10**9}},
 }
-"""For each kind of write its ways, and what the caller patches to take them."""
+"""The strategies for each kind of write, and the patches that force each strategy."""
 CASES = [
     "create:20",
     "save:20",
@@ -57,7 +57,7 @@ FIGURES = [
     "other writer's longest wait, ms",
 ]
 
-# -- in the workers ---------------------------------------------------------------------------------
+# These functions run in the application processes.
 
 _calls: list[Callable[[], object]] = []
 _waits_s: list[float] = []
@@ -66,7 +66,7 @@ _beside: list[threading.Thread] = []
 
 
 def prepare(kind: str, count: int, note_bytes: int = 150) -> None:
-    """Make what the next turn needs: `count` single writes, or one write of `count` rows."""
+    """Prepare the next turn: `count` single writes, or one write of `count` rows."""
     from benchmarks.project.models import Item
 
     Item.objects.filter(owner=1).delete()
@@ -86,12 +86,14 @@ def prepare(kind: str, count: int, note_bytes: int = 150) -> None:
 
 
 def write(kind: str, way: str) -> list[float]:
-    """Make the prepared calls. Return the time, CPU time, requests and time with the lock of one."""
+    """Run the prepared calls. Return wall time, CPU time, requests and lock time per call."""
     from django.db import connection
 
     replication: Any = connection.replication  # type: ignore[attr-defined]
-    client, lock = replication.client, replication.transaction.lock
-    requests, held_s = [], {}
+    client = replication.client
+    lock = replication.transaction.lock
+    requests = []
+    held_s = {}
 
     def noting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -110,12 +112,14 @@ def write(kind: str, way: str) -> list[float]:
                 mock.patch.object(client, name, noting(name, getattr(client, name)))
             )
         patches.enter_context(mock.patch.object(lock, "release_all", noting("", lock.release_all)))
-        began, cpu = time.perf_counter(), time.process_time()
+        began = time.perf_counter()
+        cpu = time.process_time()
         for call in _calls:
             call()
-        took, cpu = time.perf_counter() - began, time.process_time() - cpu
+        took = time.perf_counter() - began
+        cpu = time.process_time() - cpu
     totals = 1000 * took, 1000 * cpu, sum(map(bool, requests)), 1000 * sum(held_s.values())
-    return [each / len(_calls) for each in totals]
+    return [total / len(_calls) for total in totals]
 
 
 def begin_beside() -> None:
@@ -138,13 +142,13 @@ def begin_beside() -> None:
 
 
 def end_beside() -> float:
-    """Return the longest wait in ms, without that of the first row, which opens the connection."""
+    """Return the longest wait in ms, ignoring the first write, which opens the connection."""
     _stop.set()
     _beside.pop().join()
     return 1000 * max(_waits_s[1:] or _waits_s)
 
 
-# -- in the command ---------------------------------------------------------------------------------
+# These functions run in the main process.
 
 
 def turn(cluster: Cluster, caller: Worker, other: Worker, case: str, way: str) -> list[float]:
@@ -187,7 +191,9 @@ def main() -> None:
                     for way in WAYS[case.partition(":")[0]]:
                         found[way].append(turn(cluster, caller, other, case, way))
                 for way, turns in found.items():
-                    cells = " | ".join(f"{median(each):.1f}" for each in zip(*turns, strict=True))
+                    cells = " | ".join(
+                        f"{median(column):.1f}" for column in zip(*turns, strict=True)
+                    )
                     print(f"| `{case}` | {delay:g} | {way} | {cells} |", flush=True)
 
 

@@ -9,7 +9,7 @@ TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_s(root: int) -> float:
-    """CPU seconds of a process, its living descendants and the children that it has reaped."""
+    """Return the CPU seconds of a process, its running descendants and its reaped children."""
     parents: dict[int, list[int]] = {}
     used: dict[int, float] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
@@ -20,7 +20,8 @@ def cpu_s(root: int) -> float:
         pid = int(stat.parent.name)
         parents.setdefault(int(fields[1]), []).append(pid)
         used[pid] = sum(map(int, fields[11:15])) / TICKS
-    total, todo = 0.0, [root]
+    total = 0.0
+    todo = [root]
     while todo:
         pid = todo.pop()
         total += used.get(pid, 0.0)
@@ -29,13 +30,13 @@ def cpu_s(root: int) -> float:
 
 
 def threads_cpu_s(pid: int) -> float:
-    """CPU seconds of a process's living threads. Unlike `cpu_s`, this is exact for short times."""
+    """Return the CPU seconds of a process's live threads, at a finer resolution than `cpu_s`."""
     threads = Path(f"/proc/{pid}").glob("task/*/schedstat")
-    return sum(int(each.read_text().split()[0]) for each in threads) / 1e9
+    return sum(int(path.read_text().split()[0]) for path in threads) / 1e9
 
 
 def reset_peak_memory(pid: int) -> float:
-    """Have Linux forget the peak of a process's resident memory, and return the present MiB."""
+    """Reset a process's peak resident memory, and return its current usage in MiB."""
     Path(f"/proc/{pid}/clear_refs").write_text("5")
     return peak_memory(pid)
 

@@ -1,8 +1,8 @@
 """`python -m benchmarks.replaying 100000 1000000` measures `raftctl backup --as-of` and `history`.
 
-Each archive has one base copy and then so many writes, at the pace of a million a day. Half of them
-insert an order, a quarter update one, and a quarter are transactions that add a line to an order
-and update its total. No raftnode runs.
+Each archive has one base backup followed by the given number of writes, at a rate of a million per
+day. Half of the writes insert an order, a quarter update an order, and a quarter are transactions
+that add a line to an order and update its total. No raftnode runs.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ from tests.raftdjango.applier.replica import sql
 from tests.support.archive.writing import ArchivedDatabase
 from tests.support.harness import Cluster
 
-DAY_MS, WRITES_A_DAY = 86_400_000, 1_000_000
+DAY_MS = 86_400_000
+WRITES_A_DAY = 1_000_000
 BATCH, SEGMENT = 100, 40_000
-"""The writes that share a time, and those of one file, which is about an hour."""
+"""The number of writes per timestamp, and per segment file (about an hour's worth)."""
 ORDER = Table("shop_order", ("id", "number", "address", "total", "paid"), (0,))
 LINE = Table("shop_line", ("id", "order_id", "price"), (0,))
 SCHEMA = (
@@ -57,8 +58,9 @@ def order(key: int) -> tuple[int, str, str, int, int]:
 
 
 def write(number: int) -> tuple[Operation, ...]:
-    """Return the operations of a write. Four in a row are about the orders `key` and `key + 1`."""
-    key, step = number // 4 * 2 + 1, number % 4
+    """Return a write's operations. Each group of four writes creates orders `key` and `key + 1`."""
+    key = number // 4 * 2 + 1
+    step = number % 4
     if step < 2:
         return (BlindInsert(ORDER, (1, 2, 3, 4), order(key + step)[1:], (0,), without_key=True),)
     if step == 2:

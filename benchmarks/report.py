@@ -11,7 +11,7 @@ REFERENCE = "postgresql"
 
 
 def table(measurements: list[Measurement]) -> str:
-    """Markdown: one row a case and system."""
+    """Return a Markdown table with one row per case and system."""
     groups: dict[tuple[str, int, str, str], list[Measurement]] = defaultdict(list)
     for m in measurements:
         groups[m.case.workload, m.case.writers, m.system, m.case.placement].append(m)

@@ -1,4 +1,4 @@
-"""Take one measurement: run some writers on one system for some seconds."""
+"""Take one measurement by running writers on one system for a fixed time."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Case:
-    """What is measured."""
+    """The parameters of a measurement."""
 
     workload: str
     placement: str
@@ -27,7 +27,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Measurement:
-    """What came out. Rates count rows, latencies calls."""
+    """The result of a measurement. Throughput is in rows, and latency is per call."""
 
     system: str
     case: Case
@@ -35,17 +35,17 @@ class Measurement:
     p50_ms: float
     p99_ms: float
     writer_cpu_us: float
-    """CPU of the writer processes per row."""
+    """The CPU time of the writer processes per row."""
     server_cpu_us: dict[str, float]
-    """CPU of each server process per row."""
+    """The CPU time of each server process per row."""
     syncs_per_entry: float | None
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return the measurement as a JSON-serializable dictionary."""
         return asdict(self)
 
     def line(self) -> str:
-        """For people who wait."""
+        """Return a one-line summary for progress output."""
         case = self.case
         return (
             f"{self.system:10} {case.workload:7} {case.placement or '-':9} {case.writers:3} writers"
@@ -54,7 +54,7 @@ class Measurement:
 
 
 class Writers:
-    """Processes that write the given workloads, each on a node, from the same moment on."""
+    """Processes that start writing simultaneously, each with a given workload and node."""
 
     def __init__(
         self, system: System, workloads: Sequence[tuple[str, str]], seconds: float
@@ -77,7 +77,10 @@ class Writers:
                 raise RuntimeError(f"A writer of {system.name} failed to start.")
 
     def run(self, *, beside: bool = False) -> list[dict[str, Any]]:
-        """Have them write; their reports. `beside`: the others go on until the first is done."""
+        """Start writing, and return the writers' reports.
+
+        If `beside` is true, the other writers continue until the first writer has finished.
+        """
         try:
             for process in self._processes:
                 assert process.stdin is not None
@@ -89,7 +92,7 @@ class Writers:
             self.stop()
 
     def stop(self) -> None:
-        """End them, done or not."""
+        """Kill the writers, whether or not they have finished."""
         for process in self._processes:
             process.kill()
             process.wait()

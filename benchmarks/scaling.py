@@ -1,8 +1,8 @@
-"""`python -m benchmarks.scaling` measures what further voters, observers and replicas cost.
+"""`python -m benchmarks.scaling` measures the cost of additional voters, observers and replicas.
 
-The clusters run side by side and take turns of a few writes each, so that whatever else the machine
-does slows all of them alike. All nodes share this machine's processors and disk, so the processor
-time of each node says more than the time of a write.
+The clusters run side by side and alternate every few writes, so that background load affects all of
+them equally. All nodes share this machine's CPUs and disk, so each node's CPU time is more
+meaningful than write latency.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.support.waiting import wait_until
 WRITES_PER_TURN = 50
 STARTING_S = 180
 DRAINING_S = 0.05
-"""After a turn, the nodes get this time to apply its last writes."""
+"""The time allowed for the nodes to apply the last writes of a turn."""
 
 
 class Shape(NamedTuple):
@@ -48,7 +48,8 @@ COMPARISONS = {
 
 def time_writes(workload: str) -> list[float]:
     """Return the seconds that each write of one turn took. This runs in a worker."""
-    write, times = WORKLOADS[workload](0), []
+    write = WORKLOADS[workload](0)
+    times = []
     for number in range(WRITES_PER_TURN):
         began = time.perf_counter()
         write(number)
@@ -75,8 +76,9 @@ class Running:
         self.turns: dict[str, list[dict[str, float]]] = defaultdict(list)
 
     def complete(self) -> None:
-        """Make the tables, and add observers, replicas and the writer."""
-        cluster, shape = self._cluster, self.shape
+        """Create the tables, and add observers, replicas and the writer."""
+        cluster = self._cluster
+        shape = self.shape
         self._leader = cluster.leader()
         migrated = cluster.manage(self._leader, "migrate", "--run-syncdb", "--skip-checks")
         assert migrated.returncode == 0, migrated.stderr
@@ -116,7 +118,7 @@ class Running:
         )
 
     def check(self) -> None:
-        """Make sure that the leader has stayed, and that every node has every write."""
+        """Check that the leader has not changed, and that every node has every write."""
         assert self._cluster.leader() == self._leader, "the leader has changed; run it again"
         self._cluster.assert_equal(*self._cluster.nodes)
 
@@ -125,7 +127,7 @@ class Running:
 
 
 def print_table(clusters: list[Running], workloads: list[str]) -> None:
-    """Print the medians of the turns, and those of each turn's ratio to the first cluster."""
+    """Print the median results, and the median per-turn ratio to the first cluster."""
     cpu = "leader, CPU µs | x 3 voters | a follower, CPU µs | an observer or replica, CPU µs"
     print(f"| write | cluster | ms | {cpu} |")
     print("|---" * 7 + "|")

@@ -45,7 +45,7 @@ class System(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Start the system, and make the tables."""
+        """Start the system, and create the tables."""
 
     @abstractmethod
     def database(self, node: str) -> dict[str, Any]:
@@ -67,7 +67,7 @@ class System(ABC):
         return {}
 
     def stop(self) -> None:
-        """End the processes that were started."""
+        """Stop the system's processes."""
         for process in self.processes.values():
             process.send_signal(signal.SIGTERM)
         for process in self.processes.values():
@@ -105,7 +105,7 @@ class PostgreSQL(System):
 
     @staticmethod
     def programs() -> Path | None:
-        """Return the folder with the newest PostgreSQL's programs, or None if it is not installed."""
+        """Return the newest PostgreSQL's `bin` directory, or None if it is not installed."""
         found = sorted(
             Path("/usr/lib/postgresql").glob("*/bin/initdb"), key=lambda p: int(p.parts[4])
         )
@@ -116,7 +116,7 @@ class PostgreSQL(System):
 
     @classmethod
     def version(cls) -> str:
-        """Return "PostgreSQL" and its version, or nothing if it is not installed."""
+        """Return "PostgreSQL" and its version, or an empty string if it is not installed."""
         if (directory := cls.programs()) is None:
             return ""
         printed = subprocess.check_output([directory / "postgres", "--version"], text=True)
@@ -211,7 +211,7 @@ class PostgreSQL(System):
 
 
 class Floor(System):
-    """Three nodes that do the least that replication needs: see `benchmarks.floor`."""
+    """Three nodes that do the minimum work needed for replication. See `benchmarks.floor`."""
 
     name = "floor"
     module = "benchmarks.floor.node"
@@ -254,7 +254,7 @@ class NoRaft(Floor):
 
 
 class RaftDjango(System):
-    """Three raftnodes on the loopback, each in an interpreter of its own as in production."""
+    """Three raftnodes on loopback, each in its own interpreter as in production."""
 
     name = "raftdjango"
     placements = ("leader", "follower", "spread")

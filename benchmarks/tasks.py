@@ -1,8 +1,8 @@
 """`python -m benchmarks.tasks` compares the cluster with Redis as Celery's broker.
 
 Each of three nodes runs a worker with the prefork pool. Tasks are empty, are acknowledged late and
-have no result. The cluster's queues are in a database of their own, and Redis runs once with each
-write on its disk and once without.
+have no result. The cluster's queues are in a separate database. Redis is measured twice: syncing
+every write to disk, and in memory only.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ app = Celery("benchmarks")
 app.conf.update(task_acks_late=True, task_ignore_result=True)
 
 STARTS = "BENCH_STARTS"
-"""Names the file to which each task adds a line: when it was sent, and when it began."""
+"""The environment variable that names the file where tasks record their send and start times."""
 PAUSE_S = 0.083
-"""Between single tasks. The workers are idle again by then, and no poll has this rhythm."""
+"""The pause between single tasks. It lets the workers become idle, and matches no poll interval."""
 SITE_TURNS = 8
 
 
@@ -56,7 +56,7 @@ def send(count: int, pause_s: float = 0.0) -> list[float]:
 
 
 def consume(is_on: bool) -> bool:
-    """Let the workers take tasks, or stop them. Return whether all three have answered."""
+    """Start or stop task consumption. Return whether all three workers replied."""
     command = app.control.add_consumer if is_on else app.control.cancel_consumer
     return len(command("celery", reply=True, limit=3, timeout=5)) == 3
 
@@ -65,7 +65,8 @@ class Bench:
     """Three workers of one broker, and a sender on a follower of the queues' database."""
 
     def __init__(self, cluster: Cluster, options: argparse.Namespace, pids: list[int]) -> None:
-        self.cluster, self.options = cluster, options
+        self.cluster = cluster
+        self.options = options
         self.worker_pids = pids
         self.file = Path(os.environ[STARTS])
         leader = cluster.await_status("n1", "tasks")["leader"]
@@ -73,8 +74,8 @@ class Bench:
         self.sender = self.senders[0]
 
     def starts(self, count: int) -> list[tuple[float, ...]]:
-        """Wait until so many tasks have begun, and return and forget their times."""
-        for _ in range(int(5 * TIMEOUT_S)):  # `wait_until` would look more often than is cheap.
+        """Wait until `count` tasks have started, then return their times and clear the file."""
+        for _ in range(int(5 * TIMEOUT_S)):  # `wait_until` polls too often, which would cost CPU.
             if (text := self.file.read_text()).count("\n") >= count:
                 self.file.write_text("")
                 return [tuple(map(float, line.split())) for line in text.splitlines()]
@@ -110,7 +111,8 @@ class Bench:
 
     def run(self) -> Iterator[tuple[str, str]]:
         """Yield the name and the value of each figure."""
-        options, count = self.options, self.options.tasks // 2 * 2
+        options = self.options
+        count = self.options.tasks // 2 * 2
         self.consume(True)
         self.sender.call("send", 30)
         self.starts(30)

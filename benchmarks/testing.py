@@ -1,7 +1,7 @@
 """`python -m benchmarks.testing` times a project's tests on raftdjango and on stock SQLite.
 
-In each round both run the same tests, one right after the other, and the table shows the medians.
-It counts processor time, since test databases are in memory and wall time would include other
+Each round runs the same tests on both backends back to back, and the table shows the medians. The
+benchmark counts CPU time, since test databases are in memory and wall time would include other
 programs.
 """
 
@@ -28,10 +28,10 @@ START = "start of the command, making the test database"
 
 
 def run(system: System, case: str) -> tuple[float, float]:
-    """CPU milliseconds: of one test, and of all that the command does before the first."""
+    """Return the CPU milliseconds per test, and for the command's startup before the first test."""
     done = subprocess.run(
         [sys.executable, "-m", "django", "test", "--failfast", f"benchmarks.project.tests.{case}"],
-        # Without nodes, which tests do not need; compiled once, as packages are where they are installed.
+        # Tests need no nodes. Cache bytecode, as an installed package would.
         env=System.environment(system, "n1") | {"PYTHONDONTWRITEBYTECODE": ""},
         cwd=ROOT,
         capture_output=True,
@@ -46,7 +46,7 @@ def run(system: System, case: str) -> tuple[float, float]:
 
 
 def row(name: str, rounds: list[tuple[float, float]]) -> str:
-    """Of Markdown. The ratio is taken within each round, whatever else the machine does."""
+    """Return a Markdown row. The ratio is taken within each round to cancel background load."""
     stock, own = (median(column) for column in zip(*rounds, strict=True))
     ratio = median(own / stock for stock, own in rounds)
     return f"| {name} | {stock:.1f} | {own:.1f} | {ratio:.2f} |"
@@ -59,11 +59,13 @@ def main() -> None:
     starts = []
     print("| CPU ms per test | sqlite | raftdjango | x sqlite |\n|---|---|---|---|", flush=True)
     with tempfile.TemporaryDirectory(prefix="raftdjango-bench-") as directory:
-        stock, own = StockSQLite(Path(directory)), RaftDjango(Path(directory))
+        stock = StockSQLite(Path(directory))
+        own = RaftDjango(Path(directory))
         for case, name in CASES.items():
             tests = []
             for _ in range(options.rounds):
-                (stock_ms, stock_start), (own_ms, own_start) = run(stock, case), run(own, case)
+                stock_ms, stock_start = run(stock, case)
+                own_ms, own_start = run(own, case)
                 tests.append((stock_ms, own_ms))
                 starts.append((stock_start, own_start))
             print(row(name, tests), flush=True)

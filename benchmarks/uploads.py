@@ -1,4 +1,4 @@
-"""Time uploads and downloads on three nodes, beside a folder: `python -m benchmarks.uploads`."""
+"""`python -m benchmarks.uploads` compares file storage on three nodes with a local directory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.support.harness import Cluster
 
 SIZES = {"100 KiB": (100 << 10, 20), "5 MiB": (5 << 20, 5)}
-"""The bytes of each kind of file, and how many of them are timed."""
+"""The size in bytes of each kind of file, and the number of files to time."""
 
 
 def main() -> None:
@@ -31,7 +31,7 @@ def main() -> None:
                 for _ in range(count)
             ]
             cells = (
-                f"{1000 * statistics.median(each):,.1f} ms" for each in zip(*runs, strict=True)
+                f"{1000 * statistics.median(times):,.1f} ms" for times in zip(*runs, strict=True)
             )
             print(f"| {label} | {' | '.join(cells)} |")
         print(f"The worker needed {worker.call('peak_mebibytes')} MiB at most.")

@@ -1,4 +1,4 @@
-"""Measure transactions that wait for a payment or a password hash, beside PostgreSQL.
+"""Measure transactions that wait for a payment or a password hash, compared with PostgreSQL.
 
 The sites, the network and the users come from `benchmarks.pages`. The views are in
 `benchmarks/pages/project/shop/waiting.py`.

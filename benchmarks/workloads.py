@@ -1,8 +1,7 @@
-"""The workloads: functions that a writer calls repeatedly, and that return how many rows they
-wrote.
+"""The workloads: functions that a writer calls repeatedly and that return a row count.
 
-A transaction is retried after a conflict, as it should be in a site. Only the replicated backend
-ever raises one.
+A transaction is retried after a conflict, as it should be on a real site. Only the replicated
+backend raises conflicts.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ def create(owner: int) -> Callable[[int], int]:
 
 
 def create_now(owner: int) -> Callable[[int], int]:
-    """One `save()` of a new row whose time the database gives."""
+    """One `save()` of a new row whose timestamp the database generates."""
     from django.db.models.functions import Now
 
     def run(n: int) -> int:
@@ -52,7 +51,7 @@ def create_now(owner: int) -> Callable[[int], int]:
 
 
 def update(owner: int) -> Callable[[int], int]:
-    """One `filter(pk=...).update(...)` of a row of its own."""
+    """One `filter(pk=...).update(...)` of the writer's own row."""
     from benchmarks.project.models import Item
 
     item = new_item(owner, 0)
@@ -131,7 +130,7 @@ def large_create(owner: int) -> Callable[[int], int]:
 
 
 def large_delete(owner: int) -> Callable[[int], int]:
-    """`filter(...).delete()` of ten thousand rows, and `bulk_create()` of these before."""
+    """`bulk_create()` of ten thousand rows, followed by `filter(...).delete()` of the same rows."""
     from benchmarks.project.models import Item
 
     def run(n: int) -> int:

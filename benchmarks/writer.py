@@ -1,6 +1,6 @@
 """A writer process, which prints `ready`, waits for a line, writes for a while and prints JSON.
 
-If the line is `beside`, the writer goes on until its input ends.
+If the line is `beside`, the writer continues until its standard input is closed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ def cpu_s() -> float:
 
 
 def main() -> None:
-    workload, owner, seconds = sys.argv[1], int(sys.argv[2]), float(sys.argv[3])
+    workload = sys.argv[1]
+    owner = int(sys.argv[2])
+    seconds = float(sys.argv[3])
     django.setup()
     step = (WORKLOADS | LARGE)[workload](owner)
     step(0)
@@ -31,8 +33,11 @@ def main() -> None:
     reading = threading.Thread(target=sys.stdin.read, daemon=True)
     if sys.stdin.readline() == "beside\n":
         reading.start()
-    latencies_s, rows, n = [], 0, 0
-    cpu, end = cpu_s(), time.perf_counter() + seconds
+    latencies_s = []
+    rows = 0
+    n = 0
+    cpu = cpu_s()
+    end = time.perf_counter() + seconds
     started = before = time.perf_counter()
     while before < end or reading.is_alive():
         n += 1

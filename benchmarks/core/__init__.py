@@ -1,1 +1,1 @@
-"""Benchmarks of raftcore without network or Django. Only those of the log use a disk."""
+"""Benchmarks of raftcore without a network or Django. Only the log benchmarks use a disk."""

@@ -26,7 +26,7 @@ def arguments() -> argparse.Namespace:
 
 
 class Bench:
-    """Runs a piece of work several times."""
+    """Runs a measurement several times."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.rounds: int = options.rounds
@@ -34,7 +34,7 @@ class Bench:
         self._scale: float = options.scale
 
     def amount(self, count: int, batch: int = 1) -> int:
-        """At this scale, in whole batches."""
+        """Scale `count` and round it down to whole batches, with a minimum of one batch."""
         return max(round(count * self._scale) // batch, 1) * batch
 
     def median(self, run: Callable[[], float]) -> float:
@@ -48,7 +48,7 @@ def batches(bench: Bench) -> Iterator[Row]:
         runs = [partial(work.replicated, count, batch=batch)]
         if other.INSTALLED:
             runs.append(partial(other.replicated_entries, count, batch=batch))
-        # In turns, so that whatever else the machine does meets both.
+        # Alternate between the libraries, so that background load affects both equally.
         rates = list(zip(*[[run() for run in runs] for _ in range(bench.rounds)], strict=True))
         ours, *theirs = map(median, rates)
         yield (

@@ -12,7 +12,7 @@ NAMES = "abcdefghi"
 
 
 def log_of(count: int, size: int = 100) -> MemoryLog:
-    """A log on its in-memory disk."""
+    """Return an in-memory log with `count` entries of `size` bytes."""
     log = MemoryLog()
     data = bytes(size)
     log.append(HardState(1), [Entry(i, 1, EntryKind.COMMAND, 0, data) for i in range(1, count + 1)])
@@ -20,9 +20,10 @@ def log_of(count: int, size: int = 100) -> MemoryLog:
 
 
 class Cluster:
-    """Every effect is carried out at once; `applied` counts entries on all members.
+    """A cluster that executes every effect immediately.
 
-    It has no use for the driver of `tests/support/core`, whose records would cost a quarter of the rate of single entries.
+    `applied` counts the entries that each member has applied. The driver in `tests/support/core` is
+    not used, because its bookkeeping would reduce unbatched throughput by a quarter.
     """
 
     def __init__(self, members: int, *, log_length: int = 0, codec: bool = True) -> None:
@@ -62,7 +63,7 @@ class Cluster:
         core = self.cores[name]
         effects = core.take_effects()
         for effect in effects:
-            # What leaves after a write leaves at once: the write before it is done by then.
+            # Writes are synchronous, so a message that depends on a write can be sent immediately.
             if isinstance(effect, Persist):
                 self.disks[name].append(effect.hard_state, effect.entries)
                 core.persisted(effect.ticket, self.now_ms)

@@ -1,7 +1,7 @@
 """A PySyncObj cluster in one process, whose three nodes pass pickled messages to each other.
 
-PySyncObj's own transport also compresses the messages and writes them to a socket. That is left out
-here, as it is for raftcore. Both keep their entries in memory.
+PySyncObj's own transport also compresses the messages and writes them to a socket. Those steps are
+omitted here, as they are for raftcore. Both libraries keep their entries in memory.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ try:
     from pysyncobj import SyncObj, SyncObjConf, replicated
     from pysyncobj.node import Node
     from pysyncobj.transport import Transport
-except ImportError:  # the extra is not installed
+except ImportError:  # The optional dependency is not installed.
     INSTALLED = False
 else:
     INSTALLED = True
 
     class Memory(Transport):
-        """Delivers into the other node's queue."""
+        """A transport that appends messages directly to the receiving node's queue."""
 
         def __init__(self, sync_obj: SyncObj, self_node: Node, other_nodes: list[Node]) -> None:
             super().__init__(sync_obj, self_node, other_nodes)
@@ -64,7 +64,7 @@ else:
             self.count += 1
 
         def send_at_once(self) -> None:
-            """Let the next turn send what there is, rather than wait for the period's end."""
+            """Make the next tick send pending entries without waiting for the send interval."""
             self._SyncObj__newAppendEntriesTime = 0
 
         @property
@@ -73,7 +73,7 @@ else:
 
 
 class Cluster:
-    """Nodes that are turned by hand."""
+    """A cluster whose nodes are ticked manually."""
 
     def __init__(self, members: int) -> None:
         names = "abcdefghi"[:members]

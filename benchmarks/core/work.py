@@ -17,7 +17,7 @@ from raftcore.storage import WriteAheadLog
 
 
 def seconds(work: Callable[[], object], clock: Callable[[], float] = time.process_time) -> float:
-    """How long it takes: the processor's time, as nothing here waits, except for a disk."""
+    """Time `work`. The default clock is CPU time, since only the disk benchmarks ever block."""
     gc.collect()
     started = clock()
     work()
@@ -43,7 +43,7 @@ def replicated(
             for _ in range(batch):
                 cluster.leader.propose(data, cluster.now_ms)
             cluster.settle()
-        # What followers know of the last commit comes with the next message.
+        # Followers learn of the last commit from the next message.
         cluster.settle()
 
     taken = seconds(work)
@@ -53,7 +53,7 @@ def replicated(
 
 
 def reads(count: int, *, batch: int, at: str = "a") -> float:
-    """Linearizable reads per second, by rounds of heartbeats, `batch` begun at once."""
+    """Return linearizable reads per second, confirmed by heartbeats in groups of `batch`."""
     cluster = Cluster(3)
     core = cluster.cores[at]
 
@@ -69,7 +69,7 @@ def reads(count: int, *, batch: int, at: str = "a") -> float:
 
 
 def logged(count: int, *, batch: int, size: int, folder: Path | None = None) -> float:
-    """Entries per second into the log on disk, one sync per batch."""
+    """Return the entries appended per second to an on-disk log, with one sync per batch."""
     with tempfile.TemporaryDirectory(dir=folder) as path:
         log = WriteAheadLog.open(Path(path) / "log")
         data = b"x" * size
@@ -89,9 +89,13 @@ def logged(count: int, *, batch: int, size: int, folder: Path | None = None) -> 
 def compacted(
     count: int, *, batch: int, size: int, every: int, folder: Path | None = None
 ) -> tuple[float, float, float]:
-    """Entries per second into a log that is compacted beside every so many of them (0: never), the
-    longest that one batch took, and the median of compactions, in milliseconds."""
-    batches, compactions = [], []
+    """Append to a log while a background thread compacts it.
+
+    `every` is the number of entries between compactions, or 0 to disable them. Return the entries
+    per second, the longest batch time in ms, and the median compaction time in ms.
+    """
+    batches = []
+    compactions = []
     with tempfile.TemporaryDirectory(dir=folder) as path, ThreadPoolExecutor(1) as aside:
         log = WriteAheadLog.open(Path(path) / "log")
         data = b"x" * size
@@ -121,7 +125,7 @@ def compacted(
 
 
 def restart(count: int, *, size: int = 100, folder: Path | None = None) -> tuple[float, float]:
-    """Seconds to open a log of so many entries, and to make a core on it."""
+    """Return the seconds taken to open a log of `count` entries, and to create a core from it."""
     with tempfile.TemporaryDirectory(dir=folder) as path:
         log = WriteAheadLog.open(Path(path) / "log")
         data = b"x" * size
@@ -154,9 +158,11 @@ def restart(count: int, *, size: int = 100, folder: Path | None = None) -> tuple
 
 
 def ticks(count: int, *, members: int, due: bool) -> float:
-    """Microseconds of a leader's timer with its effects: with heartbeats due, or with nothing."""
+    """Return the microseconds per leader tick and its effects, with or without heartbeats due."""
     cluster = Cluster(members)
-    leader, now_ms, step_ms = cluster.leader, cluster.now_ms, 0
+    leader = cluster.leader
+    now_ms = cluster.now_ms
+    step_ms = 0
     others = NAMES[1:members]
     spent = 0.0
     for _ in range(count):
@@ -167,7 +173,7 @@ def ticks(count: int, *, members: int, due: bool) -> float:
         spent += time.process_time() - started
         cluster.now_ms = now_ms
         if due:
-            # Answered outside of what is measured, or it would step down.
+            # The leader would step down without replies. Deliver them outside the timed section.
             assert len(effects) == len(others)
             for effect in effects:
                 cluster.cores[effect.to].receive(effect.message, now_ms)

@@ -1,4 +1,4 @@
-"""The floor's nodes with raftdjango's backend and applier: a write's cost without consensus."""
+"""Floor nodes with raftdjango's backend and applier, to measure writes without consensus."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class ApplyingNode(Node):
         self._applier = Applier(open_database(directory / "db.sqlite3"))
         self._applier.prepare()
         self._queue: list[socket.socket] = []
-        """The holder of the write lock, and those that wait for it."""
+        """The holder of the write lock, followed by the waiting writers."""
         self._holder_has_proposed = False
 
     def take(self, writer: socket.socket, data: bytes) -> bytes | None:
@@ -54,13 +54,16 @@ class ApplyingNode(Node):
 
     def apply(self, entries: list[bytes]) -> None:
         numbered = enumerate(entries, self._applier.state.applied_index + 1)
-        self._applied = self._applier.apply_batch([LogEntry(n, 1, 1, each) for n, each in numbered])
+        self._applied = self._applier.apply_batch(
+            [LogEntry(n, 1, 1, entry) for n, entry in numbered]
+        )
         if self._holder_has_proposed:
             self._holder_has_proposed = False
             self._grant_next()
 
     def answer(self, position: int) -> bytes:
-        applied, answer = self._applied[position], Response()
+        applied = self._applied[position]
+        answer = Response()
         assert applied.result is not None
         answer.outcome.apply_result = encode_apply_result(applied.result)
         answer.outcome.log_index = applied.index

@@ -1,8 +1,8 @@
-"""`python -m benchmarks.floor.node FOLDER PORT [PORT]` runs one node of the floor.
+"""`python -m benchmarks.floor.node DIRECTORY PORT [PORT]` runs one floor node.
 
-With one port it is a follower that listens there; with two it leads the followers at those ports.
-Like a raftnode under load, the leader waits for one follower only. Once in `GATHER_S` the other
-follower gets its entries, and both followers apply theirs.
+Given one port, the node is a follower that listens on it. Given two, it leads the followers at
+those ports. Like a raftnode under load, the leader waits for only one follower. Every `GATHER_S`
+seconds, the other follower receives its entries, and both followers apply their pending entries.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ READ_BYTES = 64 * 1024
 
 
 class Node:
-    """A log that overwrites itself, and a database."""
+    """A node with a circular log and a database."""
 
     def __init__(self, directory: Path) -> None:
         self._log = os.open(directory / "log", os.O_WRONLY | os.O_CREAT)
@@ -51,7 +51,7 @@ class Node:
                     self._database.execute(sql, params).fetchall()
 
     def answer(self, position: int) -> bytes:
-        """To that one of the entries applied last."""
+        """Return the response for the entry at `position` in the most recently applied batch."""
         return b"."
 
 
@@ -60,7 +60,7 @@ def frame(data: bytes) -> bytes:
 
 
 def read_frame(writer: socket.socket) -> bytes:
-    """Empty at the end."""
+    """Return the next frame's payload, or empty bytes if the connection is closed."""
     data = writer.recv(READ_BYTES)
     if missing := HEADER_BYTES + int.from_bytes(data[:HEADER_BYTES]) - len(data):
         data += writer.recv(missing, socket.MSG_WAITALL)
@@ -72,7 +72,8 @@ def follow(node: Node, port: int) -> None:
         print("ready", flush=True)
         leader, _ = server.accept()
     leader.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    messages, gathered = msgpack.Unpacker(), []
+    messages = msgpack.Unpacker()
+    gathered = []
     while data := leader.recv(READ_BYTES):
         messages.feed(data)
         for entries, is_awaited, applies in messages:
@@ -96,7 +97,8 @@ def lead(node: Node, path: Path, ports: list[int]) -> None:
     server = socket.create_server(str(path), family=socket.AF_UNIX)
     print("ready", flush=True)
     writers: list[socket.socket] = []
-    gathered, due = [], 0.0
+    gathered = []
+    due = 0.0
     while True:
         proposed: dict[socket.socket, bytes] = {}
         for ready in select.select([server, *writers], [], [])[0]:
@@ -110,12 +112,14 @@ def lead(node: Node, path: Path, ports: list[int]) -> None:
                 ready.close()
         if not proposed:
             continue
-        entries, is_due = list(proposed.values()), time.monotonic() >= due
+        entries = list(proposed.values())
+        is_due = time.monotonic() >= due
         quick.sendall(msgpack.packb((entries, True, is_due)))
         gathered += entries
         if is_due:
             other.sendall(msgpack.packb((gathered, False, True)))
-            gathered, due = [], time.monotonic() + GATHER_S
+            gathered = []
+            due = time.monotonic() + GATHER_S
         node.append(entries)
         if not quick.recv(1):
             return
@@ -125,7 +129,8 @@ def lead(node: Node, path: Path, ports: list[int]) -> None:
 
 
 def main(kind: type[Node]) -> None:
-    directory, ports = Path(sys.argv[1]), [int(port) for port in sys.argv[2:]]
+    directory = Path(sys.argv[1])
+    ports = [int(port) for port in sys.argv[2:]]
     if len(ports) == 1:
         follow(kind(directory), *ports)
     else:

@@ -1,1 +1,1 @@
-"""`python -m benchmarks.migrating`: the pause that a large migration causes, and its memory."""
+"""`python -m benchmarks.migrating` measures a large migration's write pause and memory usage."""

@@ -54,7 +54,7 @@ class Result(NamedTuple):
 
 
 def stock_site(directory: Path, rows: int) -> tuple[Site, Path]:
-    """Return a site on stock SQLite with so many orders, and its file."""
+    """Return a stock SQLite site with `rows` orders, and the path of its database."""
     system = StockSQLite(directory)
     environment = system.environment("n1") | {"DJANGO_SETTINGS_MODULE": SETTINGS}
     manage(environment, "migrate", "migrating", "0001")
@@ -66,7 +66,7 @@ def stock_site(directory: Path, rows: int) -> tuple[Site, Path]:
 
 
 def cluster_site(stack: ExitStack, directory: Path, size: int, file: Path) -> Site:
-    """Return a site on so many nodes with the default settings, which have the file's content."""
+    """Return a site on `size` nodes with the default settings, restored from `file`."""
     cluster = stack.enter_context(Cluster(directory, size, django_settings=SETTINGS, forks=False))
     cluster.start()
     cluster.leader()
@@ -79,7 +79,7 @@ def cluster_site(stack: ExitStack, directory: Path, size: int, file: Path) -> Si
 
 
 def measure(site: Site, migration: str) -> Result:
-    """Run one migration beside a writer."""
+    """Run one migration while another process writes."""
     os.sync()
     options = {"cwd": ROOT, "stdout": subprocess.PIPE, "text": True}
     write = [sys.executable, "-m", "benchmarks.migrating.writer"]
@@ -126,10 +126,13 @@ def main() -> None:
     )
     print("|---|---|---|---|---|---|---|---|")
     for migration, name in rounds[0]:
-        results = [each[migration, name] for each in rounds]
-        took_s, pause_s, used_s, memory = (median(each[at] for each in results) for at in range(4))
+        results = [round_results[migration, name] for round_results in rounds]
+        took_s, pause_s, used_s, memory = (
+            median(result[at] for result in results) for at in range(4)
+        )
         ratio = median(
-            each[migration, name].pause_s / each[migration, "sqlite"].migration_s for each in rounds
+            round_results[migration, name].pause_s / round_results[migration, "sqlite"].migration_s
+            for round_results in rounds
         )
         errors = sorted({kind for result in results for kind in result.errors})
         figures = f"{took_s:.1f} | {pause_s:.1f} | {ratio:.1f} | {used_s:.1f} | {memory:.0f}"

@@ -15,7 +15,8 @@ from django.db import OperationalError, connection
 def main() -> None:
     django.setup()
     errors: Counter[str] = Counter()
-    is_first, longest_s = True, 0.0
+    is_first = True
+    longest_s = 0.0
     while True:
         is_last = bool(select.select([sys.stdin], [], [], 0.1)[0])
         asked_at = time.monotonic()

@@ -1,4 +1,4 @@
-"""Measure whole pages on three machines, beside PostgreSQL and one stock SQLite file."""
+"""Measure whole pages on three machines, compared with PostgreSQL and one stock SQLite file."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def make_sites(options: argparse.Namespace, setup: Setup) -> Iterator[Site]:
 def measures(options: argparse.Namespace, round_trip_ms: float) -> Iterator[Measure]:
     for name, users in options.workloads:
         if users > 1:
-            # Slow pages need more time for as steady a figure.
+            # Slower pages need a longer run to give an equally stable result.
             seconds = options.seconds * (1 + round_trip_ms / 160)
             yield partial(Customers.crowd, workload=name, count=users, seconds=seconds)
         else:
@@ -131,7 +131,8 @@ def processor_ticks() -> tuple[int, int]:
 
 async def checked(take: Measure, customers: Customers) -> Run:
     """Take a measurement and check the data. Repeat it if the leader has moved meanwhile."""
-    site, errors = customers.site, 0
+    site = customers.site
+    errors = 0
     while True:
         before = processor_ticks()
         run = await take(customers)
@@ -158,7 +159,7 @@ async def measure(
             print(f"round {number + 1} of {options.rounds}, {delay:g} ms", file=sys.stderr)
             results.pings_ms.append((delay, network.set_round_trip(delay)))
             present = [c for c in everyone if c.site.has_network or delay == options.delays[0]]
-            # Each round begins with another system.
+            # Each round begins with a different system.
             first = number % max(1, len(present))
             for take in measures(options, delay):
                 for customers in present[first:] + present[:first]:

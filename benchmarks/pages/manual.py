@@ -71,7 +71,7 @@ def headline(results: Results) -> str:
 
 
 def fill_in(text: str, parts: dict[str, str]) -> str:
-    """Replace what stands between `<!-- pages: NAME -->` and `<!-- end -->` by that part."""
+    """Replace the text between `<!-- pages: NAME -->` and `<!-- end -->` with `parts[NAME]`."""
     return re.sub(
         r"(<!-- pages: ([\w-]+) -->\n).*?(<!-- end -->)",
         lambda found: f"{found[1]}\n{parts[found[2]]}\n\n{found[3]}",

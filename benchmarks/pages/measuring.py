@@ -13,25 +13,25 @@ from benchmarks.pages.sites import MACHINES, Site
 from benchmarks.pages.users import PAGES, Page, User, Visit
 
 ALONE = ("product", "list", "create", "admin", "checkout")
-"""The pages that one user asks for on each machine."""
+"""The pages that a single user requests on each machine."""
 CROWDS = {
     "checkouts": ["checkout"],
     "hot": ["hot"],
     "creates": ["create"],
     "mix": [*["product", "list"] * 4, "product", "checkout"],
 }
-"""The pages that each of many users asks for, in turn."""
+"""The pages that each user cycles through in each concurrent workload."""
 RAMP_MAX_S = 4.0
 """Stock SQLite can starve a user, so the measurement does not wait for the last one forever."""
 CATCH_UP_MAX_S = 30.0
 
 
 class WrongData(Exception):
-    """A machine's data is not what the answered pages add up to."""
+    """A machine's data does not match the responses that the users received."""
 
 
 class Customers:
-    """The users of one site. The first three are on different machines, and so on."""
+    """The users of one site, assigned to the machines in round-robin order."""
 
     def __init__(self, site: Site, *, logged_in: bool = True) -> None:
         self.site = site
@@ -44,7 +44,7 @@ class Customers:
         self._first_totals: dict[str, int] = {}
 
     async def warm_up(self, pages: set[str]) -> None:
-        """Have every worker import, compile and connect what these pages need."""
+        """Request the pages first, so that imports, compilation and connecting aren't timed."""
         self._first_totals = await self.users[0].totals() or {}
         assert self._first_totals, self.site.log()
         await self.check_data()
@@ -54,7 +54,7 @@ class Customers:
             assert all(visit.ok for visit in visits), self.site.log()
 
     async def alone(self, page: str, machine: str, seconds: float) -> Run:
-        """One user asks for a page again and again, and at least once."""
+        """Request a page repeatedly as a single user, at least once."""
         user = self.users[MACHINES.index(machine)]
         visits = [await user.visit(PAGES[page])]
         while visits[-1].ended_s < visits[0].began_s + seconds:
@@ -64,7 +64,7 @@ class Customers:
     async def crowd(
         self, workload: str, count: int, seconds: float, pages: Sequence[Page] = ()
     ) -> Run:
-        """Many users ask for pages without a pause. The time counts once each has had a page."""
+        """Request pages nonstop as `count` users. Timing starts once all have had a response."""
         users: list[tuple[User, list[Visit]]] = [(user, []) for user in self.users[:count]]
         pages = pages or [PAGES[name] for name in CROWDS[workload]]
         latest_s = time.perf_counter() + RAMP_MAX_S
@@ -80,11 +80,13 @@ class Customers:
                 if now_s >= began_s + seconds:
                     return
 
-        await asyncio.gather(*(browse(*each, first=7 * n) for n, each in enumerate(users)))
+        await asyncio.gather(
+            *(browse(*user_visits, first=7 * n) for n, user_visits in enumerate(users))
+        )
         return self._run(workload, users, began_s, began_s + seconds)
 
     async def check_data(self) -> None:
-        """Wait until each machine's copy has every answered write once, and nothing else."""
+        """Wait until each machine has every acknowledged write exactly once, and nothing else."""
         deadline = time.monotonic() + CATCH_UP_MAX_S
         for user in self.users[: len(MACHINES)]:
             while problem := self._problem(await user.totals()):
@@ -107,12 +109,13 @@ class Customers:
     def _run(
         self, workload: str, users: Sequence[tuple[User, list[Visit]]], from_s: float, to_s: float
     ) -> Run:
-        pages, times_ms = 0.0, {}
+        pages = 0.0
+        times_ms = {}
         for user, visits in users:
             for visit in visits:
                 inside_s = min(visit.ended_s, to_s) - max(visit.began_s, from_s)
                 if visit.ok and inside_s > 0:
-                    # A page that reaches beyond the measured time counts with its part inside.
+                    # A request that is partly outside the measured period counts proportionally.
                     took_s = visit.ended_s - visit.began_s
                     pages += inside_s / took_s
                     times_ms.setdefault(user.machine, []).append(round(took_s * 1000, 2))

@@ -1,6 +1,6 @@
-"""The network between the machines: a process that relays TCP on the loopback, with a delay.
+"""The simulated network between the machines: a process that relays loopback TCP with a delay.
 
-It runs at real-time priority if it may, since a real network does not wait for a processor.
+The relay runs at real-time priority if permitted, since a real network does not wait for a CPU.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Network:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            process_group=0,  # After Ctrl-C the systems still need it, to stop.
+            process_group=0,  # Survive Ctrl-C, because the systems need the relay to shut down.
         )
         self._telling = threading.Lock()
         with socket.create_server((HOST, 0)) as server:
@@ -40,7 +40,7 @@ class Network:
         return int(self._tell(f"route {port}"))
 
     def set_round_trip(self, milliseconds: float) -> float:
-        """Set the time of a round trip, the relay's own time included. Return what it measures."""
+        """Set the round-trip time, including relay overhead. Return the measured time in ms."""
         wanted_s = milliseconds / 1000
         self._tell(f"delay {wanted_s / 2}")
         excess_s = self._ping(wanted_s) - wanted_s
@@ -70,18 +70,18 @@ class Network:
 
 
 class Relay:
-    """The process. It uses `select()`, whose timeout is finer than a millisecond."""
+    """The relay process. It uses `select()`, whose timeout has sub-millisecond resolution."""
 
     def __init__(self) -> None:
         self._delay_s = 0.0
         self._targets: dict[socket.socket, int] = {}
-        """The port to which each listening socket leads."""
+        """The port to which each listening socket forwards."""
         self._partners: dict[socket.socket, socket.socket] = {}
-        """For each connection that has not ended, the one to which its data goes."""
+        """Maps each open connection to the connection that receives its data."""
         self._under_way: deque[tuple[float, socket.socket, bytes]] = deque()
-        """When what is due where. No bytes stand for the end of a connection."""
+        """Data in transit, as (due time, receiver, data). Empty data marks the end of a stream."""
         self._unsent: dict[socket.socket, bytes] = {}
-        """What is due, but did not fit into the receiver's buffer."""
+        """Data that is due but did not fit into the receiver's buffer."""
 
     def run(self) -> None:
         """Relay until the input ends."""
@@ -134,7 +134,7 @@ class Relay:
 
     def _send(self, receiver: socket.socket, data: bytes) -> None:
         data = self._unsent.pop(receiver, b"") + data
-        with suppress(OSError):  # The receiver is gone, which `_receive` learns too.
+        with suppress(OSError):  # The receiver has disconnected. `_receive` detects that too.
             if not data:
                 receiver.shutdown(socket.SHUT_WR)
                 return

@@ -1,4 +1,4 @@
-"""Draw the results as an SVG image, which has its own background in light and in dark."""
+"""Draw the results as an SVG image with its own background for light and dark themes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from benchmarks.pages.results import OTHERS, Results, rate, time_ms
 
 TITLE = "Times and rates of whole pages, by the round trip between the machines"
 WIDTH, HEIGHT = 880, 580
-LEFT, GAP, PANEL_HEIGHT = 56, 18, 150
+LEFT = 56
+GAP = 18
+PANEL_HEIGHT = 150
 PAGES = ("product", "list", "create", "checkout")
 SERIES = {
     "raftdjango": ("ours", "raftdjango"),
@@ -37,22 +39,29 @@ STYLE = """
 
 @dataclass(frozen=True)
 class Panel:
-    """One diagram, with each system's figure for each round trip."""
+    """One chart, with each system's result for each round-trip time."""
 
     title: str
     figures: dict[str, list[float | None]]
 
 
 def plot(results: Results) -> str:
-    delays, systems = results.round_trips_ms, [name for name in SERIES if name in results.systems]
-    times, rates = [], []
+    delays = results.round_trips_ms
+    systems = [name for name in SERIES if name in results.systems]
+    times = []
+    rates = []
     for name, users in results.workloads:
-        runs = {each: [results.select(each, name, users, ms) for ms in delays] for each in systems}
+        runs = {
+            system: [results.select(system, name, users, ms) for ms in delays] for system in systems
+        }
         if users > 1:
-            figures = {each: list(map(rate, runs[each])) for each in systems}
+            figures = {system: list(map(rate, runs[system])) for system in systems}
             rates.append(Panel(f"{name}, {users} users", figures))
         elif name in PAGES:
-            figures = {each: [time_ms(one, OTHERS) for one in runs[each]] for each in systems}
+            figures = {
+                system: [time_ms(delay_runs, OTHERS) for delay_runs in runs[system]]
+                for system in systems
+            }
             times.append(Panel(name, figures))
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" '
@@ -83,7 +92,8 @@ def _row(title: str, panels: Sequence[Panel], delays: Sequence[float], top: int)
     if not any(values):
         return
     logs = [math.log10(value) for value in values if value]
-    low, high = math.floor(min(logs)), max(math.floor(min(logs)) + 1, max(logs) + 0.1)
+    low = math.floor(min(logs))
+    high = max(math.floor(min(logs)) + 1, max(logs) + 0.1)
     width = (WIDTH - LEFT) / len(panels) - GAP
     bottom = top + PANEL_HEIGHT
 

@@ -14,13 +14,13 @@ OURS = "raftdjango"
 
 
 def reference(results: Results) -> str:
-    """Return the system to which raftdjango is put in ratio: PostgreSQL, or else the last other."""
+    """Return the baseline for ratios: PostgreSQL if measured, or else the last other system."""
     others = [system for system in results.systems if system != OURS]
     return "postgresql" if "postgresql" in others or not others else others[-1]
 
 
 def figure(value: float | None) -> str:
-    """Format a number with two or three digits that count."""
+    """Format a number with one decimal place, or with none if it rounds to 100 or more."""
     if value is None:
         return ""
     return f"{value:,.0f}" if value >= 99.95 else f"{value:.1f}"
@@ -36,7 +36,7 @@ def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def one_user(results: Results, machines: tuple[str, ...]) -> str:
-    """Return the table of the times of each page on these machines."""
+    """Return the table of single-user page latencies on these machines."""
     rows = []
     for page, users in results.workloads:
         for delay in results.round_trips_ms if users == 1 else []:
@@ -53,13 +53,14 @@ def one_user(results: Results, machines: tuple[str, ...]) -> str:
 
 
 def many_users(results: Results) -> str:
-    """Return the table of pages a second, each with the time of a page on the other machines."""
+    """Return the throughput table, which also shows page latency on the other machines."""
     rows = []
     for workload, users in results.workloads:
         for delay in results.round_trips_ms if users > 1 else []:
             runs = {name: results.select(name, workload, users, delay) for name in results.systems}
             cells = [f"{figure(rate(r))} ({figure(time_ms(r, OTHERS))})" for r in runs.values()]
-            ours, theirs = runs.get(OURS, []), runs.get(reference(results), [])
+            ours = runs.get(OURS, [])
+            theirs = runs.get(reference(results), [])
             parts = [
                 mine.pages_per_s / other.pages_per_s
                 for mine, other in zip(ours, theirs, strict=False)
@@ -79,7 +80,7 @@ def many_users(results: Results) -> str:
 
 
 def shards(results: Results) -> str:
-    """Return the table that puts shards beside one database."""
+    """Return the table that compares shards with a single database."""
     system = next((name for name in results.systems if name.endswith(" shards")), "")
     rows = []
     for workload, users in results.workloads if system and OURS in results.systems else []:
@@ -94,7 +95,7 @@ def shards(results: Results) -> str:
 
 
 def conditions(results: Results) -> str:
-    """Return the sentences that say how the run was made, and how many pages failed."""
+    """Describe the conditions of the run, and how many requests failed."""
     pings = ", ".join(
         f"{median(ms for wanted, ms in results.pings_ms if wanted == delay):.2f}"
         for delay in results.round_trips_ms
@@ -113,7 +114,7 @@ def conditions(results: Results) -> str:
 
 
 def tables(results: Results) -> dict[str, str]:
-    """Return the parts of the report, by the names that mark their places in the manual."""
+    """Return the sections of the report, keyed by their placeholder names in the manual."""
     parts = {
         "other-machine": one_user(results, OTHERS),
         "first-machine": one_user(results, FIRST),

@@ -21,10 +21,10 @@ class Run:
     users: int
     pages_per_s: float
     times_ms: dict[str, list[float]]
-    """The time of each page, by the user's machine."""
+    """The latency of each request, keyed by the user's machine."""
     errors: int
     round_trip_ms: float | None = None
-    """None for a system without a network, whose figures stand beside those of every delay."""
+    """None for a system without a network, whose results are shown for every delay."""
     busy: float = 0.0
     """The share of the machine's processor time that was used."""
     bystander_ms: list[float] = field(default_factory=list)
@@ -33,7 +33,7 @@ class Run:
 
 @dataclass
 class Results:
-    """All runs, and how they were made."""
+    """All runs, and the conditions under which they were measured."""
 
     command: str
     versions: str
@@ -41,7 +41,7 @@ class Results:
     """The machine's load average before the run."""
     runs: list[Run] = field(default_factory=list)
     pings_ms: list[tuple[float, float]] = field(default_factory=list)
-    """Each round trip that was set, with the one that was measured."""
+    """Pairs of configured and measured round-trip times."""
 
     @classmethod
     def read(cls, path: Path) -> Self:
@@ -75,12 +75,12 @@ class Results:
 
 
 def rate(runs: list[Run]) -> float | None:
-    """Return the median of the pages a second."""
+    """Return the median throughput in pages per second."""
     return median(run.pages_per_s for run in runs) if runs else None
 
 
 def time_ms(runs: list[Run], machines: tuple[str, ...]) -> float | None:
-    """Return the median over the runs of the median time of a page on these machines."""
+    """Return the median of the runs' median page latencies on these machines."""
     times = ([ms for name in machines for ms in run.times_ms.get(name, [])] for run in runs)
-    medians = [median(each) for each in times if each]
+    medians = [median(run_times) for run_times in times if run_times]
     return median(medians) if medians else None

@@ -28,7 +28,7 @@ PROJECT = Path(__file__).with_name("project")
 
 @dataclass(frozen=True)
 class Setup:
-    """What all sites have in common."""
+    """The configuration that all sites share."""
 
     directory: Path
     network: Network
@@ -55,7 +55,8 @@ class Site(ABC):
     has_network = True
 
     def __init__(self, name: str, setup: Setup) -> None:
-        self.name, self.setup = name, setup
+        self.name = name
+        self.setup = setup
         self.directory = setup.directory / name
         self.directory.mkdir()
         self.session = ""
@@ -63,14 +64,14 @@ class Site(ABC):
 
     @abstractmethod
     def start_database(self) -> None:
-        """Start the database's processes, and leave their end to `_started`."""
+        """Start the database's processes, and register their cleanup with `_started`."""
 
     @abstractmethod
     def settings(self, machine: str) -> dict[str, Any]:
         """Return `DATABASES`, and `DATABASE_ROUTERS` if the machine has any."""
 
     def rearrange(self) -> bool:
-        """Give the first machine its role back. Return whether it had lost it."""
+        """Make the first machine the leader again. Return whether it had lost leadership."""
         return False
 
     def compare_copies(self) -> None:  # noqa: B027
@@ -95,7 +96,7 @@ class Site(ABC):
         return self.directory / f"{machine}.{worker}"
 
     def log(self) -> str:
-        """Return the end of what the web servers have printed."""
+        """Return the tail of the web servers' log."""
         return (self.directory / "web.log").read_text()[-3000:]
 
     def environment(self, machine: str) -> dict[str, str]:
@@ -154,7 +155,7 @@ class PostgreSQL(Site):
 
 
 class PostgreSQLWithLocalReads(PostgreSQL):
-    """The same, but reads outside of transactions go to the machine's own standby."""
+    """PostgreSQL, with reads outside transactions routed to the machine's own standby."""
 
     def settings(self, machine: str) -> dict[str, Any]:
         routers = [] if machine == MACHINES[0] else ["shop.routers.ReadFromStandby"]
@@ -162,7 +163,7 @@ class PostgreSQLWithLocalReads(PostgreSQL):
 
 
 class RaftDjango(Site):
-    """Three raftnodes from the checkout in `root`, with these further keys of `RAFTDJANGO`."""
+    """Three raftnodes from the checkout in `root`. `settings` are added to `RAFTDJANGO`."""
 
     def __init__(self, name: str, setup: Setup, root: Path = ROOT, **settings: Any) -> None:
         super().__init__(name, setup)
@@ -198,7 +199,7 @@ class RaftDjango(Site):
 
 
 class Sharded(RaftDjango):
-    """The same, with the shop in shards. A page's key is its product."""
+    """A raftdjango site with a sharded shop. A page's shard key is its product."""
 
     def __init__(self, setup: Setup, count: int, **settings: Any) -> None:
         super().__init__(f"{count} shards", setup, **settings)

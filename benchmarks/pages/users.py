@@ -1,4 +1,4 @@
-"""A user of the shop, who speaks HTTP with as little work as possible."""
+"""A simulated user of the shop, with a minimal HTTP client to keep overhead low."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PAGES = {
 
 @dataclass(frozen=True)
 class Visit:
-    """When a user asked for a page and had all of it, and whether the status was the right one."""
+    """A request's start and end times, whether its status was as expected, and the response."""
 
     began_s: float
     ended_s: float
@@ -44,30 +44,32 @@ class Visit:
 
 
 class User:
-    """Stays with one worker on one machine, and has a product that no other user buys."""
+    """A user who always reaches the same worker, and has a product that no other user buys."""
 
     def __init__(self, machine: str, socket: Path, session: str, product: int) -> None:
-        self.machine, self._socket, self._product = machine, socket, product
+        self.machine = machine
+        self._socket = socket
+        self._product = product
         self._headers = (
             f"Host: localhost\r\nCookie: sessionid={session}; csrftoken={CSRF_TOKEN}\r\n"
             f"X-CSRFToken: {CSRF_TOKEN}\r\nContent-Type: application/x-www-form-urlencoded\r\n"
         )
         self.added: Counter[str] = Counter()
-        """What the pages that succeeded have added to the totals."""
+        """The amounts that successful requests have added to the totals."""
         self.perhaps_added: Counter[str] = Counter()
-        """What the pages that failed may have added."""
+        """The amounts that failed requests may have added."""
 
     async def visit(self, page: Page) -> Visit:
         began_s = time.perf_counter()
         form = page.form and page.form.format(self._product, began_s)
         head, body = await self._request(page.path.format(self._product), form)
-        # A form that succeeds redirects, but so does a page that wants a login.
+        # A successful form submission redirects, but so does a page that requires a login.
         ok = head[9:12] == (b"200" if form is None else b"302") and b"/login/" not in head
         (self.added if ok else self.perhaps_added).update(page.adds)
         return Visit(began_s, time.perf_counter(), ok, body)
 
     async def totals(self) -> dict[str, int] | None:
-        """Return the totals of the machine's own copy, or None if it cannot give them yet."""
+        """Return the totals from the machine's local data, or None if not yet available."""
         head, body = await self._request("/totals", None)
         return json.loads(body) if head[9:12] == b"200" else None
 

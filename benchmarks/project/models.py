@@ -8,7 +8,7 @@ from django.db import models
 
 
 class Item(models.Model):
-    """Something ordinary."""
+    """A typical model with a mix of field types."""
 
     owner = models.IntegerField(db_index=True)
     name = models.CharField(max_length=80)

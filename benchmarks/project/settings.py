@@ -24,4 +24,4 @@ if DATABASES["default"]["ENGINE"].startswith("raftdjango."):
 RAFTDJANGO = _node.get("raftdjango", {})
 LOGGING_CONFIG = None
 SCRIPTS = os.environ.get("BENCH_SCRIPTS", "benchmarks.encryption")
-"""The module whose functions the harness can have a worker run."""
+"""The module whose functions the harness can call in a worker."""

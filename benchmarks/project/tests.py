@@ -28,7 +28,7 @@ def tearDownModule() -> None:
 
 
 def repeated(times: int) -> Callable[[Case], Case]:
-    """Make so many tests of `check()`, each with its own set-up."""
+    """Generate `times` test methods that call `check()`, each with its own setup."""
 
     def repeat(case: Case) -> Case:
         for n in range(times):
@@ -39,7 +39,7 @@ def repeated(times: int) -> Callable[[Case], Case]:
 
 
 class Writes:
-    """Some of each kind of write, and reads between them."""
+    """A mix of inserts, updates, deletes and reads."""
 
     def check(self: Any) -> None:
         items = Item.objects.bulk_create([new_item(1, n) for n in range(5)])
@@ -57,12 +57,12 @@ class Writes:
 
 @repeated(200)
 class WritesRolledBack(Writes, TestCase):
-    """What most tests are."""
+    """Writes that are rolled back after each test, as in most test suites."""
 
 
 @repeated(30)
 class WritesCommitted(Writes, TransactionTestCase):
-    """Its tables are emptied after each test."""
+    """Writes that are committed. The tables are flushed after each test."""
 
 
 class Update:
@@ -74,7 +74,7 @@ class Update:
 
 @repeated(200)
 class UpdateRolledBack(Update, TestCase):
-    """The rows are made once."""
+    """Updates rows that are created once for the class."""
 
     @classmethod
     def setUpTestData(cls) -> None:
@@ -83,7 +83,7 @@ class UpdateRolledBack(Update, TestCase):
 
 @repeated(30)
 class UpdateCommitted(Update, TransactionTestCase):
-    """The rows are made for each test."""
+    """Updates rows that are created for each test."""
 
     def setUp(self) -> None:
         Item.objects.bulk_create([new_item(1, n) for n in range(ROWS)])

@@ -1,1 +1,1 @@
-"""A small shop. It is no part of the package `benchmarks`, so other checkouts can run it too."""
+"""A small shop. It is not part of the `benchmarks` package, so other checkouts can run it too."""

@@ -1,4 +1,4 @@
-"""`python -m shop.fill` makes the tables and the first rows, and prints a session's cookie."""
+"""`python -m shop.fill` creates the tables and initial rows, and prints a session cookie."""
 
 import django
 from django.conf import settings
@@ -47,7 +47,7 @@ def main() -> None:
     if settings.SHARDS:
         from raftdjango.shards import shard
 
-        for key in range(PRODUCTS):  # One after the other, so that they spread evenly.
+        for key in range(PRODUCTS):  # Assign the keys sequentially, so that they spread evenly.
             with shard(key):
                 pass
     client = Client()

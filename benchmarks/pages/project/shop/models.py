@@ -3,7 +3,7 @@
 from django.conf import settings
 from django.db import models
 
-# Users are in no shard.
+# Users are not sharded.
 TO_USER = {"on_delete": models.CASCADE}
 if settings.SHARDS:
     TO_USER = {"on_delete": models.DO_NOTHING, "db_constraint": False}

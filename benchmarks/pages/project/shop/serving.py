@@ -9,5 +9,5 @@ control_socket_disable = True
 
 
 def post_fork(server: Any, worker: Any) -> None:
-    """Give each worker one of the sockets, so that a user always meets the same, warm worker."""
+    """Give each worker its own socket, so that a user always reaches the same warm worker."""
     worker.sockets = [worker.sockets[(worker.age - 1) % len(worker.sockets)]]

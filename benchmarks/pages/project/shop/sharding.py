@@ -1,4 +1,4 @@
-"""Spreads the shop over shards, by the product that a page is about."""
+"""Shards the shop by the product in the request's path."""
 
 import re
 

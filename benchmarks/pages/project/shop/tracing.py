@@ -1,4 +1,4 @@
-"""Records when each process passes the steps between two holders of the write lock.
+"""Records when each process reaches each step of a write lock handover.
 
 `benchmarks.pages.handover` installs this app configuration and reads the files that it writes.
 """

@@ -125,6 +125,9 @@ class HealthCheckMiddleware(Middleware):
             status=200 if is_in_service else 503,
             headers={"Cache-Control": "no-store"},
         )
+        # Without a length, Caddy sends the headers before it has read the body. HAProxy then
+        # disconnects, and Caddy logs an error for the health check.
+        response["Content-Length"] = len(response.content)
         _log_quietly(request, response, status)
         return response
 

@@ -81,6 +81,11 @@ def check(middleware=None, path="/raft/health"):
     return response.status_code, body["status"]
 
 
+def test_response_has_a_content_length(test_mode):
+    response = Client().get("/raft/health")
+    assert int(response["Content-Length"]) == len(response.content)
+
+
 def test_responds_before_redirects_and_host_validation(test_mode, settings):
     settings.SECURE_SSL_REDIRECT = True
     settings.ALLOWED_HOSTS = ["example.com"]

@@ -26,7 +26,7 @@ SCHEMA = (
 
 
 def at(clock: str) -> int:
-    """Return a time of the shop's day, whose time zone is UTC."""
+    """Convert a UTC time of day on 2025-06-02 to a timestamp in milliseconds."""
     return round(datetime.fromisoformat(f"2025-06-02 {clock}+00:00").timestamp() * 1000)
 
 
@@ -72,7 +72,7 @@ class Shop(ArchivedDatabase):
         return self.write(*[BlindInsert(ORDER, (1,), (10,), without_key=True)] * count, **options)
 
     def restore(self, *script: str) -> int:
-        """Replace the database by one that these statements make."""
+        """Replace the database with a new database built from the given SQL statements."""
         path = self.directory.with_name("restored")
         with closing(sqlite3.connect(path)) as connection:
             connection.executescript(";".join(script))

@@ -21,6 +21,6 @@ def history(*arguments: str) -> dict[str, Any]:
 
 def counts(found: dict[str, Any]) -> dict[int, dict[str, tuple[Any, ...]]]:
     return {
-        change["index"]: {name: tuple(each.values()) for name, each in change["tables"].items()}
+        change["index"]: {name: tuple(counts.values()) for name, counts in change["tables"].items()}
         for change in found["changes"]
     }

@@ -27,5 +27,5 @@ def shop(tmp_path: Path, settings) -> Iterator[Shop]:
 
 @pytest.fixture
 def on_a_node(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This machine has the shop's database, and its raftnode is down."""
+    """Simulate a machine that has the shop's database and whose raftnode is down."""
     use_database(shop.directory.with_name("source"), monkeypatch)

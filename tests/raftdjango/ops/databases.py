@@ -1,4 +1,4 @@
-"""Builds database files as a raftnode and as stock Django leave them."""
+"""Builds database files like those that a raftnode or stock Django would create."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ def out(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def write(out: Path, settings: Any, monkeypatch: pytest.MonkeyPatch) -> Write:
-    """Runs the command on a machine that has neither a node id of `NODES` nor the secret yet."""
+    """A function that runs `raftctl systemd` before the node id and the secret are configured."""
     settings.RAFTDJANGO = {"NODES": NODES, "DATA_DIR": "/srv/mysite/data/raft"}
     settings.WSGI_APPLICATION = "mysite.wsgi.application"
     monkeypatch.setattr(project, "database_path", lambda alias: Path("/srv/mysite/data/db"))

@@ -35,7 +35,7 @@ NODES = {f"n{n}": f"http://s{n}" for n in (1, 2, 3)}
 
 @pytest.fixture
 def cluster(monkeypatch):
-    """Production, with the note 1 in each of two databases."""
+    """The production cluster, with note 1 in each of its two databases."""
     worker = mock.Mock()
     worker.connection.execute = (memory := sqlite3.connect(":memory:")).execute
     worker.connection.local_function_reason.return_value = None
@@ -65,7 +65,7 @@ def assert_notes(cluster, names, keys: list[int]) -> None:
 
 
 def copy_disk(cluster, original: str, name: str, nodes=NODES, node_id: str = ""):
-    """Copy a machine between two of its steps, as a snapshot does."""
+    """Copy a machine's files between two simulation steps, as a disk snapshot would."""
     machine = cluster.add(name, node_id=node_id or original, nodes=nodes)
     for group in GROUPS:
         # Reading the files of an open database would release SQLite's locks on them.
@@ -90,7 +90,7 @@ def await_site(cluster, *names: str) -> None:
         voters = sum(bool(row["voter"]) for row in status.get("members", ()))
         return status.get("ready") and voters == len(names)
 
-    wait_until(lambda: all(has_all(*each) for each in itertools.product(names, GROUPS)), "the site")
+    wait_until(lambda: all(has_all(*pair) for pair in itertools.product(names, GROUPS)), "the site")
 
 
 def assert_independent(cluster, staging, copied: list[int], production: list[int]) -> None:
@@ -111,15 +111,15 @@ def assert_independent(cluster, staging, copied: list[int], production: list[int
 
 
 def files_of(machine) -> dict:
-    files = (each for each in machine.directory.rglob("*") if each.is_file())
+    files = (path for path in machine.directory.rglob("*") if path.is_file())
     ignored = ("lock", "claim", "-shm", "-wal")
-    found = {each: each.read_bytes() for each in files if not each.name.endswith(ignored)}
-    # Opening a log makes an empty segment.
-    return {each: content for each, content in found.items() if content.strip(b"\0")}
+    found = {path: path.read_bytes() for path in files if not path.name.endswith(ignored)}
+    # Ignore empty files, because opening a log creates an empty segment.
+    return {path: content for path, content in found.items() if content.strip(b"\0")}
 
 
 def test_disks_cloned_at_different_times_form_one_site(cluster):
-    """The two that start before the first machine would be a majority."""
+    """s2 and s3 start before the first machine, s1, and could form a majority without it."""
     for key, original in enumerate(("n2", "n1", "n3"), 2):
         add_note(cluster, "n1", key)
         cluster.settle()
@@ -188,14 +188,16 @@ def test_clone_drops_locks_and_tasks_and_accepts_a_new_database(cluster):
 def test_interrupted_clone_blocks_startup_until_it_is_run_again(cluster, name):
     nodes = {"n1": "http://s1", "n2": "http://s2"}
     machines = {
-        each: copy_disk(cluster, each.replace("s", "n"), each, nodes) for each in STAGING[:2]
+        clone_name: copy_disk(cluster, clone_name.replace("s", "n"), clone_name, nodes)
+        for clone_name in STAGING[:2]
     }
-    machine, marker = machines[name], cluster.data_dir(name) / "copy"
+    machine = machines[name]
+    marker = cluster.data_dir(name) / "copy"
     images = {}
 
     def keep_image(path) -> None:
         """Save the files that a kill would leave, once per state of the directories and databases."""
-        places = [machine.settings.group_dir(each) for each in GROUPS]
+        places = [machine.settings.group_dir(group) for group in GROUPS]
         state = (*map(Path.exists, places), *map(is_lost, machine.databases.values()))
         if marker.exists() and state not in images:
             images[state] = shutil.copytree(
@@ -213,7 +215,7 @@ def test_interrupted_clone_blocks_startup_until_it_is_run_again(cluster, name):
         run_clone(cluster, name)
         assert not marker.exists()
         if name == "s1":
-            assert all(cluster.rows(name, group=each) == [(1, "note 1")] for each in GROUPS)
+            assert all(cluster.rows(name, group=group) == [(1, "note 1")] for group in GROUPS)
     run_clone(cluster, *machines.keys() - {name})
     cluster.start(*machines)
     assert_independent(cluster, list(machines), [1], [1])
@@ -226,7 +228,8 @@ def test_clone_on_a_production_machine_changes_nothing(cluster):
             run_clone(cluster, "n1", dialog)
         assert files_of(machine) == before
 
-    machine, settings = cluster["n1"], cluster.settings("n1")
+    machine = cluster["n1"]
+    settings = cluster.settings("n1")
     with pytest.raises(OperationAborted, match="is running on this machine"):
         run_clone(cluster, "n1")
     cluster.stop("n1")
@@ -241,7 +244,8 @@ def test_clone_on_a_production_machine_changes_nothing(cluster):
 
 
 def test_clone_can_be_undone_from_the_files_it_saves(cluster):
-    machine, settings = cluster["n1"], cluster.settings("n1")
+    machine = cluster["n1"]
+    settings = cluster.settings("n1")
     cluster.kill("n1")
     machine.settings = replace(settings, nodes=NODES)
     for _ in range(3):

@@ -178,7 +178,7 @@ def test_unfinished_transfer_or_removal_is_reported(proposed: list[Any]) -> None
 
 
 def test_membership_change_applies_to_all_databases(proposed: list[Any]) -> None:
-    """An error in any database stops the change. Databases that already have it are skipped."""
+    """An error in any database stops the change. Databases that are up to date are skipped."""
 
     def remove(other: dict[str, Any]) -> None:
         with raftnode_says(cluster()), raftnode_says(other, alias="other"):

@@ -133,7 +133,7 @@ def test_systemd_reads_odd_paths_and_arguments_as_they_are(
     program.symlink_to(sys.executable)
     monkeypatch.setattr(sys, "argv", [f"/srv/{ODD}/manage.py"])
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"DATA_DIR": f"/var/{ODD}"}
-    # Newer versions of Django would open the file if the fixture `settings` did this.
+    # Newer Django versions would open the log file if the `settings` fixture set `LOGGING`.
     logging = {"handlers": {"file": {"filename": "/var/log/my site/django.log"}}}
     monkeypatch.setattr(project.settings, "LOGGING", logging)
     write("--name", "mysite", "--web", shlex.join([str(program), ODD, ";", ""]))
@@ -166,7 +166,8 @@ def test_services_get_write_access_to_configured_directories(
         "broken": {"BACKEND": "not.installed"},
     }
     settings.RAFTDJANGO = settings.RAFTDJANGO | {"ARCHIVE": archive}
-    printed, is_local = write(), archive != "bucket"
+    printed = write()
+    is_local = archive != "bucket"
     assert ("-/mnt/my site" in writable(out, "raftnode")) == is_local
     assert ("directory /mnt/my site must exist" in printed) == is_local
     assert "-/usr/local/backups" not in writable(out, "raftnode")
@@ -249,7 +250,7 @@ def test_web_and_beat_units_are_skipped_for_unknown_setups(
     printed = write("--celery", app)
     assert "No unit was generated for a web server" in printed
     assert "every machine would send each periodic task" in printed
-    assert {each.stem for each in out.glob("*.service")} == {"mysite-raftnode", "mysite-celery"}
+    assert {path.stem for path in out.glob("*.service")} == {"mysite-raftnode", "mysite-celery"}
 
 
 @pytest.mark.parametrize("is_link", [False, True])
@@ -261,7 +262,7 @@ def test_no_file_is_replaced(write: Write, out: Path, is_link: bool) -> None:
         (out / "c.env").write_text("mine")
     with pytest.raises(CommandError, match=r"No files were written.* already contains c\.env"):
         write()
-    assert [each.name for each in out.iterdir()] == ["c.env"]
+    assert [path.name for path in out.iterdir()] == ["c.env"]
     assert is_link or (out / "c.env").read_text() == "mine"
 
 

@@ -98,7 +98,8 @@ def traffic(request: pytest.FixtureRequest, site: Site, case: str) -> Iterator[N
 
     The fixture's optional parameter is the database `OPTIONS` of the writing process.
     """
-    stop, options = site.directory / f"{case} stops", getattr(request, "param", {})
+    stop = site.directory / f"{case} stops"
+    options = getattr(request, "param", {})
     writer = site.worker(2, number=-1, **options).begin("traffic", str(stop), f"{case} traffic")
     wait_until(lambda: site.worker(0).call("items", f"{case} traffic"), "the first row of traffic")
     yield

@@ -28,7 +28,8 @@ def long_block(name: str, seconds: float, exclusive_after: int | None) -> None:
 
 def write_steadily_until(stop_file: str, prefix: str) -> dict[str, Any]:
     """Create and update items until `stop_file` exists. Return the count and the worst latency."""
-    created, slowest = 0, 0.0
+    created = 0
+    slowest = 0.0
     while not Path(stop_file).exists():
         created += 1
         began = time.monotonic()

@@ -38,7 +38,7 @@ def fresh_items(prefix: str, level: str, index: int = 0) -> dict[str, int]:
 
 
 def in_ledger(name: str) -> list[str]:
-    """Write to the second database, and return what this machine then has there."""
+    """Create a tag in the second database, and return the tag names that this machine sees."""
     with transaction.atomic(using="ledger"):
         Tag.objects.using("ledger").create(name=name)
     return list(Tag.objects.using("ledger").order_by("pk").values_list("name", flat=True))

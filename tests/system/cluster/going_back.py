@@ -1,4 +1,4 @@
-"""Scripts for a day of orders, here called accounts, and their deletion."""
+"""Scripts that create and delete orders, which are stored as `Account` rows."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def delete_orders() -> int:
 
 
 def orders_digest() -> list[object]:
-    """Return the number of orders, and a digest of them and of their children."""
+    """Return the number of orders, and a digest of the orders and their related rows."""
     tables = [Account, Note, Account.tags.through]
     rows = [list(model.objects.order_by("pk").values_list()) for model in tables]
     return [len(rows[0]), hashlib.sha256(repr(rows).encode()).hexdigest()]

@@ -74,7 +74,8 @@ def count_places(name: str) -> int:
 
 def raise_balances(prefix: str) -> list[str]:
     """Update accounts by a condition, and return the kinds of operations that were committed."""
-    proposer, sent = replication_of(connection).proposer, []
+    proposer = replication_of(connection).proposer
+    sent = []
     encode = proposer.encode
 
     def note(body: Any, proposal_id: bytes) -> bytes:

@@ -62,7 +62,8 @@ class Report:
             if name in self.acknowledged and name not in self.counted:
                 wrong.append(f"{name} is not there")
                 continue
-            least, counted = self.acknowledged[name], self.counted.get(name, 0)
+            least = self.acknowledged[name]
+            counted = self.counted.get(name, 0)
             most = least + self.uncertain[name]
             if not least <= counted <= most:
                 wrong.append(f"{name}: {counted}, not {least} to {most}")

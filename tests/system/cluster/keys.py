@@ -52,10 +52,13 @@ def behind(key: int) -> list[tuple[int, str]]:
 
 def follow(key: int, count: int) -> int:
     """Poll for higher keys until `count` rows were seen or none arrive. Return the number seen."""
-    seen, quiet_since = 0, time.monotonic()
+    seen = 0
+    quiet_since = time.monotonic()
     while seen < count and time.monotonic() < quiet_since + TIMEOUT_S / 2:
         if rows := behind(key):
-            seen, key, quiet_since = seen + len(rows), rows[-1][0], time.monotonic()
+            seen = seen + len(rows)
+            key = rows[-1][0]
+            quiet_since = time.monotonic()
     return seen
 
 

@@ -77,7 +77,8 @@ def execute(sql: str, *parameters: Any) -> int:
 
 def insert(model: type[Base], first: int, last: int, values: str = "") -> None:
     """Insert rows in one statement. `values` is SQL for the other columns; `i` is the key."""
-    table, columns = model._meta.db_table, f"i, {values}" if values else "i"
+    table = model._meta.db_table
+    columns = f"i, {values}" if values else "i"
     execute(f"{NUMBERS} INSERT INTO {table} SELECT {columns} FROM n", first, last)
 
 

@@ -3,7 +3,7 @@
     python lone_project.py DIRECTORY COMMAND...    runs a management command
     python lone_project.py DIRECTORY               evaluates each line of its input, and prints JSON
 
-It runs from a file and not as a module of the tests, as a user's script would.
+Like a user's script, this file is run directly instead of as a module of the `tests` package.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def sql(statement: str, alias: str = "default") -> list[Any]:
 
 
 def create_table() -> None:
-    """Begin with a read inside a transaction, for which a new database has to be set up."""
+    """Create the table after a read in a transaction, which must initialize a new database."""
     with transaction.atomic():
         sql("SELECT * FROM sqlite_master")
     sql("CREATE TABLE IF NOT EXISTS note (id integer PRIMARY KEY AUTOINCREMENT, text text)")
@@ -59,7 +59,7 @@ def count() -> int:
 
 
 def write_until(name: str) -> int:
-    """Write in and outside of transactions until this file exists. Return the number of rows."""
+    """Write inside and outside transactions until the file `name` exists. Return the row count."""
     rows = 0
     while not (DIRECTORY / name).exists():
         write()
@@ -76,7 +76,7 @@ def manage(*arguments: str) -> str:
 
 
 def adopt_and_die(point: int) -> int:
-    """Adopt in a child that is killed at turning point number `point`. Return its exit status."""
+    """Adopt in a child that is killed at the given `TURNING_POINT`. Return its exit status."""
     points = itertools.count(1)
 
     def trace(frame: FrameType, event: str, argument: object) -> Any:
@@ -117,7 +117,7 @@ def adopt_beside_requests() -> str:
 
 
 def leave_in_wal() -> None:
-    """Commit a row to an ordinary database, and die before it has reached the file."""
+    """Commit a row to a plain database in a child process that dies before a checkpoint."""
     if not (child := os.fork()):
         with closing(sqlite3.connect(DIRECTORY / "db.sqlite3", isolation_level=None)) as plain:
             plain.execute("PRAGMA journal_mode = WAL")

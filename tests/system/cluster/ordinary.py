@@ -79,7 +79,8 @@ def at_once(
 
 def traffic(stop_file: str, prefix: str) -> dict[str, Any]:
     """Create ten rows a second until `stop_file` exists. Return the count and the errors."""
-    created, errors = 0, []
+    created = 0
+    errors = []
     while not Path(stop_file).exists():
         began = time.monotonic()
         try:
@@ -107,7 +108,7 @@ def prepare_accounts(case: str, count: int, tags: list[str]) -> None:
 
 
 def tags_of(case: str) -> list[list[str]]:
-    """The tags of each account of the case."""
+    """Return the tag names of each of the test case's accounts."""
     return [
         [tag.name.removeprefix(f"{case}-") for tag in account.tags.order_by("name")]
         for account in Account.objects.filter(name__startswith=f"{case}-").order_by("pk")
@@ -138,7 +139,7 @@ def make_tags(case: str, count: int) -> list[int]:
     ]
 
 
-# -- actions: blocks ------------------------------------------------------------------------------
+# -- actions: transactions ------------------------------------------------------------------------
 
 
 def take_one(case: str, _: int) -> None:
@@ -292,7 +293,7 @@ def clear_tags(case: str, n: int) -> None:
     Account.objects.get(name=f"{case}-{n}").tags.clear()
 
 
-# -- actions: rows that others have ---------------------------------------------------------------
+# -- actions: locked rows -------------------------------------------------------------------------
 
 
 def next_job(case: str) -> str:
@@ -381,8 +382,9 @@ def shown(method: str, name: str) -> int:
 
 
 def serve_until(stop_file: str, name: str, prefix: str) -> int:
-    """Serve pages and purchases until a file appears, and return the number of purchases."""
-    client, bought = Client(), 0
+    """Serve pages and purchases until `stop_file` exists, and return the number of purchases."""
+    client = Client()
+    bought = 0
     while not bought or not Path(stop_file).exists():
         shown("GET", name)
         client.generic(["POST", "GET"][bought % 2], f"/buy/{name}?item={prefix}-{bought}")

@@ -84,7 +84,7 @@ def search(table: str, word: str) -> list[int]:
 
 
 def number_invoices_until(stop_file: str, case: str) -> int:
-    """Return how many invoices were made before a file appeared."""
+    """Create invoices until `stop_file` exists, and return the number created."""
     made = 0
     while not Path(stop_file).exists():
         number_invoice(case, made)

@@ -51,7 +51,7 @@ def request_sql(*statements: str) -> list[Any]:
 
 
 def requests_that_write(prefix: str) -> dict[str, Any]:
-    """Write in every way, and with enough rows that the journal is packed."""
+    """Perform each kind of write, with enough rows that the journal is packed."""
     signals = []
 
     def note(**kwargs: Any) -> None:

@@ -138,7 +138,7 @@ def tour(prefix: str) -> None:
         try:
             with transaction.atomic():
                 Note.objects.create(account=account, text="rolled back")
-                raise ValueError  # leaves the inner block only
+                raise ValueError  # This rolls back only the inner block.
         except ValueError:
             pass
         with transaction.atomic():
@@ -184,7 +184,7 @@ def toured(prefix: str) -> dict[str, Any]:
 
 
 def four_tables(name: str) -> list[int]:
-    """Create rows in four tables in one block, and return their keys."""
+    """Create rows in four tables in one transaction, and return their primary keys."""
     with transaction.atomic():
         account = Account.objects.create(name=name)
         tag = Tag.objects.create(name=name)
@@ -219,7 +219,7 @@ def session_value(key: str, name: str) -> Any:
 
 
 def stop_in_block(name: str) -> None:
-    """Write inside a block, read that, which takes the write lock, and stop until SIGCONT."""
+    """Write in a transaction, read the row back to take the write lock, and stop until SIGCONT."""
     with transaction.atomic():
         Item.objects.create(name=name)
         Item.objects.get(name=name)
@@ -260,7 +260,8 @@ def large_block(name: str, notes: int, size: int) -> None:
 
 def in_pieces(name: str, notes: int, size: int, pause: str) -> None:
     """Insert notes in chunks. After two chunks, create `pause` and wait for its removal."""
-    account, stage = Account.objects.create(name=name), large_inserts.stage
+    account = Account.objects.create(name=name)
+    stage = large_inserts.stage
 
     def with_pause(proposer, chunks) -> None:
         stage(proposer, chunks[:2])

@@ -18,8 +18,10 @@ NEVER_S = 600
 SLOW_TO_YIELD = {"LOCK_YIELD_MS": 60_000}
 """With these settings a busy machine cannot make a holder of the write lock look idle."""
 
-# Each tuple has the number of the machine for each process of a test case.
-ONE, TWO, THREE = (0, 0), (0, 1), (0, 0, 1, 2)
+# Each tuple assigns the processes of a test case to machines, by machine number.
+ONE = (0, 0)
+TWO = (0, 1)
+THREE = (0, 0, 1, 2)
 machines = pytest.mark.parametrize("machines", [ONE, TWO], ids=["one machine", "two machines"])
 
 
@@ -87,7 +89,7 @@ class Site:
         wait_until(lambda: len(self.worker(0).call("items", names)) > seen + 1, "traffic")
 
     def prepare(self, script: str, *arguments: Any) -> Any:
-        """Run a script, and wait until all machines show what it wrote."""
+        """Run a script, and wait until all machines have applied its writes."""
         result = self.worker(0).call(script, *arguments)
         self.cluster.assert_equal()
         return result

@@ -64,7 +64,8 @@ def test_two_new_machines_wait_for_the_machine_that_has_the_data(tmp_path):
         # Pause both nodes, so that a slow restart of n1 does not affect the test.
         cluster.signal(signal.SIGSTOP, "n2", "n3")
         assert cluster.stop("n1") == 0
-        cluster.nodes_setting["n1"], cluster.own_settings["n1"] = cluster.urls, {}
+        cluster.nodes_setting["n1"] = cluster.urls
+        cluster.own_settings["n1"] = {}
         cluster.start("n1")
         cluster.await_ready("n1")
         cluster.signal(signal.SIGCONT, "n2", "n3")
@@ -87,7 +88,8 @@ def test_lost_writes_are_recovered_from_the_only_machine_that_has_them(bare_clus
     copy_disk(cluster.directory / "n2", snapshot := tmp_path / "snapshot")
     cluster.start("n2")
     cluster.leader("n1", "n2")
-    worker, lost = cluster.worker("n1"), [f"lost {number}" for number in range(100)]
+    worker = cluster.worker("n1")
+    lost = [f"lost {number}" for number in range(100)]
     for name in lost:
         worker.call("create_item", name)
     cluster.dismiss_workers()

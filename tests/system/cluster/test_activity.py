@@ -39,7 +39,7 @@ def seen_everywhere(site: Site, what: str, holds: Callable[[Activity], object]) 
 
     def seen() -> Activity | None:
         all_seen = [parse_activity(activity_report(site, name)) for name in site.cluster.names]
-        return all_seen[-1] if all(each and holds(each) for each in all_seen) else None
+        return all_seen[-1] if all(activity and holds(activity) for activity in all_seen) else None
 
     return wait_until(seen, what)
 
@@ -56,25 +56,30 @@ def metric(site: Site, node: str, name: str, labels: str = "") -> float:
 
 
 def test_every_node_reports_the_lock_holder_and_the_waiter(site: Site, case: str) -> None:
-    first, second, view = site.name(0), site.name(1), "view POST /count/<str:name>"
+    first = site.name(0)
+    second = site.name(1)
+    view = "view POST /count/<str:name>"
     site.prepare("create_account", case)
-    commits, waits = "commit_duration_seconds_count", "lock_wait_seconds_count"
+    commits = "commit_duration_seconds_count"
+    waits = "lock_wait_seconds_count"
     before = [metric(site, second, name) for name in (commits, waits)]
     holder = site.worker(0, mode="IMMEDIATE", timeout=NEVER_S)
     holder.call("enter")
     waiter = site.worker(1).begin("post_count", case, 0)
     seen = seen_everywhere(
-        site, "a long wait", lambda each: each.holder and each.waiters and each.waiters[0][-1] > 0.5
+        site,
+        "a long wait",
+        lambda activity: activity.holder and activity.waiters and activity.waiters[0][-1] > 0.5,
     )
     assert seen.holder
     assert (seen.holder.node, seen.holder.caller.split()[0]) == (first, "program")
     assert str(holder.process.pid) in seen.holder.process
-    assert [each[:2] for each in seen.waiters] == [(second, view)]
+    assert [row[:2] for row in seen.waiters] == [(second, view)]
     program = seen.holder.caller
     seen_everywhere(
         site,
         "the line at which the holder waits",
-        lambda each: program in each.callers and each.callers[program].idle_lines,
+        lambda activity: program in activity.callers and activity.callers[program].idle_lines,
     )
     holder.call("leave")
     assert waiter.result() == 200
@@ -82,14 +87,14 @@ def test_every_node_reports_the_lock_holder_and_the_waiter(site: Site, case: str
     seen = seen_everywhere(
         site,
         "the account",
-        lambda each: (
-            not each.holder
-            and {view, program} <= each.callers.keys()
-            and each.callers[view].holds
-            and each.callers[program].longest_s > 0.5
-            and each.callers[view].waited_s > 0.5
-            and any((point.wait_longest_us or 0) > 500_000 for point in each.points)
-            and any(point.writes for point in each.points)
+        lambda activity: (
+            not activity.holder
+            and {view, program} <= activity.callers.keys()
+            and activity.callers[view].holds
+            and activity.callers[program].longest_s > 0.5
+            and activity.callers[view].waited_s > 0.5
+            and any((point.wait_longest_us or 0) > 500_000 for point in activity.points)
+            and any(point.writes for point in activity.points)
         ),
     )
     assert lock_advice.IDLE_ADVICE in lock_advice.advise(program, seen.callers[program], 60)
@@ -100,7 +105,8 @@ def test_every_node_reports_the_lock_holder_and_the_waiter(site: Site, case: str
 
 def test_a_lost_lock_and_a_conflict_are_counted(site: Site, case: str) -> None:
     site.prepare("create_account", case)
-    holder, other = site.worker(0), site.worker(1)
+    holder = site.worker(0)
+    other = site.worker(1)
     holder.call("enter")
     holder.call("balance", case)
     other.call("take_one_unasked", case, 0)
@@ -110,7 +116,9 @@ def test_a_lost_lock_and_a_conflict_are_counted(site: Site, case: str) -> None:
     seen_everywhere(
         site,
         "the conflict",
-        lambda each: any(tally.events["conflict_no_mode"] for tally in each.callers.values()),
+        lambda activity: any(
+            tally.events["conflict_no_mode"] for tally in activity.callers.values()
+        ),
     )
     assert metric(site, site.name(0), "conflicts_total", ',cause="no_mode"') == 1
     assert metric(site, site.name(0), "locks_lost_total", ',cause="idle"') >= 1
@@ -132,7 +140,7 @@ def test_all_released_alerting_and_dashboard_metrics_are_exported(site: Site) ->
     wait_until(lambda: not set(RELEASED.split()) - exported(""), "the released metrics")
     page = scrape(site, leader)
     states = set(re.findall(r'state=~?\\?"([\w|-]+)', used))
-    assert {each for some in states for each in some.split("|")} <= set(
+    assert {state for pattern in states for state in pattern.split("|")} <= set(
         re.findall(r'state="([\w-]+)"', page)
     )
     assert promtool("check", "metrics", stdin=scrape(site, leader, "?deprecated=no")) == ""
@@ -143,11 +151,13 @@ def test_all_released_alerting_and_dashboard_metrics_are_exported(site: Site) ->
 
 
 def test_dead_leader_remains_in_metrics_and_activity(site: Site, case: str) -> None:
-    cluster, leader, others = site.cluster, site.name(2), site.cluster.followers()
+    cluster = site.cluster
+    leader = site.name(2)
+    others = site.cluster.followers()
     site.prepare("create_account", case)
     view = "view GET /count/<str:name>"
     assert site.worker(2).call("get_count", case, 0) == 200
-    seen_everywhere(site, "the leader's view", lambda each: view in each.callers)
+    seen_everywhere(site, "the leader's view", lambda activity: view in activity.callers)
     cluster.settle()
     dead = f',member="{leader}"'
     series = {name: set(samples(scrape(site, name))) for name in others}
@@ -164,10 +174,14 @@ def test_dead_leader_remains_in_metrics_and_activity(site: Site, case: str) -> N
             assert metric(site, name, "tolerated_failures") == 0
             assert metric(site, name, "elections_total") > elections[name]
             gone = {
-                each for each in series[name] - set(samples(scrape(site, name))) if dead in each
+                sample
+                for sample in series[name] - set(samples(scrape(site, name)))
+                if dead in sample
             }
             # These three values are unknown while the member is down, so they are omitted.
-            assert {each.partition("{")[0].removeprefix("raftdjango_member_") for each in gone} <= {
+            assert {
+                sample.partition("{")[0].removeprefix("raftdjango_member_") for sample in gone
+            } <= {
                 "match_index",
                 "round_trip_seconds",
                 "uptime_seconds",
@@ -180,5 +194,5 @@ def test_dead_leader_remains_in_metrics_and_activity(site: Site, case: str) -> N
         wait_until(lambda: view in cluster.manage(leader, "shell", "-c", code).stdout, "figures")
     finally:
         cluster.start(leader)
-    seen_everywhere(site, "the restarted node's past", lambda each: view in each.callers)
+    seen_everywhere(site, "the restarted node's past", lambda activity: view in activity.callers)
     cluster.settle()

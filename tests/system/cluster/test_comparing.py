@@ -45,7 +45,7 @@ def test_both_releases_match_equal_databases_and_divergence_is_detected(tmp_path
 
         def all_are_equal_at(index: int) -> bool:
             statuses = map(cluster.status, cluster.machines)
-            return all((each.get("compared_index") or 0) >= index for each in statuses)
+            return all((status.get("compared_index") or 0) >= index for status in statuses)
 
         for asker in ("n1", "n3"):
             index = json.loads(cluster.raftctl(asker, "verify", "--json"))["index"]

@@ -106,10 +106,8 @@ def test_a_connection_to_replaced_files_is_not_reused(
     shared: Cluster, suffixes: tuple[str, ...]
 ) -> None:
     name = shared.followers()[0]
-    worker, query = (
-        shared.worker(name),
-        f"SELECT name FROM project_item WHERE value = {len(suffixes)}00",
-    )
+    worker = shared.worker(name)
+    query = f"SELECT name FROM project_item WHERE value = {len(suffixes)}00"
     shared.assert_equal()
     assert worker.call("request_sql", query)[1] == []
     assert shared.stop(name) == 0

@@ -59,7 +59,8 @@ def test_without_a_majority_only_linearizable_reads_fail(cluster: Cluster) -> No
 def test_linearizable_reads_see_acknowledged_writes_during_failover(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    stop, told = tmp_path / "stop", tmp_path / "told"
+    stop = tmp_path / "stop"
+    told = tmp_path / "told"
 
     def reached(value: int) -> bool:
         return told.exists() and int(told.read_text()) >= value
@@ -97,7 +98,8 @@ def test_users_see_their_own_writes_on_every_node(cluster: Cluster) -> None:
 
 
 def test_lagging_machine_returns_503_until_it_has_the_users_write(cluster: Cluster) -> None:
-    lagging, other = cluster.followers()[0], cluster.leader()
+    lagging = cluster.followers()[0]
+    other = cluster.leader()
     worker = cluster.worker(lagging)
     assert worker.call("request", "GET", "slow", "")[:2] == [200, "0"]
     cluster.signal(signal.SIGSTOP, lagging)

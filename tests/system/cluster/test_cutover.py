@@ -94,7 +94,7 @@ def test_a_cutover_and_its_reversal_each_retire_the_other_release(cluster):
     worker.call("raftcutover", "reverse", rollback)
     assert worker.call("raftcutover", "migrate", rollback)["fit"] == "new"
     assert worker.call("prices") == [[5], [5]]
-    # A machine that returns only now must not undo the rollback.
+    # A machine that comes back after the rollback must not undo it.
     assert cluster.worker("n2").call("raftcutover", "conclude", job) == result
     assert_retired(cluster, job["release"])
     assert_in_service(cluster, old)

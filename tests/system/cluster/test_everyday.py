@@ -82,7 +82,7 @@ def test_a_session_is_saved_in_parallel_on_three_nodes(shared: Cluster) -> None:
         worker.result()
     shared.assert_equal()
     last = [workers[0].call("session_value", key, f"key-{n}") for n in range(3)]
-    assert 19 in last  # the last writer wins, as in stock Django
+    assert 19 in last  # The last writer wins, as in stock Django.
 
 
 def test_on_commit_hooks_run_once(shared: Cluster) -> None:
@@ -124,7 +124,8 @@ def test_concurrent_transfers_preserve_the_total_balance(shared: Cluster, tmp_pa
 def test_large_transaction_causes_no_failed_write_or_election(
     bare_cluster: Cluster, tmp_path: Path
 ) -> None:
-    rows, cluster = 20_000, bare_cluster
+    rows = 20_000
+    cluster = bare_cluster
     # Other writers wait for the large transaction.
     cluster.settings |= STEADY | {"COMMIT_TIMEOUT_S": 60}
     cluster.start_and_migrate()

@@ -66,11 +66,13 @@ def test_transaction_that_swallows_a_conflict_writes_nothing(
     shared: Cluster, tmp_path: Path
 ) -> None:
     first, second = shared.followers()
-    reader, winner = shared.worker(first), shared.worker(second)
+    reader = shared.worker(first)
+    winner = shared.worker(second)
     reader.call("create_item", "contended")
     shared.assert_equal()
     before = winner.call("items")
-    started, go = tmp_path / "started", tmp_path / "go"
+    started = tmp_path / "started"
+    go = tmp_path / "go"
     block = shared.worker(first).begin("swallow_everything", str(started), str(go))
     wait_until(started.exists, "the block to begin")
     winner.call("count_up", "contended", 1)

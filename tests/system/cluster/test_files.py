@@ -115,8 +115,10 @@ def test_backup_taken_during_writes_opens_with_stock_django(
 ) -> None:
     follower = cluster.followers()[0]
     writer = cluster.worker(follower)
-    key, count = writer.call("create_item", "the first"), writer.call("count_items")
-    stop, backup = tmp_path / "stop", tmp_path / "backup.sqlite3"
+    key = writer.call("create_item", "the first")
+    count = writer.call("count_items")
+    stop = tmp_path / "stop"
+    backup = tmp_path / "backup.sqlite3"
     writer.begin("write_until", str(stop), "meanwhile")
     done = raftctl(cluster, follower, "backup", str(backup))
     stop.touch()
@@ -181,7 +183,8 @@ def test_restore_discards_earlier_writes_and_keeps_later_writes(
 ) -> None:
     """A node is killed during the restore."""
     here, killed = cluster.followers()
-    backup, stop = str(tmp_path / "backup"), tmp_path / "stop"
+    backup = str(tmp_path / "backup")
+    stop = tmp_path / "stop"
     assert raftctl(cluster, here, "backup", backup).returncode == 0
     writers = {name: cluster.worker(name) for name in cluster.names}
     for name, writer in writers.items():
@@ -243,7 +246,8 @@ def test_row_changed_by_another_program_is_detected_and_resynced(cluster: Cluste
 
 
 def test_last_machine_recovers_the_cluster_and_others_rejoin(cluster: Cluster) -> None:
-    left, gone = cluster.followers()[0], list(cluster.names)
+    left = cluster.followers()[0]
+    gone = list(cluster.names)
     gone.remove(left)
     cluster.worker(left).call("create_item", "left-before")
     cluster.assert_equal()
@@ -267,7 +271,7 @@ def test_last_machine_recovers_the_cluster_and_others_rejoin(cluster: Cluster) -
     cluster.start(left)
     worker = cluster.worker(left)
     worker.call("create_item", "left-alone")
-    # The former members return, and are a majority of their cluster, which has missed that write.
+    # The former members return. They form a majority of the old cluster, which missed that write.
     cluster.start(*gone)
     for name in gone:
         wait_until(

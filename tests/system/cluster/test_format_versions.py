@@ -10,7 +10,7 @@ from tests.support.harness import Cluster
 
 def test_feature_of_a_newer_format_version_waits_for_the_last_member(bare_cluster: Cluster) -> None:
     cluster = bare_cluster
-    # n3 has run before, just long enough for the others to note its data directory.
+    # Simulate an earlier run of n3, during which its peers recorded its incarnation.
     n3 = open_identity(cluster.data_dir("n3") / "default", group="default", node_id="n3")
     for name in ("n1", "n2"):
         (directory := cluster.data_dir(name) / "default").mkdir(parents=True)

@@ -39,8 +39,10 @@ def cluster(running: Cluster) -> Iterator[Cluster]:
     yield running
 
     def has_all_voters(name: str) -> bool:
-        votes = [(each["id"], each["voter"]) for each in running.status(name).get("members", ())]
-        return sorted(votes) == [(each, True) for each in running.names]
+        votes = [
+            (member["id"], member["voter"]) for member in running.status(name).get("members", ())
+        ]
+        return sorted(votes) == [(node_id, True) for node_id in running.names]
 
     wait_until(lambda: all(map(has_all_voters, running.names)), "three voters")
     running.settle(*running.names)
@@ -70,7 +72,8 @@ def test_corrupt_page_triggers_healing_and_processes_switch_to_the_new_file(
     reader.call("count_items")
     iterator.call("iterate_over_items")
     with_cursor.call("count_on_a_kept_cursor")
-    started, go = tmp_path / "started", tmp_path / "go"
+    started = tmp_path / "started"
+    go = tmp_path / "go"
     in_block.begin("create_in_a_paused_block", f"{case} block", str(started), str(go))
     wait_until(started.exists, "the block to begin")
 
@@ -106,7 +109,8 @@ def test_verify_fails_on_a_corrupt_index_and_the_node_heals(cluster: Cluster) ->
 def test_process_keeps_working_after_database_files_are_deleted(
     cluster: Cluster, case: str
 ) -> None:
-    before, worker = healings(cluster, "n3"), cluster.worker("n3")
+    before = healings(cluster, "n3")
+    worker = cluster.worker("n3")
     worker.call("create_item", f"{case} before")
     cluster.signal(signal.SIGSTOP, "n3")  # Otherwise it might heal between two deletions.
     for end in ("", "-wal", "-shm"):
@@ -139,7 +143,8 @@ def test_node_rebuilds_a_database_that_was_lost_while_it_was_down(
 
 
 def test_node_reports_a_truncated_log_until_it_can_heal(cluster: Cluster, case: str) -> None:
-    before, log = healings(cluster, "n2"), cluster.data_dir("n2") / "default" / "log"
+    before = healings(cluster, "n2")
+    log = cluster.data_dir("n2") / "default" / "log"
     cluster.worker("n2").call("create_item", case)
     cluster.kill()
     damage.drop_unacknowledged(log)

@@ -35,7 +35,8 @@ def test_split_brain_and_duplicate_node_id_are_reported(bare_cluster: Cluster, t
     cluster.await_ready("n2")
 
     # This machine uses a copy of n2's settings, so it claims n2's name and address.
-    cluster.nodes_setting["n3"], cluster.own_settings["n3"] = both, {"NODE_ID": "n2"}
+    cluster.nodes_setting["n3"] = both
+    cluster.own_settings["n3"] = {"NODE_ID": "n2"}
     cluster.listen["n3"] = cluster.urls["n3"].removeprefix("http://")
     cluster.start("n3", options=["--join"])
     wait_until(lambda: "n2 is already a member" in cluster.log_of("n3"), "n3 to be rejected")

@@ -1,4 +1,4 @@
-"""A row that was created later has the higher key: polling for higher keys misses no row."""
+"""Primary keys increase in creation order, so polling for higher keys misses no rows."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from tests.support.harness import STEADY, Cluster, Worker
 from tests.support.waiting import wait_until
 from tests.system.cluster.sites import SLOW_TO_YIELD
 
-SINGLE, BLOCK = "given", "given_in_blocks"
+SINGLE = "given"
+BLOCK = "given_in_blocks"
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +69,8 @@ def test_keys_ascend_when_processes_insert_alternately(
 
 
 def test_polling_misses_no_row_while_all_machines_insert(workers: dict[str, list[Worker]]) -> None:
-    reader, rows = workers["n1"][2], 30
+    reader = workers["n1"][2]
+    rows = 30
     reader.call("read_value", "", "linearizable")
     last = reader.call("highest_key")
     reader.begin("follow", last, 6 * rows)

@@ -40,8 +40,8 @@ def test_largest_entry_causes_no_failed_write_or_election(
     written = [worker.result() for worker in small]
     after = cluster.await_status(leader)
     assert (after["term"], after["leader"]) == (before["term"], leader)
-    assert [each["failed"] for each in written] == [[], []]
-    assert all(each["acknowledged"] for each in written)
+    assert [result["failed"] for result in written] == [[], []]
+    assert all(result["acknowledged"] for result in written)
     cluster.assert_equal()
     # The log may already have been compacted.
     assert after["log_bytes"] - before["log_bytes"] < 64 * MIB
@@ -57,12 +57,13 @@ def test_staged_chunks_survive_a_crash_of_all_nodes(bare_cluster: Cluster, tmp_p
                 "SELECT count(*), (SELECT count(*) FROM raftdjango_staged) FROM project_note"
             ).fetchone()
 
-    cluster, pause = bare_cluster, tmp_path / "pause"
+    cluster = bare_cluster
+    pause = tmp_path / "pause"
     cluster.start_and_migrate()
     large = cluster.worker("n1")
     large.begin("in_pieces", "large", 60, 100_000, str(pause))
     wait_until(pause.exists, "two chunks")
-    cluster.worker("n1").call("hooks")  # Others write meanwhile.
+    cluster.worker("n1").call("hooks")  # Other writes succeed while the insert is paused.
     assert notes_and_staged() == (0, 42)
     cluster.kill("n1", "n2", "n3")
     cluster.start()

@@ -121,7 +121,8 @@ def test_migrate_and_all_kinds_of_writers_wait_for_the_appliers(
 def test_migration_completes_if_migrate_is_killed_while_it_is_applied(cluster: Cluster) -> None:
     """In both directions, a second `migrate` starts meanwhile and finds nothing to do."""
     for target in ("0002", "0001"):
-        killed, second = cluster.worker("n1"), cluster.worker("n2")
+        killed = cluster.worker("n1")
+        second = cluster.worker("n2")
         held = hold_appliers(cluster, killed, target, SHORT_LEASE_MS)
         killed.kill()
         second.begin("migrate", target)
@@ -132,7 +133,8 @@ def test_migration_completes_if_migrate_is_killed_while_it_is_applied(cluster: C
 
 
 def test_migration_is_rolled_back_if_migrate_is_killed_before_commit(cluster: Cluster) -> None:
-    gate, killed = gates(cluster, WORKER)[0], cluster.worker("n1")
+    gate = gates(cluster, WORKER)[0]
+    killed = cluster.worker("n1")
     gate.close()
     killed.begin("migrate", "0002", SHORT_LEASE_MS)
     wait_until(gate.reached.exists, "the migration in its worker")
@@ -144,7 +146,8 @@ def test_migration_is_rolled_back_if_migrate_is_killed_before_commit(cluster: Cl
 
 def test_migration_completes_if_raftnode_is_killed_before_commit(cluster: Cluster) -> None:
     name = cluster.followers()[0]
-    gate, migrating = Gate(cluster.directory / name, WORKER), cluster.worker(name)
+    gate = Gate(cluster.directory / name, WORKER)
+    migrating = cluster.worker(name)
     gate.close()
     migrating.begin("migrate", "0002")
     wait_until(gate.reached.exists, "the migration in its worker")
@@ -192,7 +195,8 @@ def test_migrate_reports_an_uncertain_outcome_if_its_raftnode_stays_down(cluster
 
 
 def test_users_log_in_while_a_slow_migration_saves_them(cluster: Cluster) -> None:
-    migrating, gate = cluster.worker("n1"), gates(cluster, WORKER)[0]
+    migrating = cluster.worker("n1")
+    gate = gates(cluster, WORKER)[0]
     users = [cluster.worker(name) for name in cluster.names]
     migrating.call("migrate", "0002")
     migrating.call("create_users", 200)
@@ -228,4 +232,4 @@ def test_table_larger_than_the_entry_limit_is_migrated_in_bounded_memory(tmp_pat
         sizes = "SELECT count(*) FROM growing_order WHERE length(text) > 4000"
         assert worker.call("rows", sizes) == [[10_000]]
         assert "Another program" not in cluster.log_of("n1")
-        cluster.lose_database("n1")  # It has over 100 MB.
+        cluster.lose_database("n1")  # Delete the database, which is larger than 100 MB.

@@ -40,7 +40,7 @@ def test_cluster_grows_replaces_a_member_and_shrinks_without_losing_writes(tmp_p
         writers.progress()
         cluster.kill("n2")
         cluster.lose_disk("n2")
-        # The new machine has another address, so only the operator knows that it is the successor.
+        # The new machine has a different address, so only the operator knows that it replaces n2.
         cluster.nodes_setting["n2"] = cluster.urls | {"n2": f"http://127.0.0.1:{free_ports(1)[0]}"}
         cluster.start("n2")
         wait_until(lambda: "raftctl replace n2" in cluster.log_of("n2"), "n2 to say what to do")
@@ -55,7 +55,7 @@ def test_cluster_grows_replaces_a_member_and_shrinks_without_losing_writes(tmp_p
         acknowledged, failed = writers.finish()
         assert failed == []
 
-        # A member that is behind does not count for the majority that has to remain.
+        # A lagging member does not count towards the majority that must remain after a removal.
         cluster.settle()
         cluster.assert_equal()
         for name in ("n2", "n3"):
@@ -104,7 +104,7 @@ def test_member_works_with_only_outgoing_connections(bare_cluster: Cluster) -> N
     def leads(name: str) -> bool:
         if cluster.settle() == name:
             return True
-        # The leader withdraws its offer after an election timeout, so it may have to be repeated.
+        # A leadership transfer is abandoned after an election timeout, so it may need a retry.
         with closing(cluster.client("n3")) as client:
             client.propose(*command(TransferLeadership(name), client=client), timeout_s=TIMEOUT_S)
         return False

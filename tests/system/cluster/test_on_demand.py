@@ -60,7 +60,8 @@ class Project:
     """A directory with a database, and the processes that were started for it."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.data_dir = directory, directory / "raft"
+        self.directory = directory
+        self.data_dir = directory / "raft"
         self.database = directory / "db.sqlite3"
         self.files = {"default": "db.sqlite3"}
         self._users: list[User] = []
@@ -138,7 +139,8 @@ def project(new_project: Callable[..., Project]) -> Project:
 def test_node_starts_on_first_write_and_exits_after_the_last_process(
     project: Project, new_project: Callable[..., Project]
 ) -> None:
-    users, neighbour = [project.user() for _ in range(3)], new_project()
+    users = [project.user() for _ in range(3)]
+    neighbour = new_project()
     migrate = neighbour.user("migrate")
     assert users[0].call("manage('check')").startswith("System check identified no issues")
     assert users[1].call("sql('SELECT 1')") == [[1]]
@@ -156,7 +158,7 @@ def test_node_starts_on_first_write_and_exits_after_the_last_process(
     assert requests.get(status_url, timeout=TIMEOUT_S).status_code == 401, "for other local users"
     assert "n1: matches the other members" in users[0].call("manage('raftctl', 'verify')")
 
-    # Ctrl-C in two terminals. Their pipes close although the node runs.
+    # Simulate Ctrl-C in two terminals. Their pipes must close although the node keeps running.
     for user in users[:2]:
         os.killpg(user.pid, signal.SIGINT)
         user.communicate(timeout=TIMEOUT_S)
@@ -253,7 +255,9 @@ def test_deleted_database_is_rebuilt_with_advice_on_starting_over(project: Proje
 
 
 def test_a_backup_after_a_power_cut_has_all_writes(project: Project) -> None:
-    user, older, backup = project.user(), project.directory / "older", project.directory / "backup"
+    user = project.user()
+    older = project.directory / "older"
+    backup = project.directory / "backup"
     user.call("create_table()")
     with closing(sqlite3.connect(project.database)) as connection:
         connection.execute("VACUUM INTO ?", [str(older)])
@@ -275,7 +279,8 @@ def test_member_of_a_larger_cluster_is_not_started_on_demand(
         cluster.start()
         cluster.await_ready("n1")
     member = new_project(directory / "n1")
-    user, create = member.user(), "sql('CREATE TABLE t (id integer PRIMARY KEY)')"
+    user = member.user()
+    create = "sql('CREATE TABLE t (id integer PRIMARY KEY)')"
     log = {path: path.read_bytes() for path in member.data_dir.glob("default/log/*.wal")}
     assert f"{member.database} belongs to a cluster that includes n2, but" in user.call(create)
     user.call("connection.close()")
@@ -306,7 +311,7 @@ def test_node_is_not_started_on_demand_if_nodes_is_set() -> None:
 def test_failed_start_reports_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(starter, "replicated_aliases", list)
     start = starter.Starter(Settings(data_dir=tmp_path), "default").start
-    monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")  # Its environment has a Python.
+    monkeypatch.setattr(sys, "executable", "/usr/bin/uwsgi")  # The environment also has Python.
     monkeypatch.setattr(starter, "LAUNCH_SCRIPT", "import missing")
     with pytest.raises(
         ClusterUnavailable, match=r"exited during startup.*ModuleNotFoundError: No module"
@@ -320,7 +325,8 @@ def test_failed_start_reports_the_reason(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_a_database_is_adopted_in_place(project: Project) -> None:
     project.make_ordinary(page_size=1024)
-    user, earlier = project.user(), project.directory / "db.sqlite3.before"
+    user = project.user()
+    earlier = project.directory / "db.sqlite3.before"
     earlier.write_text("a file of the user's")
     user.call("leave_in_wal()")
     for use in ("write()", "create_table()", "manage('migrate')"):
@@ -372,7 +378,8 @@ def test_database_cannot_be_used_without_its_own_log(project: Project) -> None:
 
 
 def test_adopting_survives_a_kill_at_every_step(project: Project) -> None:
-    user, kept = project.user(), project.directory / "db.sqlite3.before"
+    user = project.user()
+    kept = project.directory / "db.sqlite3.before"
     settings = Settings(nodes={"n1": "http://127.0.0.1:7001"}, data_dir=project.data_dir)
     for point in itertools.count(1):
         shutil.rmtree(project.directory)

@@ -79,7 +79,9 @@ def test_slow_import_in_one_transaction_succeeds(site: Site, case: str) -> None:
 def test_transaction_that_catches_all_errors_commits_after_losing_the_lock(
     site: Site, case: str
 ) -> None:
-    rounds, rows, worker = 8, 20, site.worker(0)
+    rounds = 8
+    rows = 20
+    worker = site.worker(0)
     worker.call("create_many", case, rows)
     for n in range(rounds):
         assert worker.call("update_regardless", case, n) == []
@@ -101,7 +103,8 @@ def test_a_slow_request_is_answered_and_its_view_runs_once(site: Site, case: str
 
 @pytest.mark.parametrize("request_", ["get_count", "post_count", "get_count_by_hand"])
 def test_concurrent_requests_lose_no_counter_update(site: Site, case: str, request_: str) -> None:
-    rounds, processes = ROUNDS, 6
+    rounds = ROUNDS
+    processes = 6
     site.worker(0).call("create_account", case)
     answers = site.at_once((0,) * processes, request_, case, rounds)
     assert answers == [[200] * rounds] * processes

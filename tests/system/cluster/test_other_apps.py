@@ -158,7 +158,7 @@ def test_the_cluster_and_its_commands_work_among_misbehaving_apps(tmp_path):
         assert piped.stdout.startswith(b"SQLite format 3")
         assert b"noise" not in piped.stdout
 
-        # Under manage.py, nothing of raftdjango would run before this app fails.
+        # Under manage.py, this app would fail before any raftdjango code runs.
         write_app(tmp_path / "apps", "early_missing", {"__init__.py": "import no_such_module"})
         raftctl = ["-m", "raftdjango", "raftctl"]
         saved = python(cluster, *raftctl, "backup", "saved.sqlite3", "--timeout=60", cwd=tmp_path)
@@ -195,7 +195,7 @@ def test_app_that_blocks_connections_still_blocks_its_own_requests(tmp_path):
     }
     write_app(tmp_path / "apps", "early_blocking", files)
     write_app(tmp_path / "apps", "late_hanging", {"ready": hangs})
-    # Without forking, the order in which the raftnode imports its modules is the real one.
+    # Disable forking, so that the raftnode imports its modules in the same order as in production.
     with Cluster(tmp_path, size=1, django_settings=SETTINGS, forks=False) as cluster:
         cluster.start()
         cluster.await_ready("n1")
@@ -220,7 +220,7 @@ def test_a_data_migration_runs_once_although_an_app_has_its_own_migrate(tmp_path
     create = (
         "RunSQL(['CREATE TABLE price (cents INTEGER PRIMARY KEY)', 'INSERT INTO price VALUES (5)'])"
     )
-    # No command goes on until all three have started, or are waiting for the lock.
+    # The migration pauses until all three commands have started or are waiting for the lock.
     multiply = """
         from pathlib import Path
         from django.db import migrations

@@ -38,7 +38,8 @@ def no_leaks_in(directory: Path) -> Iterator[None]:
 
     The directory is scanned repeatedly, because most such files exist only while a command runs.
     """
-    leaks, is_over = set(), threading.Event()
+    leaks = set()
+    is_over = threading.Event()
 
     def walk() -> None:
         for path in files_in(directory):
@@ -71,7 +72,9 @@ def usual_umask() -> Iterator[None]:
 def test_no_operation_lets_other_users_read_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    archive, scratch, backup = tmp_path / "archive", tmp_path / "tmp", f"{tmp_path}/backup"
+    archive = tmp_path / "archive"
+    scratch = tmp_path / "tmp"
+    backup = f"{tmp_path}/backup"
     archive.mkdir()
     scratch.mkdir()
     monkeypatch.setenv("TMPDIR", str(scratch))

@@ -28,7 +28,7 @@ def test_writes_backup_restore_resync_and_replicas_work_over_tls(
 ) -> None:
     cluster = bare_cluster
     if edit is without_upgrade:
-        cluster.settings |= STEADY  # A single request gets only one election timeout.
+        cluster.settings |= STEADY  # Each request must finish within one election timeout.
     with encryption.encrypted(cluster, proxy, edit):
         cluster.start()
         follower, other = cluster.followers()

@@ -36,7 +36,7 @@ def test_check_then_create_makes_one_row_without_a_unique_constraint(
 ) -> None:
     first, second = race(action)
     assert site.look("notes", case) == [str(n) for n in range(ROUNDS)]
-    assert [one + other for one, other in zip(first, second, strict=True)] == [1] * ROUNDS
+    assert [left + right for left, right in zip(first, second, strict=True)] == [1] * ROUNDS
 
 
 def test_invoice_numbers_have_no_gaps_or_duplicates(site: Site, case: str, race: Race) -> None:

@@ -382,7 +382,8 @@ def test_a_signal_handler_that_uses_a_waiting_connection_does_not_hang(machine):
     machine.start()
     client = machine.client()
     client.status(timeout_s=NODE_TIMEOUT_S)
-    read, errors = client._stream._read, []
+    read = client._stream._read
+    errors = []
 
     def handler(*_):
         with pytest.raises(OperationalError, match="signal handler") as caught:

@@ -27,10 +27,8 @@ MIB = 1024 * 1024
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    directory, settings = (
-        tmp_path_factory.mktemp("replicas"),
-        "tests.system.cluster.settings.replicas",
-    )
+    directory = tmp_path_factory.mktemp("replicas")
+    settings = "tests.system.cluster.settings.replicas"
     with Cluster(directory, 1, django_settings=settings, COMMIT_TIMEOUT_S=90, **STEADY) as cluster:
         cluster.start_and_migrate()
         cluster.files.append("ledger.sqlite3")
@@ -68,7 +66,9 @@ def command_error(cluster: Cluster, name: str, *command: str) -> str:
 def test_every_kind_of_write_is_visible_on_the_replica_when_it_returns(
     shared: Cluster, tmp_path: Path
 ) -> None:
-    worker, member, before = shared.worker("r2"), shared.worker("n1"), snapshot_downloads(shared)
+    worker = shared.worker("r2")
+    member = shared.worker("n1")
+    before = snapshot_downloads(shared)
     worker.call("tour", "far")
     member.call("tour", "near")
     assert repr(worker.call("toured", "far")) == repr(member.call("toured", "near")).replace(
@@ -126,7 +126,8 @@ def test_each_consistency_level_waits_for_a_lagging_replica(shared: Cluster) -> 
 
 
 def test_replica_can_back_up_but_cannot_restore_or_recover(shared: Cluster, tmp_path: Path) -> None:
-    worker, backup = shared.worker("r2"), str(tmp_path / "backup.sqlite3")
+    worker = shared.worker("r2")
+    backup = str(tmp_path / "backup.sqlite3")
     worker.call("create_item", "restored: kept")
     shared.raftctl("r2", "backup", backup)
     worker.call("create_item", "restored: undone")
@@ -194,7 +195,9 @@ def test_replica_serves_reads_in_an_outage_and_detects_a_cluster_rollback(
     shared: Cluster, tmp_path: Path
 ) -> None:
     """The member's whole disk is restored from an earlier image."""
-    machine, image, worker = shared.directory / "n1", tmp_path / "image", shared.worker("r1")
+    machine = shared.directory / "n1"
+    image = tmp_path / "image"
+    worker = shared.worker("r1")
     worker.call("begin_watching")  # The first watcher subscribes, which is a write.
     assert shared.stop("n1") == 0
     shutil.copytree(machine, image)

@@ -71,7 +71,7 @@ def test_connections_beyond_the_hard_limit_fail_and_existing_ones_work(tmp_path)
             cluster.settings["COMMIT_TIMEOUT_S"] = 5
             with pytest.raises(Exception, match=r"limit of open files\. Raise the hard limit"):
                 cluster.worker("n1").call("create_item", "refused", timeout_s=TIMEOUT_S)
-            # The log has to open a new segment for this.
+            # This write forces the log to open a new segment.
             early.call("large_block", "meanwhile", 20, 1024 * 1024)
         cluster.settings["COMMIT_TIMEOUT_S"] = 30
         wait_until(lambda: cluster.status("n1"), "the node")
@@ -82,7 +82,7 @@ def test_connections_beyond_the_hard_limit_fail_and_existing_ones_work(tmp_path)
 def test_http_connections_never_take_the_last_descriptors(tmp_path):
     limit = 2 * OPEN_FILES_RESERVED
     with Cluster(tmp_path, size=1, COMMIT_TIMEOUT_S=30) as cluster:
-        # Linux doubles its table of descriptors when one is needed beyond it, and never shrinks it.
+        # Linux doubles the file descriptor table when it is full, and never shrinks it.
         start(cluster, limit + 8, limit + 8)
         early = cluster.worker("n1")
         early.call("migrate")
@@ -93,7 +93,7 @@ def test_http_connections_never_take_the_last_descriptors(tmp_path):
             for _ in range(limit + 50):
                 idle.enter_context(socket.create_connection((url.hostname, url.port)))
             cluster.signal(signal.SIGCONT)
-            # The log has to open a new segment for this.
+            # This write forces the log to open a new segment.
             early.call("large_block", "meanwhile", 20, 1024 * 1024)
         status = Path(f"/proc/{cluster.nodes['n1'].pid}/status").read_text()
         assert f"FDSize:\t{limit}\n" in status

@@ -42,7 +42,8 @@ def test_nowait_raises_while_another_transaction_has_locked_the_row(
     site: Site, case: str, machines: tuple[int, ...], how: dict[str, bool]
 ) -> None:
     site.prepare("create_account", case)
-    holder, other = site.worker(machines[0]), site.worker(machines[1], number=1)
+    holder = site.worker(machines[0])
+    other = site.worker(machines[1], number=1)
     holder.call("enter")
     holder.call("read_for_update", case, how)
     with pytest.raises(WorkerError, match=r"nowait=True") as raised:
@@ -60,7 +61,8 @@ def test_writer_of_a_locked_row_waits_without_blocking_others(
 ) -> None:
     site.worker(0).call("create_item", f"{case} other")
     key = site.prepare("create_account", case)
-    holder, writer = site.worker(machines[0]), site.worker(machines[1], number=1)
+    holder = site.worker(machines[0])
+    writer = site.worker(machines[1], number=1)
     third = site.worker(2)
     holder.call("enter")
     holder.call("read_for_update", case, {"skip_locked": True})

@@ -139,8 +139,10 @@ def test_next_migrate_completes_a_killed_non_atomic_migration(
 
 def test_paused_migrate_does_not_apply_a_migration_twice(evolving: Cluster, tmp_path: Path) -> None:
     """The migration lock expires while the process is paused, for example by Ctrl-Z."""
-    started, go_on = tmp_path / "started", tmp_path / "go_on"
-    first, other = evolving.worker("n1"), evolving.worker("n2")
+    started = tmp_path / "started"
+    go_on = tmp_path / "go_on"
+    first = evolving.worker("n1")
+    other = evolving.worker("n2")
     first.begin("migrate_rows", str(started), str(go_on))
     wait_until(started.exists, "a migration under way")
     first.signal(signal.SIGSTOP)

@@ -84,12 +84,13 @@ def conflicting_request(
     cluster: Cluster, directory: Path, model: str
 ) -> tuple[Worker, dict[str, object]]:
     """Make a request that conflicts with another node's write to the database of `model`."""
-    one, other = cluster.followers()
-    mine, theirs = cluster.worker(one), cluster.worker(other)
+    follower, other = cluster.followers()
+    mine, theirs = cluster.worker(follower), cluster.worker(other)
     name = f"beaten{model}"
     assert mine.call("request", "put", f"/add/{name}")["status"] == 200
     cluster.assert_equal()
-    started, go_on = directory / "started", directory / "go_on"
+    started = directory / "started"
+    go_on = directory / "go_on"
     mine.begin("request", "put", f"/held/{name}?started={started}&go_on={go_on}")
     wait_until(started.exists, "a request that has written")
     theirs.call("change", model, name)
@@ -120,8 +121,8 @@ def test_conflict_in_the_second_database_is_not_retried(cluster: Cluster, tmp_pa
 
 def test_concurrent_requests_on_one_machine_succeed(cluster: Cluster) -> None:
     """A process that commits one database still locks the others, which must not deadlock."""
-    one = cluster.followers()[0]
-    workers = [cluster.worker(one) for _ in range(3)]
+    follower = cluster.followers()[0]
+    workers = [cluster.worker(follower) for _ in range(3)]
     for number, worker in enumerate(workers):
         worker.begin("requests", [f"/pair/busy-{number}-{n}" for n in range(10)])
     assert [worker.result() for worker in workers] == [[200] * 10] * 3
@@ -129,7 +130,8 @@ def test_concurrent_requests_on_one_machine_succeed(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("other", ["n1", "n2"])
 def test_opposite_lock_orders_do_not_deadlock(cluster: Cluster, tmp_path: Path, other: str) -> None:
-    files, aliases = [str(tmp_path / "one"), str(tmp_path / "other")], ["default", "ledger"]
+    files = [str(tmp_path / "one"), str(tmp_path / "other")]
+    aliases = ["default", "ledger"]
     along = cluster.worker("n1").begin("lock_both", f"along {other}", aliases, *files)
     against = cluster.worker(other)
     against.call("lock_both", f"against {other}", aliases[::-1], *files[::-1])
@@ -143,26 +145,27 @@ def requested_between(
     cluster: Cluster, directory: Path, name: str, timeout_s: int = 30
 ) -> tuple[str, Worker, Path]:
     """Start a request, and kill its raftnode after the first database has committed."""
-    one = cluster.followers()[0]
+    follower = cluster.followers()[0]
     with mock.patch.dict(cluster.settings, COMMIT_TIMEOUT_S=timeout_s):
-        worker = cluster.worker(one)
-    started, go_on = directory / "started", directory / "go_on"
+        worker = cluster.worker(follower)
+    started = directory / "started"
+    go_on = directory / "go_on"
     worker.begin("request", "put", f"/between/{name}?started={started}&go_on={go_on}")
     wait_until(started.exists, "the first block")
-    cluster.kill(one)
-    return one, worker, go_on
+    cluster.kill(follower)
+    return follower, worker, go_on
 
 
 def test_raftnode_crash_between_commits_keeps_only_the_first(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    one, worker, go_on = requested_between(cluster, tmp_path, "dying", timeout_s=5)
+    follower, worker, go_on = requested_between(cluster, tmp_path, "dying", timeout_s=5)
     go_on.touch()
     done = worker.result()
     assert (done["status"], done["runs"]) == (500, 1)
     assert "ClusterUnavailable" in done["error"]
     assert done["hooks"] == ["default"]
-    cluster.start(one)
+    cluster.start(follower)
     cluster.assert_equal()
     assert worker.call("found", "dying") == {"default": [1], "ledger": [], "plain": [0]}
     done = worker.call("request", "put", "/add/dying")
@@ -173,8 +176,8 @@ def test_raftnode_crash_between_commits_keeps_only_the_first(
 def test_request_succeeds_if_raftnode_restarts_between_commits(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    one, worker, go_on = requested_between(cluster, tmp_path, "back")
-    cluster.start(one)
+    follower, worker, go_on = requested_between(cluster, tmp_path, "back")
+    cluster.start(follower)
     go_on.touch()
     done = worker.result()
     assert (done["status"], done["runs"]) == (200, 1)

@@ -14,9 +14,11 @@ def test_slow_node_can_write_but_becomes_not_ready_under_load(tmp_path: Path) ->
         tmp_path, django_settings="tests.system.cluster.slow.settings", COMMIT_TIMEOUT_S=30
     ) as cluster:
         cluster.start_and_migrate()
-        slow, stop = cluster.followers()[0], str(tmp_path / "stop")
+        slow = cluster.followers()[0]
+        stop = str(tmp_path / "stop")
         others = [cluster.worker(name) for name in cluster.names if name != slow]
-        own, second = cluster.worker(slow), cluster.worker(slow)
+        own = cluster.worker(slow)
+        second = cluster.worker(slow)
         with slow_syncs(tmp_path / slow, 0.5):
             for worker in others:
                 worker.begin("count_until", stop, 0.1)

@@ -1,4 +1,4 @@
-"""Squashed migrations, and Django's commands about migrations, work on an existing cluster."""
+"""Squashed migrations and Django's migration commands work on an existing cluster."""
 
 from __future__ import annotations
 

@@ -23,7 +23,8 @@ from tests.system.cluster.endless_statement import ENDLESS
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    directory, settings = tmp_path_factory.mktemp("stuck"), "tests.system.cluster.settings.stuck"
+    directory = tmp_path_factory.mktemp("stuck")
+    settings = "tests.system.cluster.settings.stuck"
     with Cluster(directory, 1, django_settings=settings, COMMIT_TIMEOUT_S=TIMEOUT_S) as cluster:
         cluster.start_and_migrate()
         yield cluster

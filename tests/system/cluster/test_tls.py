@@ -12,11 +12,11 @@ def change_to_tls(cluster: Cluster, *names: str) -> None:
 
 
 def await_https(cluster: Cluster, *names: str) -> None:
-    """Wait until each node's table of members has `https` addresses for just these nodes."""
+    """Wait until every node lists `https` addresses for exactly the members in `names`."""
 
     def encrypted(asked: str) -> set[str]:
         members = cluster.status(asked).get("members", ())
-        return {each["id"] for each in members if each["address"].startswith("https:")}
+        return {member["id"] for member in members if member["address"].startswith("https:")}
 
     wait_until(lambda: all(encrypted(n) == set(names) for n in cluster.names), "the new addresses")
 
@@ -54,7 +54,7 @@ def test_tls_and_secret_mistakes_are_reported_when_all_machines_switch(
     def await_said(name: str, peer: str, text: str) -> None:
         wait_until(lambda: text in cluster.await_status(name)["peer_faults"].get(peer, ""), text)
 
-    # A certificate is missing, and the others have no CA_FILE.
+    # n3's certificate is missing, and the other nodes have no CA_FILE.
     (directory / "n3.crt").rename(directory / "elsewhere")
     for name in ("n1", "n2"):
         del cluster.own_settings[name]["CA_FILE"]
@@ -64,14 +64,14 @@ def test_tls_and_secret_mistakes_are_reported_when_all_machines_switch(
     await_said("n1", "n2", "CA_FILE")
     lines = cluster.raftctl("n1", "status").splitlines()
     assert lines[0].startswith(("Read-only:", "Down:"))
-    (line,) = [each for each in lines if "cannot communicate with n2" in each]
+    (line,) = [text for text in lines if "cannot communicate with n2" in text]
     assert line.startswith("n1 cannot communicate with n2. Error connecting to ")
     assert (
         "The node's certificate could not be verified (unable to get local issuer certificate)"
         in line
     )
 
-    # One machine has another secret.
+    # One machine has a different secret.
     cluster.kill()
     (directory / "elsewhere").rename(directory / "n3.crt")
     change_to_tls(cluster, "n1", "n2")

@@ -27,7 +27,7 @@ OLD_PEER = describe_old_release("Node 'n1'")
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The sources of the previous release, with today's scripts for the load."""
+    """The source tree of the previous release, with the current workload scripts."""
     root = releases.unpack(OLDEST_SUPPORTED, tmp_path_factory.mktemp("previous"))
     shutil.copy(Path(__file__).with_name("upgrading.py"), root / "tests/system/cluster")
     return root
@@ -115,7 +115,8 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
         load.stop(name)
     cluster.settle()
     cluster.assert_equal(*cluster.machines)
-    reader, rounds = cluster.worker("n1"), sum(map(len, load.keys.values()))
+    reader = cluster.worker("n1")
+    rounds = sum(map(len, load.keys.values()))
     for name, keys in load.keys.items():
         assert reader.call("work_of", name) == sorted(keys)
         assert reader.call("balances", name) == [len(keys)]
@@ -130,7 +131,8 @@ def test_no_write_fails_during_an_upgrade(bare_cluster: Cluster, previous: Path)
 def test_both_releases_send_and_receive_files_of_many_chunks(
     bare_cluster: Cluster, previous: Path
 ) -> None:
-    cluster, file = bare_cluster, bare_cluster.directory / "file.sqlite3"
+    cluster = bare_cluster
+    file = bare_cluster.directory / "file.sqlite3"
     with closing(sqlite3.connect(file)) as connection:
         connection.execute("CREATE TABLE large (id INTEGER PRIMARY KEY, data BLOB)")
         connection.execute("INSERT INTO large VALUES (1, randomblob(7000000))")
@@ -200,7 +202,8 @@ def rejection_message(worker: Worker, *script: object) -> str:
 def test_older_releases_are_rejected_and_the_advice_works(
     bare_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory, previous: Path, release, advice
 ) -> None:
-    cluster, old = bare_cluster, releases.unpack(release, tmp_path_factory.mktemp("old"))
+    cluster = bare_cluster
+    old = releases.unpack(release, tmp_path_factory.mktemp("old"))
     cluster.roots = dict.fromkeys(cluster.names, old)
     cluster.start()
     at_n1, at_n2 = cluster.worker("n1"), cluster.worker("n2")
@@ -209,7 +212,7 @@ def test_older_releases_are_rejected_and_the_advice_works(
     at_n1.call("create_item", "kept 1")
     cluster.assert_equal()
 
-    # The release is installed, and the raftnode is not restarted yet.
+    # The new release is installed, but the raftnode has not been restarted yet.
     cluster.roots["n3"] = ROOT
     assert OLD_NODE in rejection_message(cluster.worker("n3"), "create_item", "refused")
     assert OLD_NODE in cluster.manage("n3", "raftctl", "status").stderr

@@ -48,7 +48,8 @@ def test_holder_that_yielded_fails_if_data_it_read_has_changed(
     site: Site, case: str, machines: tuple[int, ...]
 ) -> None:
     site.prepare("create_account", case)
-    holder, other = site.worker(machines[0]), site.worker(machines[1], number=1)
+    holder = site.worker(machines[0])
+    other = site.worker(machines[1], number=1)
     holder.call("enter")
     assert holder.call("balance", case) == 0
     other.call("take_one_unasked", case, 0)
@@ -90,7 +91,8 @@ def test_queued_update_is_still_replicated_as_a_condition(
     site.prepare("create_account", case)
     holder = holder_of(site, machines[0])
     waiter = site.worker(machines[1], number=1).begin("raise_balances", case)
-    status, leader = site.cluster.status, site.cluster.leader()
+    status = site.cluster.status
+    leader = site.cluster.leader()
     # The count includes the holder.
     wait_until(lambda: status(leader).get("turns", {}).get("waiting") == 2, "the update to queue")
     holder.call("set_balance", case, 10)
@@ -104,7 +106,8 @@ def test_a_holder_that_yields_keeps_the_rows_that_it_locked(
     site: Site, case: str, machines: tuple[int, ...]
 ) -> None:
     key = site.prepare("create_account", case)
-    holder, writer = site.worker(machines[0]), site.worker(machines[1], number=1)
+    holder = site.worker(machines[0])
+    writer = site.worker(machines[1], number=1)
     third = site.worker(2)
     holder.call("enter")
     holder.call("read_for_update", case)
@@ -156,7 +159,9 @@ def test_writers_and_named_locks_outlast_a_long_holder(site: Site, case: str) ->
     stop = site.directory / f"{case} stops"
     site.prepare("create_account", case)
     *singles, block = (site.worker(n, commit_timeout_s=SHORT_S) for n in (0, 2, 1))
-    owner, rival, holder = site.worker(1), site.worker(2), site.worker(0)
+    owner = site.worker(1)
+    rival = site.worker(2)
+    holder = site.worker(0)
     owner.call("take_named_lock", case, SHORT_S)
     rival.begin("take_named_lock", case, SHORT_S)
     wait_until(lambda: holder.call("count_places", case) == 2, "the rival to be in line")
@@ -206,7 +211,8 @@ def test_lock_timeout_error_names_the_holder(site: Site, case: str) -> None:
 def test_holder_that_never_pauses_eventually_loses_the_lock(site: Site, case: str) -> None:
     stop = site.directory / f"{case} stops"
     site.prepare("create_account", case)
-    holder, waiter = site.worker(0, mode="IMMEDIATE"), site.worker(1)
+    holder = site.worker(0, mode="IMMEDIATE")
+    waiter = site.worker(1)
     holder.call("enter")
     holder.begin("save_until", str(stop), case)
     waiter.call("create_item", case)

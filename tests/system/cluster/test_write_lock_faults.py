@@ -38,7 +38,8 @@ def write_both_ways(worker: Worker, case: str) -> None:
 
 
 def test_a_holder_that_is_killed_loses_the_lock(site: Site, case: str) -> None:
-    holder, other = site.new_worker(site.name(0), "IMMEDIATE", timeout=NEVER_S), site.worker(1)
+    holder = site.new_worker(site.name(0), "IMMEDIATE", timeout=NEVER_S)
+    other = site.worker(1)
     holder.call("enter")
     holder.call("create_item", f"{case} lost")
     holder.signal(signal.SIGKILL)
@@ -48,7 +49,8 @@ def test_a_holder_that_is_killed_loses_the_lock(site: Site, case: str) -> None:
 
 def test_a_stopped_holder_loses_the_lock_and_commits_later(site: Site, case: str) -> None:
     site.prepare("create_account", case)
-    holder, other = site.worker(0), site.worker(1)
+    holder = site.worker(0)
+    other = site.worker(1)
     holder.call("enter")
     holder.call("set_balance", case, 7)
     holder.signal(signal.SIGSTOP)
@@ -60,7 +62,8 @@ def test_a_stopped_holder_loses_the_lock_and_commits_later(site: Site, case: str
 
 def test_a_holder_commits_under_the_next_leader(site: Site, case: str) -> None:
     site.prepare("create_account", case)
-    holder, other = site.worker(0, mode="IMMEDIATE"), site.worker(1)
+    holder = site.worker(0, mode="IMMEDIATE")
+    other = site.worker(1)
     holder.call("enter")
     holder.call("take_one_unasked", case, 0)
     site.cluster.kill(site.name(2))
@@ -89,7 +92,8 @@ def test_read_only_transactions_need_no_lock(site: Site, case: str, lost: str) -
 @pytest.mark.parametrize("how", ["transfer", "stop"])
 def test_planned_leader_change_fails_no_transaction(site: Site, case: str, how: str) -> None:
     """Any two of these transactions conflict unless the write lock serializes them."""
-    cluster, stop = site.cluster, site.directory / f"{case} stops"
+    cluster = site.cluster
+    stop = site.directory / f"{case} stops"
     first, second, leader = (site.name(machine) for machine in range(3))
     machines = (0, 0, 1, 2) if how == "transfer" else (0, 0, 1, 1)
     writers = [site.worker(machine, n, "IMMEDIATE") for n, machine in enumerate(machines)]

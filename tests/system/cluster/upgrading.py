@@ -1,4 +1,4 @@
-"""The load during an upgrade. The previous release runs this file too, and must support all of it."""
+"""The workload during an upgrade. This file must also run on the previous release."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _add_note(name: str) -> int:
 
 
 def work_until(stop_file: str, name: str) -> list[int]:
-    """Write in all ways until a file appears, and return the keys of the notes, one for each round."""
+    """Repeat each kind of write until `stop_file` exists. Return the key of each round's note."""
     mine = Account.objects.create(name=name)
     keys: list[int] = []
     while not Path(stop_file).exists():

@@ -22,7 +22,7 @@ class Writers:
         self._readers = {name: cluster.worker(name) for name in names}
 
     def progress(self, more: int = 20) -> None:
-        """Wait until `more` items show on every node that has a writer."""
+        """Wait until `more` additional items are visible on every node that has a writer."""
         before = {name: reader.call("count_items") for name, reader in self._readers.items()}
         for name, reader in self._readers.items():
             wait_until(

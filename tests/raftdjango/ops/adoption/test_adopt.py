@@ -217,9 +217,10 @@ def test_schema_with_invalid_utf8_gives_a_readable_error(tmp_path: Path) -> None
 
 
 def test_writes_to_the_file_do_not_restart_its_copy(tmp_path: Path) -> None:
-    source, steps = stock_database(tmp_path / "db", "PRAGMA journal_mode = WAL;"), []
+    source = stock_database(tmp_path / "db", "PRAGMA journal_mode = WAL;")
+    steps = []
     with closing(sqlite3.connect(source, isolation_level=None)) as writer:
-        # More than is copied in one step.
+        # The row is too large to be copied in one step.
         writer.execute("INSERT INTO shop_code VALUES (zeroblob(3000000), 1)")
 
         def write(done: int, total: int) -> None:
@@ -243,7 +244,7 @@ def test_adopt_includes_writes_in_the_wal_file(tmp_path: Path) -> None:
 
 
 def test_adopt_converts_to_the_clusters_page_size(tmp_path: Path) -> None:
-    """Changing the page size takes long, and writers would wait for it if the applier did it."""
+    """Changing the page size is slow, so doing it in the applier would block writers."""
     source = stock_database(tmp_path / "db")
     with closing(sqlite3.connect(source)) as old:
         old.execute("PRAGMA page_size = 1024")

@@ -1,4 +1,4 @@
-"""The alert service turns statuses into emails, and remembers them in the audit trail."""
+"""The alert service turns statuses into emails, and records the alerts in the audit trail."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_missing_and_overdue_backups_are_reported(site, settings):
 
 @pytest.fixture
 def web_unit(site, monkeypatch, tmp_path):
-    """The properties of a web server that has always just started."""
+    """The systemd properties of a web server whose uptime is fixed at one second."""
     unit = {"UnitFileState": "enabled", "ActiveState": "active", "NRestarts": "0"}
     unit["ActiveEnterTimestampMonotonic"] = "0"
     monkeypatch.setenv("RAFTDJANGO_SERVICE", "shop-raftnode")

@@ -113,7 +113,7 @@ class Simulation:
 
 @pytest.fixture
 def simulations():
-    """Return twenty simulations, whose seeds follow from the seed of the test run."""
+    """Return twenty simulations, with seeds derived from the seed of the test run."""
     first_seed = random.randrange(2**32)
     return map(Simulation, range(first_seed, first_seed + 20))
 

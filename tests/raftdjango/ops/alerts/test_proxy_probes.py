@@ -1,4 +1,4 @@
-"""A probe judges a certificate by a real TLS handshake."""
+"""A probe validates a certificate with a real TLS handshake."""
 
 import socket
 import ssl
@@ -36,7 +36,7 @@ def self_signed(lifetime_days=90, days_left=60):
 
 @pytest.fixture
 def server(monkeypatch):
-    """A socket that stands for port 443, and that does not listen yet."""
+    """A socket that stands in for port 443. It is bound but not yet listening."""
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         server.settimeout(TIMEOUT_S)

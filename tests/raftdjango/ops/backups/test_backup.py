@@ -62,7 +62,8 @@ def test_columns_may_be_computed_by_djangos_functions(column: str, tmp_path: Pat
     table = (
         f"CREATE TABLE p (id integer PRIMARY KEY, made text {column}); INSERT INTO p VALUES (1);"
     )
-    database, copy = cluster_database(tmp_path / "db.sqlite3", table), tmp_path / "copy.sqlite3"
+    database = cluster_database(tmp_path / "db.sqlite3", table)
+    copy = tmp_path / "copy.sqlite3"
     back_up(database, copy, quiet)
     assert rows(copy, "SELECT * FROM p") == rows(database, "SELECT * FROM p")
 
@@ -81,7 +82,7 @@ def test_backup_never_overwrites_a_nodes_database(database: Path, tmp_path: Path
 def test_backup_excludes_concurrent_writes(database: Path, tmp_path: Path) -> None:
     copy = tmp_path / "copy.sqlite3"
     with closing(open_database(database)) as writer:
-        # More than is copied in one step.
+        # The row is too large to be copied in one step.
         writer.execute("INSERT INTO shop_code VALUES (zeroblob(5000000), 1)")
         steps = []
 
@@ -163,12 +164,13 @@ def test_existing_file_is_replaced_after_check_and_keeps_its_mode(
 
 
 def test_a_backup_is_private_from_its_first_byte(database: Path, tmp_path: Path) -> None:
-    modes, umask = set(), os.umask(0)
+    modes = set()
+    umask = os.umask(0)
     try:
         back_up(
             database,
             tmp_path / "copy",
-            lambda *_: modes.update(each.stat().st_mode & 0o777 for each in tmp_path.glob("copy*")),
+            lambda *_: modes.update(path.stat().st_mode & 0o777 for path in tmp_path.glob("copy*")),
         )
     finally:
         os.umask(umask)
@@ -196,7 +198,8 @@ def test_backup_keeps_previous_group_or_drops_group_access(
 def test_two_machines_can_back_up_to_one_name_in_a_shared_directory(
     database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    target, others = tmp_path / "copy.sqlite3", [replace(backup.get_settings(), node_id="other")]
+    target = tmp_path / "copy.sqlite3"
+    others = [replace(backup.get_settings(), node_id="other")]
 
     def meanwhile(done: int, total: int) -> None:
         if others:

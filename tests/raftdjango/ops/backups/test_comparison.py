@@ -1,4 +1,4 @@
-"""The row counts that `raftctl restore` shows before it asks."""
+"""Tests of the row counts that `raftctl restore` shows before it asks for confirmation."""
 
 from __future__ import annotations
 

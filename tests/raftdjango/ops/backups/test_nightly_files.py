@@ -1,4 +1,4 @@
-"""Which files `restore --all` takes from a directory of nightly backups."""
+"""Tests of how `restore --all` selects files from a directory of nightly backups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.raftdjango.ops.timelines.archived_sites import ALIASES
 
 
 def file_taken(directory, alias):
-    """Return the backup that `restore DIRECTORY --all` takes for a database."""
+    """Return the backup that `restore DIRECTORY --all` selects for a database."""
     reader = SourceReader(Source(file=str(directory)), Scope.RESTORE_SITE, [alias])
     with reader.open(alias, Mock()) as file:
         return str(file.path)
@@ -25,7 +25,7 @@ def file_taken(directory, alias):
 
 def test_newest_backups_are_selected_from_a_nightly_directory(tmp_path):
     names = ["default-20250601T030000", "default-20250602T030000", "other-20250602T030001", "other"]
-    for name in (*names, "default-3-20250601T030002"):  # The last is of another database.
+    for name in (*names, "default-3-20250601T030002"):  # "default-3" is a different database.
         (tmp_path / f"{name}.sqlite3").touch()
     taken = [file_taken(tmp_path, alias) for alias in ALIASES]
     assert taken == [f"{tmp_path}/{n}.sqlite3" for n in names[1::2]]

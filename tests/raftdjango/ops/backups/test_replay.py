@@ -38,7 +38,7 @@ def test_replay_reproduces_the_rows_at_every_index(shop: Shop, tmp_path: Path, m
     monkeypatch.setattr(replay, "BATCH_ENTRIES", 3)
     shop.order(3)
     shop.write(BlindInsert(LINE, (1,), (2,), without_key=True))
-    shop.write(BlindInsert(LINE, (1,), (99,), without_key=True))  # It fails.
+    shop.write(BlindInsert(LINE, (1,), (99,), without_key=True))  # This insert fails.
     twice = shop.command(ChangeWhere(ORDER, (1,), 'SET "total" = "total" + 1', ()))
     shop.remember(shop.apply(twice, None, twice))
     rejected = shop.command(sql("DELETE FROM shop_order"))
@@ -101,7 +101,7 @@ def test_a_base_backup_of_other_software_gets_rebuilt_indexes(shop: Shop, tmp_pa
 
 def test_replay_fails_if_an_apply_result_differs(shop: Shop, tmp_path: Path) -> None:
     last_good = shop.order(2)
-    shop.connection.execute("INSERT INTO shop_order VALUES (9, 0)")  # As another program would.
+    shop.connection.execute("INSERT INTO shop_order VALUES (9, 0)")  # Bypass replication.
     wrong = shop.write(ChangeWhere(ORDER, (1,), 'SET "total" = 1', ()))
     shop.flush()
     shop.timeline.refresh()

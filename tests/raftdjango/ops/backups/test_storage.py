@@ -66,7 +66,8 @@ def directory(settings: Any, tmp_path: Path) -> Path:
 
 
 def test_uploaded_backup_can_be_downloaded(directory: Path) -> None:
-    storage, reported = find_storage("backups"), []
+    storage = find_storage("backups")
+    reported = []
     check_name_unused(storage, "weekly/a")
     sending = lambda done, total: reported.append((done, total))  # noqa: E731
     assert upload(storage, "weekly/a", directory / "file", sending, quiet) == "weekly/a"
@@ -149,7 +150,8 @@ def add_storage(settings: Any, alias: str, **options: Any) -> None:
 def test_public_directory_is_rejected_for_backups(
     settings: Any, directory: Path, media: str
 ) -> None:
-    settings.MEDIA_ROOT, settings.STATIC_ROOT = media and directory / media, directory / "static"
+    settings.MEDIA_ROOT = media and directory / media
+    settings.STATIC_ROOT = directory / "static"
     (directory / "link").symlink_to(directory / "static")
     for location in [None, directory / "link", *([directory / "media/backups"] if media else [])]:
         add_storage(settings, "new", **({"location": location} if location else {}))

@@ -1,4 +1,4 @@
-"""A job's processes end with the process that holds its lock."""
+"""A job's processes are terminated when the process that holds the job's lock dies."""
 
 import subprocess
 import sys

@@ -21,7 +21,7 @@ def warnings():
 
 @pytest.fixture
 def start(warnings):
-    """A function that starts a job which is due every minute, this many seconds after noon."""
+    """A function that starts a job at `seconds` after noon. The job is due every minute."""
 
     def start(seconds, work=lambda: 0, name="report"):
         return Job(name, 60, warnings.append).run_once(NOON + seconds, work)

@@ -13,7 +13,7 @@ from raftdjango.ops.cron.schedule import Schedule
 CASES = [
     ("30 2 * * *", "Europe/Berlin", "2027-01-10 01:30", "2027-01-10 01:30"),
     ("30 2 * * *", "Europe/Berlin", "2027-01-10 01:29", "2027-01-09 01:30"),
-    # The clocks skip 02:30, and later repeat it.
+    # Daylight saving time skips 02:30 in spring and repeats it in autumn.
     ("30 2 * * *", "Europe/Berlin", "2027-03-28 12:00", "2027-03-28 01:30"),
     ("30 2 * * *", "Europe/Berlin", "2027-10-31 12:00", "2027-10-31 00:30"),
     ("*/15 * * * *", "Europe/Berlin", "2027-10-31 01:20", "2027-10-31 01:15"),

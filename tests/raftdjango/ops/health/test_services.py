@@ -1,4 +1,4 @@
-"""Tasks that no worker takes are a problem, but tasks that wait for a busy worker are not."""
+"""Health checks report tasks that no worker consumes, but not tasks waiting for a busy worker."""
 
 from datetime import timedelta
 

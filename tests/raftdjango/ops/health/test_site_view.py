@@ -1,4 +1,4 @@
-"""The view of a site with many databases in the admin and `raftctl status`, with fake statuses."""
+"""Tests of how the admin and `raftctl status` show many databases, using fake statuses."""
 
 from __future__ import annotations
 
@@ -48,12 +48,14 @@ def site(*rows: dict[str, Any], **own: dict[str, Any]) -> dict[str, Any]:
 
 
 def view(statuses: dict[str, Any]) -> SiteView:
-    return build_site_view([Overview(alias, each, "n1") for alias, each in statuses.items()])
+    return build_site_view(
+        [Overview(alias, database_status, "n1") for alias, database_status in statuses.items()]
+    )
 
 
 def test_problems_that_differ_only_in_numbers_are_combined() -> None:
     shown = view({alias: status(DOWN, low("n2", n)) for n, alias in enumerate(ALIASES)})
-    assert [(each.text, each.scope) for each in shown.problems] == [
+    assert [(problem.text, problem.scope) for problem in shown.problems] == [
         ("n3 is down.", ""),
         (
             "n2: 0 MiB are free.",
@@ -76,7 +78,7 @@ def test_distinct_problems_of_one_kind_are_not_combined() -> None:
         {"code": "peer_fault", "text": f"n1 calls {n}.", "next_step": ""} for n in ("n2", "n3")
     ]
     alarms = view(site(member("n1", problems=problems))).problems
-    assert [each.text for each in alarms] == ["n1 calls n2.", "n1 calls n3."]
+    assert [alarm.text for alarm in alarms] == ["n1 calls n2.", "n1 calls n3."]
 
 
 def test_problems_and_databases_are_sorted_by_severity() -> None:
@@ -85,13 +87,13 @@ def test_problems_and_databases_are_sorted_by_severity() -> None:
         site(low("n1", 9), shard_5=status(DIFFERS), shard_7=no_majority, shard_9=status(LOST))
     )
     assert shown.headline.startswith("Read-only: n2 is not ready: it has writes")
-    assert [each.code for each in shown.problems] == [
+    assert [problem.code for problem in shown.problems] == [
         "lost_writes",
         "no_majority",
         "differs",
         "disk_low",
     ]
-    assert [each.alias for each in shown.databases[:4]] == [
+    assert [database.alias for database in shown.databases[:4]] == [
         "shard_7",
         "shard_9",
         "shard_5",
@@ -138,7 +140,8 @@ def test_a_machine_has_its_worst_state_and_the_sum_of_its_files() -> None:
 
 def test_status_fits_one_screen_unless_all_is_given() -> None:
     with site_is(site(DOWN, shard_31=status(DOWN, DIFFERS))):
-        text, whole = raftctl("status"), raftctl("status", "--all")
+        text = raftctl("status")
+        whole = raftctl("status", "--all")
         assert list(json.loads(raftctl("status", "--all", "--json"))) == ALIASES
         assert json.loads(raftctl("status", "--json")) == status(DOWN)
     assert len(text.splitlines()) < 24
@@ -199,13 +202,14 @@ class PageTests(OperatorTestCase):
 
     def test_live_update_for_34_databases_is_at_most_twice_the_size_for_one(self) -> None:
         for rows in ([], [DOWN]):
-            one, many = self.get({"default": status(*rows)}), self.get(site(*rows))
+            one = self.get({"default": status(*rows)})
+            many = self.get(site(*rows))
             assert len(many) <= 2 * len(one)
             assert all(f'href="?database={alias}"' in many for alias in ALIASES)
             health_sections = {
-                each.partition("raft-health")[2].partition("<h2")[0] for each in (one, many)
+                page.partition("raft-health")[2].partition("<h2")[0] for page in (one, many)
             }
-            assert len({text_of(each) for each in health_sections}) == 1
+            assert len({text_of(section) for section in health_sections}) == 1
             assert one.count("<article") == many.count("<article") == 3
 
     def test_the_tables_show_how_far_the_archive_lags(self) -> None:
@@ -239,7 +243,7 @@ class PageTests(OperatorTestCase):
     def test_site_offers_only_actions_valid_for_all_databases(self) -> None:
         def links(statuses: dict[str, Any], query: str = "?live") -> set[str]:
             found = re.findall(r"verb=(\w+)&amp;node=(\w*)", self.get(statuses, query))
-            return {" ".join(each).strip() for each in found}
+            return {" ".join(groups).strip() for groups in found}
 
         assert {"replace n3", "add"} <= links(site(DOWN))
         assert not {"replace n3", "remove n2", "backup"} & links(site(files=status(DOWN)))

@@ -27,7 +27,7 @@ def upload(name: str, bucket: str = "default") -> list:
 def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) -> None:
     shop.write(*map(sql, SCHEMA), clock="10:00")
     shop.write(*upload("cv.pdf"), *upload("a\x1b", "private"), clock="10:01")
-    shop.write(*(each for n in range(12) for each in upload(f"{n:02}")), clock="10:02")
+    shop.write(*(operation for n in range(12) for operation in upload(f"{n:02}")), clock="10:02")
     deletion = shop.write(sql("DELETE FROM raft_file WHERE name = 'cv.pdf'"), clock="10:03")
     clearing = shop.write(sql("DELETE FROM raft_file_piece"), clock="11:04")
     shop.flush()
@@ -45,7 +45,7 @@ def test_history_names_files_and_does_not_count_purges_as_deletions(shop: Shop) 
     found = history()
     assert counts(found)[clearing] == {"raft_file_piece": (0, 0, 14, "")}
     assert counts(found)[deletion] == {"raft_file": (0, 0, 1, "")}
-    assert [(each["name"], each["deleted"]) for each in found["changes"][-2]["named"]] == [
+    assert [(item["name"], item["deleted"]) for item in found["changes"][-2]["named"]] == [
         ("cv.pdf", 1)
     ]
 

@@ -31,7 +31,7 @@ uses_store = pytest.mark.django_db(
 
 @pytest.fixture(scope="module", autouse=True)
 def m(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
-    """The models of the store, which has its tables while the importing module runs."""
+    """The store's models. Their tables exist while the importing module's tests run."""
     with modify_settings(INSTALLED_APPS={"append": APPS}), django_db_blocker.unblock():
         models = list(apps.get_app_config("store").get_models())
         with connection.schema_editor() as editor:
@@ -45,7 +45,7 @@ def m(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
 
 def sql(*statements: str) -> list[Any]:
     with connection.cursor() as cursor:
-        return [cursor.execute(each).fetchall() for each in statements][-1]
+        return [cursor.execute(statement).fetchall() for statement in statements][-1]
 
 
 def dump() -> dict[str, list[Any]]:
@@ -54,10 +54,11 @@ def dump() -> dict[str, list[Any]]:
 
 
 class Backup:
-    """The database as it was when this object was made."""
+    """A backup of the database, taken when this object is created."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.rows = directory, dump()
+        self.directory = directory
+        self.rows = dump()
         self.migrations: list[str] = []
         back_up(Path(database_path(connection.connection)), directory / "backup", no_progress)
 
@@ -73,8 +74,9 @@ class Backup:
             trust_migrations=trust_migrations,
             progress=no_progress,
         ) as plan:
-            self.counts = {each.name: each[1:] for each in plan.tables}
-            self.notes, self.conflicts = "\n".join(plan.notes), plan.conflicts
+            self.counts = {table.name: table[1:] for table in plan.tables}
+            self.notes = "\n".join(plan.notes)
+            self.conflicts = plan.conflicts
             yield plan
 
     def restore(self, *tables: str, **options: bool) -> WriteResult:

@@ -35,7 +35,7 @@ def clock(settings, monkeypatch) -> Any:
     for module in (bucket, tables):
         monkeypatch.setattr(module, "now", lambda: times[-1])
     yield times
-    sql(*(f"DROP TABLE IF EXISTS raft_file{each}" for each in ("", "_piece", "_unused")))
+    sql(*(f"DROP TABLE IF EXISTS raft_file{suffix}" for suffix in ("", "_piece", "_unused")))
 
 
 @pytest.fixture

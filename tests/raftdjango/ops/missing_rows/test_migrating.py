@@ -1,7 +1,7 @@
-"""Across a migration, `restore --missing-rows` gives the right rows or changes nothing.
+"""Across a migration, `restore --missing-rows` restores the correct rows or changes nothing.
 
-The oracle is the same day without the deletion. Like most data migrations, those here ignore the
-alias of the schema editor.
+The expected rows come from running the same scenario without the deletion. Like most data
+migrations, the migrations in these tests ignore the schema editor's database alias.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ pytestmark = pytest.mark.django_db(
     transaction=True, available_apps=["raftdjango", "tests.raftdjango.ops.ledger"]
 )
 CHANGE = import_module("tests.raftdjango.ops.ledger.migrations.0002_change").Migration
-KEYS, CODE = "adds or deletes rows in", "contain custom code"
+KEYS = "adds or deletes rows in"
+CODE = "contain custom code"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -170,9 +171,7 @@ CASES: dict[str, tuple[str, list[Any]]] = {
         KEYS,
         [
             AddField("Payment", "uuid", models.UUIDField(null=True)),
-            code(
-                lambda all_: [all_.filter(pk=each.pk).update(uuid=uuid4()) for each in all_.all()]
-            ),
+            code(lambda all_: [all_.filter(pk=row.pk).update(uuid=uuid4()) for row in all_.all()]),
             RemoveField("Payment", "id"),
             AlterField("Payment", "uuid", models.UUIDField(primary_key=True)),
         ],
@@ -192,7 +191,8 @@ def test_restore_across_a_migration_is_exact_or_changes_nothing(
     clear()
     then = day(tmp_path, deletes=True)
     table = "ledger_receipt" if "ledger_receipt" in expected else "ledger_payment"
-    before, errors = rows(), []
+    before = rows()
+    errors = []
 
     # The operator trusts harmless migrations. Changed keys are rejected even when trusted.
     for is_trusted in [False, True] if case in HARMLESS or reason == KEYS else [False]:
@@ -206,7 +206,8 @@ def test_restore_across_a_migration_is_exact_or_changes_nothing(
 
     assert len(errors) == {"": 0, CODE: 1, KEYS: 2}[reason]
     assert all(
-        reason in each and "after ledger.0002_change, which ran at" in each for each in errors
+        reason in message and "after ledger.0002_change, which ran at" in message
+        for message in errors
     )
     assert set(then.migrations) == {"ledger.0002_change"}
 
@@ -214,7 +215,8 @@ def test_restore_across_a_migration_is_exact_or_changes_nothing(
 def test_restore_point_after_the_migration_needs_no_trust(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(CHANGE, "operations", [SPLIT])
     day(tmp_path, deletes=False)
-    then, expected = Backup(tmp_path), rows()
+    then = Backup(tmp_path)
+    expected = rows()
     sql("DELETE FROM ledger_payment WHERE name = 'Ann'")
     then.restore("ledger_payment")
     assert (rows(), then.migrations) == (expected, [])

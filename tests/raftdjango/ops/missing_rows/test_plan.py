@@ -25,16 +25,17 @@ def backup(tmp_path: Path) -> Callable[[], Backup]:
 
 
 def test_restore_follows_all_relation_types_and_keeps_later_writes(m, backup) -> None:
-    customer, label = m.Customer.objects.create(), m.Label.objects.create()
+    customer = m.Customer.objects.create()
+    label = m.Label.objects.create()
     m.Address.objects.create(customer=customer)
     gift = m.Gift.objects.create(number="gift", wish="joy", customer=customer)
     order = m.Order.objects.create(number="plain", customer=customer, replaces=gift)
-    for each in (gift, order):
-        each.labels.add(label)
-        m.Parcel.objects.create(line=m.Line.objects.create(order=each))
-        m.Ticket.objects.create(order=each)
-    for each in (customer, gift, order):
-        each.remarks.create()
+    for instance in (gift, order):
+        instance.labels.add(label)
+        m.Parcel.objects.create(line=m.Line.objects.create(order=instance))
+        m.Ticket.objects.create(order=instance)
+    for instance in (customer, gift, order):
+        instance.remarks.create()
     then = backup()
     m.Customer.objects.all().delete()
     assert not m.Remark.objects.exists()
@@ -51,7 +52,8 @@ def test_restore_follows_all_relation_types_and_keeps_later_writes(m, backup) ->
 
 
 def test_unrelated_deletions_and_changes_are_kept_and_reported(m, backup) -> None:
-    label, coupon = m.Label.objects.create(), m.Coupon.objects.create()
+    label = m.Label.objects.create()
+    coupon = m.Coupon.objects.create()
     lost = m.Order.objects.create(number="lost", coupon=coupon)
     kept = m.Order.objects.create(number="kept")
     lost.labels.add(label)
@@ -60,8 +62,8 @@ def test_unrelated_deletions_and_changes_are_kept_and_reported(m, backup) -> Non
     moved, closed = (m.Ticket.objects.create(order=lost) for _ in range(2))
     m.Visit.objects.create(order=lost)
     then = backup()
-    for each in (lost, label, coupon, closed, kept.line_set.all()):
-        each.delete()
+    for target in (lost, label, coupon, closed, kept.line_set.all()):
+        target.delete()
     m.Ticket.objects.update(order=kept)
     m.Order.objects.update(total=5)
 
@@ -222,7 +224,8 @@ def test_tables_without_models_get_their_exact_values_back(backup) -> None:
     )
     query = 'SELECT a, twice, typeof("c%"), hex("c%"), quote(d) FROM "odd %s {x}"'
     try:
-        rows, then = sql(query), backup()
+        rows = sql(query)
+        then = backup()
         sql('DELETE FROM "odd %s {x}"', "ALTER TABLE child ADD COLUMN fresh DEFAULT 3")
         then.restore("odd %s {x}")
         assert sql(query) == rows

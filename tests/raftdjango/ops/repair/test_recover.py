@@ -1,4 +1,4 @@
-"""`raftctl recover` loses no entry of the log, and a second run finishes an interrupted one."""
+"""`raftctl recover` loses no log entries, and can be run again after an interruption."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.simulated_nodes.commands import run_command
 
 @pytest.fixture
 def notes(cluster):
-    """All nodes are killed, and n1 is to be recovered. n2 has not applied the last note."""
+    """Write notes through n1, and kill all nodes before n2 has applied the last note."""
     notes = Notes(cluster, "n1")
     notes.write(2)
     cluster.settle()
@@ -95,7 +95,7 @@ def test_inspecting_the_database_keeps_its_last_write_time(cluster, notes, is_ch
 
 
 def test_recover_keeps_entries_that_are_only_in_the_log(cluster, notes):
-    """The log may be ahead of the database, after a power cut or by uncommitted entries."""
+    """A power failure or uncommitted entries can leave the log ahead of the database."""
     cluster.lose_database("n1")
     with pytest.raises(OperationAborted, match="not the database of a cluster"):
         recover(cluster, "n1")

@@ -22,7 +22,8 @@ def test_resync_is_requested_again_after_a_raftnode_restart(monkeypatch):
 
 
 def test_resync_times_out_only_while_no_snapshot_data_arrives(monkeypatch):
-    now, reports = [0.0], []
+    now = [0.0]
+    reports = []
     clock = mock.Mock(monotonic=lambda: now[-1], sleep=lambda _: now.append(now[-1] + 40))
     waiting = {"ready": False, "not_ready_reason": "it waits", "copied_bytes": None}
     copying = [waiting | {"copied_bytes": [done, 9]} for done in range(9)]

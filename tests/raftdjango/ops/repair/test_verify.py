@@ -16,7 +16,7 @@ OTHER = encode_digests({"t": "other"})
 
 
 def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
-    """Return the result for each member, which gives its answers one after the other."""
+    """Return each member's result. `answers` has a list of successive responses per member."""
 
     def member(name: str, address: str) -> Any:
         node = mock.MagicMock()
@@ -34,7 +34,7 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
         Caller=mock.Mock(**{"of_machine.return_value.member": member}),
     ):
         _, comparisons = verify.compare_members("default", timeout_s=1, **options)
-    return [each.diverged_tables or each.error for each in comparisons]
+    return [comparison.diverged_tables or comparison.error for comparison in comparisons]
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def compare(*answers: list[Any], former: Any = (), **options: Any) -> list[Any]:
 def test_verify_reports_divergence_or_error_for_each_member(
     answers: list[Any], results: list[Any]
 ) -> None:
-    assert compare(*([CallEnvelope(), each] for each in answers)) == results
+    assert compare(*([CallEnvelope(), answer] for answer in answers)) == results
 
 
 def test_verify_reports_progress() -> None:

@@ -1,4 +1,4 @@
-"""`raftctl history` and `backup --as-of` on a machine that has only the archive."""
+"""Tests of `raftctl history` and `backup --as-of` on a machine that has only the archive."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_history_counts_the_rows_that_each_operation_changed(shop: Shop, is_watc
         shop.last = shop.apply(None, time_ms=shop.last.time_ms + 5000)
         index = shop.write(*operations, foreign_keys_off=len(operations) > 2)
         if tables:
-            expected[index] = {name: (*each, "")[:4] for name, each in tables.items()}
+            expected[index] = {name: (*counts, "")[:4] for name, counts in tables.items()}
 
     expected[shop.order(10)] = {"shop_order": (10, 0, 0, "")}
     line = BlindInsert(LINE, (1,), (1,), without_key=True)
@@ -113,8 +113,10 @@ def test_a_backup_says_how_it_understood_the_time(shop: Shop, tmp_path: Path, se
     before = shop.order(clock="12:02:58.500")
     last = shop.write(sql("DELETE FROM shop_order"), clock="12:03")
     shop.flush()
-    moved, target = shutil.copytree(shop.directory, tmp_path / "moved"), tmp_path / "then"
-    settings.TIME_ZONE, settings.RAFTDJANGO = "Europe/Berlin", {"DATA_DIR": tmp_path / "none"}
+    moved = shutil.copytree(shop.directory, tmp_path / "moved")
+    target = tmp_path / "then"
+    settings.TIME_ZONE = "Europe/Berlin"
+    settings.RAFTDJANGO = {"DATA_DIR": tmp_path / "none"}
     backup = ["backup", target, "--archive", moved, "--as-of"]
 
     assert raftctl(*backup, "2025-06-02 14:02:59").splitlines()[0] == (

@@ -1,4 +1,4 @@
-"""`raftctl restore`: nothing is proposed before a majority has the file."""
+"""`raftctl restore` proposes nothing until a majority of the members have the file."""
 
 from __future__ import annotations
 
@@ -73,7 +73,8 @@ def test_upload_succeeds_with_chunks_out_of_order(
     pending: PendingRestore, monkeypatch: pytest.MonkeyPatch, keeps_early_chunks: bool
 ) -> None:
     pending.path.write_bytes(data := bytes(range(200)))
-    digest, batches = hashlib.sha256(data).digest(), []
+    digest = hashlib.sha256(data).digest()
+    batches = []
     file = IncomingFile(pending.path.with_name("arrived"), len(data), digest)
 
     def receive(upload: Upload) -> SimpleNamespace:
@@ -83,7 +84,7 @@ def test_upload_succeeds_with_chunks_out_of_order(
 
     def last_first(send: Any, items: Any) -> list[Any]:
         batches.append(len(items))
-        return [send(each) for each in reversed(items)]
+        return [send(item) for item in reversed(items)]
 
     caller = SimpleNamespace(member=lambda *_: nullcontext(SimpleNamespace(call_blocking=receive)))
     monkeypatch.setattr(restore.Caller, "of_machine", lambda *_: caller)
@@ -152,7 +153,8 @@ def test_upload_progress_ignores_a_failed_member(
     monkeypatch.setattr(restore, "map_in_threads", lambda send, items: [*map(send, items)])
     monkeypatch.setattr(restore, "CHUNK_BYTES", 1)
     members = [restore.Recipient(name, "", voter=True) for name in ("n2", "n3")]
-    upload, progress = restore.FileUpload("default", pending.path, b"", 1000), mock.Mock()
+    upload = restore.FileUpload("default", pending.path, b"", 1000)
+    progress = mock.Mock()
     assert upload.send(members, progress) == {"n2": "its disk is full"}
     progress.assert_called_with(6, 6)
 

@@ -1,4 +1,4 @@
-"""What `raftctl restore` says about Celery's tasks, and what `--hold-tasks` does to them."""
+"""Tests of how `raftctl restore` reports Celery tasks, and how `--hold-tasks` affects them."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def add(task: str, state: int = State.READY, count: int = 1, **fields) -> None:
 
 
 def move_tables_to(path: Path) -> Path:
-    """Write the tables of tasks to a file, and empty them."""
+    """Copy the task tables to a file, and then empty the original tables."""
     with closing(sqlite3.connect(path)) as file, connection.cursor() as cursor, file:
         for model in (QueuedTask, Message, Notice, WorkerLease):
             table = model._meta.db_table
             cursor.execute("SELECT sql FROM sqlite_master WHERE name = %s", [table])
             file.execute(cursor.fetchone()[0])
             for row in cursor.execute(f"SELECT * FROM {table}").fetchall():
-                values = [each if isinstance(each, int | None) else str(each) for each in row]
+                values = [value if isinstance(value, int | None) else str(value) for value in row]
                 file.execute(f"INSERT INTO {table} VALUES ({', '.join('?' * len(row))})", values)
             model.objects.all().delete()
     return path
@@ -46,7 +46,7 @@ def move_tables_to(path: Path) -> Path:
 
 @pytest.fixture
 def files(tmp_path: Path) -> tuple[Path, Path]:
-    """The present database and its backup."""
+    """The current database and its backup."""
     add("mail", count=10)
     add("report", State.RUNNING, holder="a worker")
     add("renewal", State.SCHEDULED)
@@ -106,7 +106,7 @@ def test_tasks_of_workers_that_are_gone_return_to_their_queue(tmp_path: Path) ->
     assert rows(backup, "SELECT state, holder FROM raft_queued_task ORDER BY id") == [
         (State.READY, ""),
         (State.READY, ""),
-        (State.STARTING, "gone"),  # Without acks_late, it must not run twice.
+        (State.STARTING, "gone"),  # Without acks_late, the task must not run twice.
         (State.RUNNING, "alive"),
     ]
 

@@ -1,4 +1,4 @@
-"""The backup that undoes a restore, and the integrity check before it."""
+"""Tests of the backup that serves as a restore's undo point, and of the prior integrity check."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ from tests.support.harness.damage import overwrite_page, root_page
 def test_corruption_found_by_restore_is_reported_and_leaves_no_marker(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    database, directory = tmp_path / "source", tmp_path / "raft" / "default"
+    database = tmp_path / "source"
+    directory = tmp_path / "raft" / "default"
     monkeypatch.setattr("raftdjango.ops.backups.backup.database_path", lambda alias: database)
     directory.mkdir(parents=True)
     sound = create_undo_point().file

@@ -1,1 +1,1 @@
-"""An application with every kind of link between rows."""
+"""An application with every kind of relation between models."""

@@ -54,7 +54,7 @@ def berlin(settings, monkeypatch) -> None:
         ("2026-12-26 18:32:00.000123+05:30", "2026-12-26 14:02:00+01:00"),
         ("13:02 utc", "2026-12-26 14:02:00+01:00"),
         ("08:02 America/New_York", "2026-12-26 14:02:00+01:00"),
-        ("02:00 Pacific/Auckland", "2026-12-26 14:00:00+01:00"),  # There it is the 27th.
+        ("02:00 Pacific/Auckland", "2026-12-26 14:00:00+01:00"),  # The 27th in Auckland.
         ("2026-10-25 02:30 CEST", "2026-10-25 02:30:00+02:00"),
         ("2026-10-25 02:30 CET", "2026-10-25 02:30:00+01:00"),
         ("10 minutes ago", "2026-12-26 14:50:00+01:00"),
@@ -97,8 +97,8 @@ def test_time_is_parsed_and_its_formatted_form_round_trips(typed: str, understoo
         ("2:30 am, 25 October 2026", "twice"),
         ("March 29, 2026, 2:30 a.m.", "clocks were set forward"),
         *[
-            (each, "is not a recognized time")
-            for each in [
+            (typed, "is not a recognized time")
+            for typed in [
                 *["", "at", "25:00", "14:60", "13:00 pm", "2026-02-30 10:00", "13/13/2026"],
                 *["14.02", "Sat 14.02", "9.05pm", "12:30 a", "Dec 2026", "Dec 24 14", "Monday 9am"],
                 *["Mon, 24 Dec 2026 09:05", "9am 10am", "24.12.2026 9", "Dec 24 2026 09:05 or so"],
@@ -143,7 +143,7 @@ def readings(typed: str, now_ms: int = NOW) -> list[str]:
     ],
 )
 def test_ambiguous_time_error_lists_the_interpretations(typed: str, offered: list[str]) -> None:
-    assert [parse_time(each, NOW) for each in readings(typed)] == list(map(ms, offered))
+    assert [parse_time(reading, NOW) for reading in readings(typed)] == list(map(ms, offered))
 
 
 def test_future_interpretation_still_makes_a_date_ambiguous() -> None:
@@ -164,7 +164,7 @@ def test_log_timestamp_is_ambiguous_if_project_and_machine_zones_differ(
     typed: str, settings
 ) -> None:
     settings.TIME_ZONE = "UTC"
-    assert [each[-6:] for each in readings(typed)] == ["+01:00", "+00:00"]
+    assert [reading[-6:] for reading in readings(typed)] == ["+01:00", "+00:00"]
 
 
 def test_date_without_a_year_can_refer_to_last_year() -> None:
@@ -218,16 +218,16 @@ def check(text: str, second: int, *, is_clear: bool) -> None:
 @FEW
 @given(SECONDS, ZONES)
 def test_log_and_header_timestamps_are_parsed(second: int, zone: str) -> None:
-    here, there = (datetime.fromtimestamp(second, each) for each in (BERLIN, ZoneInfo(zone)))
+    here, there = (datetime.fromtimestamp(second, tzinfo) for tzinfo in (BERLIN, ZoneInfo(zone)))
     for text in [
         f"{there:[%d/%b/%Y:%H:%M:%S %z]}",  # access logs
         f"{there:[%Y-%m-%d %H:%M:%S %z]}",  # gunicorn
         f"{there:%Y-%m-%dT%H:%M:%S%z}",  # journalctl -o short-iso
         f"{there:%a %b %d %H:%M:%S %Y %z}",  # git
-        f"{here:%Y/%m/%d %H:%M:%S}",  # nginx' errors
-        f"{here:[%a %b %d %H:%M:%S.%f %Y]}",  # Apache's errors
+        f"{here:%Y/%m/%d %H:%M:%S}",  # nginx error log
+        f"{here:[%a %b %d %H:%M:%S.%f %Y]}",  # Apache error log
         f"{here:[%d/%b/%Y %H:%M:%S]}",  # runserver
-        f"{here:%B %d, %Y - %X}",  # its start
+        f"{here:%B %d, %Y - %X}",  # runserver's startup message
         f"{here:%b %d %H:%M:%S}",  # journalctl
         f"{here.astimezone(UTC):%A, %d-%b-%y %H:%M:%S GMT}",
         format_datetime(there),
@@ -244,7 +244,8 @@ def test_log_and_header_timestamps_are_parsed(second: int, zone: str) -> None:
 @given(SECONDS, ZONES)
 def test_date_command_output_is_parsed(second: int, zone: str) -> None:
     for options in ([], ["-R"], ["-u"], ["-Iseconds"], ["--rfc-3339=ns"]):
-        command, variables = ["date", "-d", f"@{second}", *options], {"TZ": zone, "LC_ALL": "C"}
+        command = ["date", "-d", f"@{second}", *options]
+        variables = {"TZ": zone, "LC_ALL": "C"}
         text = subprocess.check_output(command, env=variables, text=True)
         check(text, second, is_clear=bool(options) or not re.search("[CI]ST|CDT", text))
 
@@ -256,7 +257,7 @@ def test_date_command_output_is_parsed(second: int, zone: str) -> None:
     st.just("en-us") | st.sampled_from([code for code, _ in global_settings.LANGUAGES]),
 )
 def test_admin_datetime_format_is_parsed(second: int, unit: int, language: str) -> None:
-    second -= (second + 3600) % unit  # Round times have words, such as noon.
+    second -= (second + 3600) % unit  # Some round times are shown as words, such as "noon".
     with override_settings(LANGUAGE_CODE=language), translation.override(language):
         text = formats.date_format(datetime.fromtimestamp(second, BERLIN), "DATETIME_FORMAT")
         # These translations have one word for two months, or for a.m. and p.m.

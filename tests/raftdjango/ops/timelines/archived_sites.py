@@ -24,26 +24,27 @@ NOTE = "CREATE TABLE note (id integer PRIMARY KEY)"
 
 
 class Site:
-    """Both databases of a site, which has been migrated."""
+    """The two databases of a migrated site."""
 
     def __init__(self, directory, name, clock, *, has_marks=True):
-        self.directory, self.databases = directory / name, {}
+        self.directory = directory / name
+        self.databases = {}
         self.directory.mkdir()
         for number, alias in enumerate(ALIASES):
             ids = {"group": alias, "cluster_id": bytes.fromhex(f"{name}{number}" * 16)}
-            self.databases[alias] = each = ArchivedDatabase(
+            self.databases[alias] = database = ArchivedDatabase(
                 directory / "archive", self.directory / alias, time_ms=at(clock), **ids
             )
-            each.apply(MigrationLock(b"holder", 10**9))
-            self._write(each, NOTE, fence=b"holder")
+            database.apply(MigrationLock(b"holder", 10**9))
+            self._write(database, NOTE, fence=b"holder")
             if number and has_marks:
-                each.timeline.mark(self.databases["default"].timeline.cluster_id)
-        self.names = {alias: each.timeline.name for alias, each in self.databases.items()}
+                database.timeline.mark(self.databases["default"].timeline.cluster_id)
+        self.names = {alias: database.timeline.name for alias, database in self.databases.items()}
 
-    def _write(self, each, statement, time_ms=None, **options):
-        write_set = WriteSet(each.applier.state.schema_version, (sql(statement),), **options)
-        assert each.apply(write_set, time_ms=time_ms).is_applied
-        each.flush()
+    def _write(self, database, statement, time_ms=None, **options):
+        write_set = WriteSet(database.applier.state.schema_version, (sql(statement),), **options)
+        assert database.apply(write_set, time_ms=time_ms).is_applied
+        database.flush()
 
     def use(self, clock, aliases=ALIASES):
         for alias in aliases:
@@ -51,10 +52,10 @@ class Site:
         return self
 
     def restore(self, *aliases):
-        for each in map(self.databases.get, aliases):
-            file = stock_database(self.directory / f"file-{each.archive.group}", NOTE)
-            each.applier.find_file = lambda digest, file=file: file
-            each.apply(Restore(bytes(32))), each.flush(), each.base()
+        for database in map(self.databases.get, aliases):
+            file = stock_database(self.directory / f"file-{database.archive.group}", NOTE)
+            database.applier.find_file = lambda digest, file=file: file
+            database.apply(Restore(bytes(32))), database.flush(), database.base()
         return self
 
 
@@ -78,8 +79,8 @@ def site(tmp_path, settings, monkeypatch):
 
         def site(name, clock, *, is_here=False, **options):
             made = Site(tmp_path, name, clock, **options)
-            for each in made.databases.values():
-                stack.enter_context(closing(each))
+            for database in made.databases.values():
+                stack.enter_context(closing(database))
             if is_here:
                 live_in(made.directory)
             return made
@@ -88,7 +89,7 @@ def site(tmp_path, settings, monkeypatch):
 
 
 def restored(timeline="", as_of="latest", scope=Scope.RESTORE_SITE):
-    """Return the timelines that `restore --all --as-of latest` takes."""
+    """Return the timelines that `restore --all --as-of latest` selects."""
     reader = SourceReader(Source(as_of=as_of, timeline=timeline), scope, ALIASES)
     results = {alias: {} for alias in ALIASES}
     for alias in ALIASES:

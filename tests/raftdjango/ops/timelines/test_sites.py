@@ -29,11 +29,11 @@ __all__ = ["site"]
 
 @pytest.fixture
 def saved(tmp_path):
-    """Returns the timelines that `backup --all` reads."""
+    """A function that returns the timelines that `backup --all` reads."""
 
     def saved(*options):
         told = json.loads(raftctl("backup", tmp_path / "all", "--all", "--json", *options))
-        return {alias: each["as_of"]["timeline"] for alias, each in told.items()}
+        return {alias: result["as_of"]["timeline"] for alias, result in told.items()}
 
     return saved
 
@@ -41,12 +41,12 @@ def saved(tmp_path):
 def test_one_timeline_name_selects_the_site_for_all_databases(site, saved):
     live = site("a", "09:00").use("09:10")
     staging = site("b", "10:00").use("10:10")
-    live.use("11:00", ["default"])  # Its other database looks as if it had ended before staging.
+    live.use("11:00", ["default"])  # The other database appears to end before staging starts.
     with pytest.raises(CommandError, match="Several clusters wrote"):
         saved("--as-of", "latest")
-    for each in (live, staging):
-        for name in each.names.values():
-            assert saved("--as-of", "latest", "--timeline", name[:4]) == each.names
+    for archived_site in (live, staging):
+        for name in archived_site.names.values():
+            assert saved("--as-of", "latest", "--timeline", name[:4]) == archived_site.names
     with pytest.raises(CommandError, match="no timeline ff"):
         saved("--as-of", "latest", "--timeline", "ff")
 
@@ -128,7 +128,7 @@ def test_an_archive_without_a_site_restores_nothing(site, as_of):
 
 @pytest.fixture
 def restore_one(tmp_path, monkeypatch):
-    """Runs `restore` for one database, up to where it needs a raftnode."""
+    """A function that runs `restore` for one database, without the steps that need a raftnode."""
     monkeypatch.setattr(restoring, "execute", Mock())
 
     def restore_one(alias, live, **options):
@@ -170,7 +170,8 @@ def test_restore_warns_that_uploaded_files_are_in_another_database(
 
 def test_a_time_needs_no_quotes(site, tmp_path):
     site("a", "09:00").use("09:10").use("09:20")
-    file, words = tmp_path / "then", ["2025-06-02", "09:15"]
+    file = tmp_path / "then"
+    words = ["2025-06-02", "09:15"]
     for arguments in ([file, "--as-of", *words], ["--as-of", *words, file]):
         assert '"2025-06-02 09:15" is 2025-06-02 09:15:00' in raftctl("backup", *arguments)
         assert rows(file, "SELECT id FROM note") == [(1,)]

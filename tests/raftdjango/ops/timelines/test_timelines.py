@@ -1,4 +1,4 @@
-"""Commands read this machine's own cluster, whatever else has written to the archive."""
+"""Commands read the local cluster's timelines, even if other clusters share the archive."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def taken(tmp_path):
 
 @pytest.fixture
 def other(shop, tmp_path):
-    """Makes another cluster in the shop's archive. Its database is `NAME/source`."""
+    """A function that adds a cluster to the shop's archive, with its database at `NAME/source`."""
     with ExitStack() as stack:
 
         def other(name, clock, *, is_empty=False):
@@ -61,7 +61,9 @@ def copy_of(shop, other):
     shutil.rmtree(shop.directory / copy.timeline.path)
     shop.flush()
     shop.connection.backup(copy.connection)
-    copy.last, copy._after_ms, copy._now_ms = shop.last, shop._after_ms, shop._now_ms
+    copy.last = shop.last
+    copy._after_ms = shop._after_ms
+    copy._now_ms = shop._now_ms
     return copy
 
 
@@ -130,15 +132,18 @@ def test_cluster_with_tables_reads_other_clusters_only_from_other_archive(
 
 @pytest.mark.usefixtures("on_a_node")
 def test_timelines_from_before_recover_belong_to_the_cluster(shop, taken):
-    first, early = shop.timeline.name, shop.order(clock="10:00")
+    first = shop.timeline.name
+    early = shop.order(clock="10:00")
     shop.flush()
     shop.order(clock="11:00")
     (unarchived,) = shop.flush()
     (shop.directory / unarchived.name).unlink()
     shop.idle(600)
-    second, middle = recover(shop), shop.order(clock="12:00")
+    second = recover(shop)
+    middle = shop.order(clock="12:00")
     shop.idle(600)
-    third, late = recover(shop), shop.order(clock="13:00")
+    third = recover(shop)
+    late = shop.order(clock="13:00")
     shop.flush()
 
     assert taken(early) == (first, early)
@@ -183,14 +188,13 @@ def test_forked_cluster_selects_the_timeline_matching_its_database(
     assert taken("latest") == (shop.timeline.name, last)
 
     shop.idle(120)
-    shop.order()  # No timeline has this entry, and either may lead to it.
+    shop.order()  # This entry is not archived, so it could belong to either timeline.
     with pytest.raises(CommandError, match="history has forked"):
         taken("latest")
     status = {"timeline": shop.timeline.name, "clock_ahead_s": 0}
     monkeypatch.setattr(local_cluster, "archive_status", lambda alias: status)
-    monkeypatch.setattr(
-        local_cluster, "CATCH_UP_TIMEOUT_S", 0
-    )  # This raftnode never archives the entry.
+    # This raftnode never archives the entry.
+    monkeypatch.setattr(local_cluster, "CATCH_UP_TIMEOUT_S", 0)
     assert taken("latest") == (shop.timeline.name, last)
 
 

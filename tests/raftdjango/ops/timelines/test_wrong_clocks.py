@@ -1,4 +1,4 @@
-"""If a wrong clock dated the archive's entries, a time selects the right entry or fails."""
+"""If archived entries have incorrect timestamps, a time selects the right entry or is rejected."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _without_a_raftnode(monkeypatch):
 
 
 def orders(shop, count, pause_s=0):
-    """Write orders, two to a segment, and return the true time of each index."""
+    """Write two orders per segment, and return the true time of each log index."""
     times = {}
     for number in range(count):
         shop.idle(pause_s)
@@ -47,9 +47,9 @@ def offered(error):
 def listed(*arguments):
     found = json.loads(raftctl("history", "--json", "--limit", 1000, *arguments))
     return {
-        index: each["time"]
-        for each in found["changes"]
-        for index in range(each["index"], each["last_index"] + 1)
+        index: change["time"]
+        for change in found["changes"]
+        for index in range(change["index"], change["last_index"] + 1)
     }
 
 
@@ -60,7 +60,8 @@ def test_deletion_during_brief_clock_error_is_listed_and_suggested(shop, tmp_pat
     *_, before = orders(shop, 3, 2)
     shop.idle(3)
     deletion = shop.write(sql("DELETE FROM shop_order"))
-    deleted_ms, shop.clock_ms = shop.last.time_ms - wrong_ms, 0
+    deleted_ms = shop.last.time_ms - wrong_ms
+    shop.clock_ms = 0
     orders(shop, 4, 2)
     with pytest.raises(CommandError, match="pass a log index to --as-of") as caught:
         raftctl("backup", tmp_path / "then", "--as-of", format_time(deleted_ms - 3000))
@@ -82,7 +83,8 @@ def test_true_time_selects_or_suggests_the_right_entry(
     shop.holds_time = holds_time
     times = orders(shop, 5, 5000)
     if story == "from a start":
-        restarted_ms, shop.clock_ms = shop.last.time_ms + 600_000, wrong_ms
+        restarted_ms = shop.last.time_ms + 600_000
+        shop.clock_ms = wrong_ms
         times[shop.apply(Barrier(), time_ms=restarted_ms).index] = restarted_ms
     shop.clock_ms = wrong_ms
     times |= orders(shop, 6, pause_s)

@@ -55,7 +55,8 @@ def start_over(count: int) -> None:
 
 def touch_books_until(stop_file: str) -> dict[str, Any]:
     """Update rows of the table that is being migrated until `stop_file` exists."""
-    done, failed = 0, []
+    done = 0
+    failed = []
     while not Path(stop_file).exists():
         try:
             with connection.cursor() as cursor:

@@ -1,4 +1,4 @@
-"""The cluster tests' settings, with the application that searches."""
+"""The cluster tests' settings, with the full-text search application."""
 
 from tests.support.project.settings import *  # noqa: F403
 

@@ -93,7 +93,7 @@ def nested(name: str) -> list[str]:
 
 
 def lock_both(name: str, aliases: list[str], mine: str, theirs: str) -> None:
-    """Write to one database, wait until another process has done the same, and write to the other."""
+    """Write to one database, wait for another process's first write, then write to the second."""
     first, second = ({"default": Order, "ledger": Entry}[alias] for alias in aliases)
     with (
         transaction_mode("IMMEDIATE", using="default", timeout=600),

@@ -1,6 +1,6 @@
-"""Views whose requests are a transaction in each of three databases.
+"""Views that run each request in a transaction on each of three databases.
 
-`ATOMIC_REQUESTS` commits them in the order of `DATABASES`: default, ledger, plain.
+`ATOMIC_REQUESTS` commits the transactions in the order of `DATABASES`: default, ledger, plain.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ def show(request: HttpRequest, name: str) -> HttpResponse:
 
 def wait(request: HttpRequest) -> None:
     """Pause until the test creates the file `go_on`. A retried request does not pause again."""
-    started, go_on = Path(request.GET["started"]), Path(request.GET["go_on"])
+    started = Path(request.GET["started"])
+    go_on = Path(request.GET["go_on"])
     if not started.exists():
         started.touch()
         wait_until(go_on.exists, "the test to let it go on")

@@ -1,4 +1,4 @@
-"""A column that the next migration fills."""
+"""Adds a column that the next migration fills."""
 
 from __future__ import annotations
 

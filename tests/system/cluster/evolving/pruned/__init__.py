@@ -1,1 +1,1 @@
-"""The release after the squash: the replaced migrations are deleted, and the squashed one remains."""
+"""The release after the squash, which keeps only the squashed migration."""

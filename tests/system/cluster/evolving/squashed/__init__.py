@@ -1,1 +1,1 @@
-"""A release in which one squashed migration replaces all earlier ones."""
+"""A release in which one squashed migration replaces all earlier migrations."""

@@ -7,11 +7,16 @@ class Migration(migrations.Migration):
     operations = [
         migrations.CreateModel(
             "Gate",
-            [("id", models.BigAutoField(primary_key=True)), ("name", models.CharField(max_length=9))],
+            [
+                ("id", models.BigAutoField(primary_key=True)),
+                ("name", models.CharField(max_length=9)),
+            ],
             options={"indexes": [models.Index(Reverse("name"), name="gate")]},
         ),
         migrations.CreateModel(
             "Order", [("id", models.BigAutoField(primary_key=True)), ("text", models.TextField())]
         ),
-        migrations.RunSQL("INSERT INTO growing_gate (name) VALUES ('gate')", migrations.RunSQL.noop),
+        migrations.RunSQL(
+            "INSERT INTO growing_gate (name) VALUES ('gate')", migrations.RunSQL.noop
+        ),
     ]
